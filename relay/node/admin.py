@@ -55,20 +55,20 @@ class AdminService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         config, core, gate = node.config, node[CoreService], node[AdmissionService].gate
-        desk, hub, asking = core.desk, core.hub, RouterRequester(core.hub)
+        desk, hub, requester = core.desk, core.hub, RouterRequester(core.hub)
         self._core = core
         member = _member(node)
         workers = node.place is not None
         first = 0 if node.place is None else node.place.node or 1
-        self._everywhere = FanoutCoordinator(
+        self._fanout = FanoutCoordinator(
             hub, config.api, lambda: () if member is None else member.members(), first,
             lambda: 0 if member is None else member.leader(), config.cluster is not None,
         )  # fmt: skip
-        desk.join(self._everywhere)
+        desk.join(self._fanout)
         self._remote_requests = RemoteRequestHandler(desk, workers)
-        MessageOperations(desk, hub, core.router, asking)
-        ChannelOperations(desk, hub, core.router, core.sessions.memberships, asking)
-        QueueOperations(desk, hub, core.router.queues, asking)
+        MessageOperations(desk, hub, core.router, requester)
+        ChannelOperations(desk, hub, core.router, core.sessions.memberships, requester)
+        QueueOperations(desk, hub, core.router.queues, requester)
         authenticators = node[AuthService]
         SessionOperations(desk, hub, core.sessions, authenticators.revocations)
         UserOperations(desk, hub, core.router, core.sessions.memberships)
@@ -76,7 +76,7 @@ class AdminService(NodeService):
         WebhookOperations(desk, node[WebhookService])
         ClusterOperations(desk, member)
         TokenOperations(desk, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
-        self._traces = TraceOperations(desk, hub, config.api, self._everywhere)
+        self._traces = TraceOperations(desk, hub, config.api, self._fanout)
         ConfigOperations(desk, lambda: settings(node.config), node.file)
         self._lines = LogBuffer(config.api.log_lines_max, self._admits)
         self._levels = node.levels
@@ -93,7 +93,7 @@ class AdminService(NodeService):
         self._figures = operations.figures
         add_procedures(core.application, desk)
         hub.provide(core.application.providers())
-        self._open_door(config)
+        self._install_guard(config)
         keys = ApiKeyAuthenticator(config.api, hub.wheel, node.tried_out, refusals.key, authenticators.of_token)
         self.api = RestApi(desk, keys, config.api.request_bytes_max)
         self.centrifugo = CentrifugoApi(desk, keys, config.api.request_bytes_max, hub.wall)
@@ -102,7 +102,7 @@ class AdminService(NodeService):
             from relay.node.workers import metrics
 
             of_workers = metrics.MetricsAggregator(node, lambda: self.metrics.families()).all
-        self.metrics = MetricsEndpoint(gate, self._doors, node[StorageService].stores.figures, of_workers)
+        self.metrics = MetricsEndpoint(gate, self._listener_counts, node[StorageService].stores.figures, of_workers)
         for collector in node.collectors():
             self.metrics.add(collector)
 
@@ -111,9 +111,9 @@ class AdminService(NodeService):
 
     def reconfigure(self, config: Config) -> None:
         """Apply new API keys, access rules, log levels and buffer sizes."""
-        self._open_door(config)
+        self._install_guard(config)
         self.api.keys.configure(config.api)
-        self._everywhere.configure(config.api)
+        self._fanout.configure(config.api)
         self._traces.configure(config.api)
         self._levels.set(config.log)
         self._lines.resize(config.api.log_lines_max)
@@ -134,13 +134,13 @@ class AdminService(NodeService):
         self._levels.expire(now_s)
         self._figures.take()
 
-    def _open_door(self, config: Config) -> None:
+    def _install_guard(self, config: Config) -> None:
         self._core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, asks_anonymous(config.auth, not elsewhere(config)))
 
     def _admits(self, event: LogEvent) -> bool:
         return self._levels(event) is not PredicateResult.no
 
-    def _doors(self) -> Iterable[tuple[str, dict[str, int]]]:
+    def _listener_counts(self) -> Iterable[tuple[str, dict[str, int]]]:
         for name, entrance in self._core.entrances.items():
             yield name, {"unknown": entrance.unknown, "timeout": entrance.expired, "refused": entrance.refused}
 

@@ -34,7 +34,7 @@ STARTED_MAX: Final = 100
 ANSWER_S: Final = 0.2
 """The delay before disconnecting a stopped listener's clients, one of which may be waiting for the response."""
 
-WAYS: Final[dict[str, Callable[[Listener], bool]]] = {
+OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
     "the HTTP API and the console": lambda each: "http" in each.protocols and each.http.api,
     "relay's protocol": lambda each: each.transport != "stun" and not {"relay", "websocket"}.isdisjoint(each.protocols),
 }
@@ -82,7 +82,7 @@ class ListenerControl:
         self._leaving: dict[str, ListenerContext] = {}
         """The contexts of stopped listeners that still have connections."""
         self.switched = ListenerOverrides()
-        self._others: Callable[[tuple[str, float]], object] = _nobody
+        self._others: Callable[[tuple[str, float]], object] = _ignore
         if node.place is not None:
             from relay.node.workers.links import WorkerLinkService
 
@@ -148,7 +148,7 @@ class ListenerControl:
             raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
         others = tuple(each for each in config.listeners if each.label != name)
         left = [each for each in others if each.label in self._listeners.listening]
-        for what, leads in WAYS.items():
+        for what, leads in OPERATOR_ACCESS.items():
             if leads(listener) and not any(map(leads, left)):
                 raise Conflict(f"{name} is the only listener with {what}: start another one first")
         switched.stopped[name] = listener
@@ -211,5 +211,5 @@ def _check(wanted: Config, config: Config) -> None:
             raise Conflict(problem.replace(place, "settings."))
 
 
-def _nobody(what: object) -> None:
+def _ignore(what: object) -> None:
     """Do nothing, because there are no other workers to notify."""

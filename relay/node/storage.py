@@ -28,9 +28,9 @@ class StorageService(NodeService):
         self.sessions = self.stores.sessions
         self.last_values = self.stores.last_values if config.last_values.kind == "durable" else None
         if not node.keeps_data:
-            self._from_afar(node, config.last_values.kind == "durable")
+            self._use_remote_stores(node, config.last_values.kind == "durable")
 
-    def _from_afar(self, node: NodeServices, last_values: bool) -> None:
+    def _use_remote_stores(self, node: NodeServices, last_values: bool) -> None:
         """Use the primary worker's stores over RPC, because it owns the data directory."""
         from relay.node.workers.links import WorkerLinkService
         from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore

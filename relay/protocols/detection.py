@@ -21,7 +21,7 @@ from relay.protocols.http.server import RequestHead
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, pass_on
 from relay.protocols.peer import Peer
 from relay.protocols.proxy_protocol import ProxyHeader
-from relay.protocols.rejection import TOLD_MAX, RejectionProtocol, directions, help_for
+from relay.protocols.rejection import REJECTIONS_MAX, RejectionProtocol, directions, help_for
 from relay.protocols.secure import SecureHandshakeProtocol
 from relay.protocols.stream import DialectStreamProtocol, StreamProtocol
 from relay.protocols.stun.stream import StunStream
@@ -34,7 +34,7 @@ log = Logger(namespace="relay.protocols.greeting")
 
 FULL: Final = "the node has reached its connection limit (limits.connections_max)"
 CROWDED: Final = "this address has reached its connection limit (limits.connections_per_address_max)"
-POLITELY: Final = (FULL, CROWDED)
+EXPLAINED: Final = (FULL, CROWDED)
 """The rejections that are explained to the client. For all others, closing at once is cheapest."""
 REFUSED: Final = {
     kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
@@ -202,7 +202,7 @@ class ProtocolDetectorFactory:
             entrance.refused += 1
             if sentence:
                 entrance.report(sentence, host, sentence)
-            if sentence not in POLITELY or entrance.told >= TOLD_MAX or entrance.listener.transport != "stream":
+            if sentence not in EXPLAINED or entrance.told >= REJECTIONS_MAX or entrance.listener.transport != "stream":
                 return None
             return RejectionProtocol(
                 PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress)), reason, sentence

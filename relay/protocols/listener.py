@@ -222,7 +222,7 @@ class ListenerService(Service):
             log.info("listening on {address} ({name})", address=listener.address, name=self.name)
 
         def failed(failure: Failure) -> Failure:
-            return Failure(_sentence(listener, failure.value))
+            return Failure(_listen_error(listener, failure.value))
 
         return maybeDeferred(self._endpoint).addCallback(_listen_with, self.factory).addCallbacks(listening, failed)
 
@@ -363,15 +363,15 @@ def _listen_with(endpoint: IStreamServerEndpoint, factory: ProtocolDetectorFacto
 
 def why_not(error: OSError) -> str:
     """Describe a bind error, with a remedy if there is one."""
-    cure = {
+    remedy = {
         errno.EADDRINUSE: "; stop the program that uses it, perhaps another node, or choose another address",
         errno.EACCES: "; ports below 1024 need root or CAP_NET_BIND_SERVICE",
         errno.EADDRNOTAVAIL: "; this machine has no such address",
     }
-    return f"{error.strerror or error}{cure.get(error.errno or 0, '')}"
+    return f"{error.strerror or error}{remedy.get(error.errno or 0, '')}"
 
 
-def _sentence(listener: Listener, error: BaseException | None) -> BaseException | None:
+def _listen_error(listener: Listener, error: BaseException | None) -> BaseException | None:
     """Convert a listen failure to a one-line ``ConfigError``. Unexpected exceptions are returned unchanged."""
     if isinstance(error, CannotListenError):
         error = error.socketError

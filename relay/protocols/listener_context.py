@@ -175,14 +175,14 @@ class ListenerContext:
     wall: Callable[[], float] = time.time
     on_refused: Callable[[str, str, str], None] | None = None
     locality: ClientAddressResolver = attrs.field(init=False)
-    _seldom: LogThrottle = attrs.field(init=False)
+    _log_throttle: LogThrottle = attrs.field(init=False)
     _warned: LogThrottle = attrs.field(init=False)
     spoken: tuple[str, ...] = attrs.field(init=False)
     quiet: bool = attrs.field(init=False)
     """Whether the listener has a single protocol, whose clients may connect without sending anything."""
 
     def __attrs_post_init__(self) -> None:
-        self._seldom = LogThrottle(self.clock)
+        self._log_throttle = LogThrottle(self.clock)
         self._warned = LogThrottle(self.clock, 60.0)
         self.use(self.listener)
 
@@ -224,7 +224,7 @@ class ListenerContext:
 
     def report(self, cause: str, host: str, sentence: str) -> None:
         """Log why ``host`` was rejected, at most once a second for each ``cause``."""
-        others = self._seldom.due(cause)
+        others = self._log_throttle.due(cause)
         if others is not None:
             log.warn(
                 "refused a connection from {host} on {listener}: {sentence}{others}",

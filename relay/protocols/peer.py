@@ -22,7 +22,7 @@ from relay.dialects.base import DialectProtocol
 from relay.errors import Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
-from relay.protocols.send_buffer import hold_little
+from relay.protocols.send_buffer import shrink_send_buffer
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class Peer(BufferedPeer):
         if self._io is not None:
             self.outbox.on_overflow = overflowed
             # Other protocols cannot express a gap, so it is only counted.
-            self.outbox.skip_frame = skip_frame if self.machine is None else _unsaid(skip_frame)
+            self.outbox.skip_frame = skip_frame if self.machine is None else _count_only(skip_frame)
 
     def freshen(self) -> None:
         """Buffer unsent output in the outbox rather than the kernel, so that newer messages can replace older ones."""
@@ -137,7 +137,7 @@ class Peer(BufferedPeer):
         # The outbox now pauses at the first congestion, such as a brief signal loss. Do not treat that as lagging.
         self.outbox.patient_bytes = JOIN_BYTES_MAX
         if self._io is not None:
-            hold_little(self._io, self._entrance.limits.unsent_bytes_max)
+            shrink_send_buffer(self._io, self._entrance.limits.unsent_bytes_max)
 
     def pause(self, why: str) -> None:
         """Pause reading for the reason ``why``. Data that has already been read is still delivered."""
@@ -225,7 +225,7 @@ class Peer(BufferedPeer):
         self.close(kinds.SLOW_CONSUMER)
 
 
-def _unsaid(skip_frame: Callable[[int], Frame]) -> Callable[[int], bytes]:
+def _count_only(skip_frame: Callable[[int], Frame]) -> Callable[[int], bytes]:
     """Wrap ``skip_frame`` so that it counts the gap but sends nothing."""
 
     def skipped(count: int) -> bytes:

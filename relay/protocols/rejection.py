@@ -17,9 +17,9 @@ from relay.protocols.listener_context import PendingConnection, SetupProtocol
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, write
 
-TOLD_MAX: Final = 64
+REJECTIONS_MAX: Final = 64
 """The most over-limit connections that a listener keeps open to explain the rejection. Others are closed at once."""
-TOLD_S: Final = 2.0
+REJECTION_TIMEOUT_S: Final = 2.0
 """How long to wait for a rejected connection's first bytes."""
 
 HELP: Final = (
@@ -47,7 +47,7 @@ class RejectionProtocol(SetupProtocol):
         """Start a short timeout for the first bytes."""
         entrance = self.arrival.entrance
         entrance.told += 1
-        self.arrival.deadline = entrance.wheel.after(TOLD_S, self.transport.abortConnection)
+        self.arrival.deadline = entrance.wheel.after(REJECTION_TIMEOUT_S, self.transport.abortConnection)
 
     def step(self) -> None:
         """Answer as soon as the protocol is known."""
@@ -68,7 +68,7 @@ class RejectionProtocol(SetupProtocol):
         self._close()
 
     def connectionLost(self, reason: object) -> None:
-        """Release the connection's slot in ``TOLD_MAX``."""
+        """Release the connection's slot in ``REJECTIONS_MAX``."""
         self.arrival.entrance.told -= 1
         self.arrival.arrived()
         self.transport = None

@@ -18,7 +18,7 @@ _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 """Available on Linux and macOS."""
 
 
-def hold_little(io: Any, unsent_bytes_max: int) -> None:
+def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:
     """Minimize the unsent data buffered in and below ``io``, which may be wrapped in TLS."""
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):

@@ -66,7 +66,7 @@ class BridgeService(NodeService):
         if config.channel:
             core.router.channels.groups.tap(partial(self._published, config.name, outgoing))
         elif config.events:
-            node[WebhookService].tell_also(partial(self._occurred, config.name, outgoing))
+            node[WebhookService].add_observer(partial(self._occurred, config.name, outgoing))
         if not node.keeps_data:
             return
         bell, counts = Wakeup(node.reactor), DeliveryCounts()

@@ -50,8 +50,8 @@ class RegistryService(NodeService):
         self.collectors = (ServiceCollector(self._providers),)
         self._follows: Poller | None = None
         if section.config_key and node.file is not None and node.keeps_data:
-            centre = RemoteConfig(section, node.config.data, catalog, node.file.reload)  # type: ignore[arg-type]  # checked
-            self._follows = Poller(LOOKING, centre.follow, section.look_s, reactor)
+            source = RemoteConfig(section, node.config.data, catalog, node.file.reload)  # type: ignore[arg-type]  # checked
+            self._follows = Poller(LOOKING, source.follow, section.look_s, reactor)
 
     def nodes(self, name: str) -> IRegistry:
         """Return the discovery backend for the mesh or cluster called ``name``."""

@@ -102,10 +102,10 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
     for mistake in check_registry(Config(registry=section)):
         raise ConfigError(mistake)
     keys = WITH_KEYS[section.kind](section, RegistryServers(section.addresses, blocking(section)), None)
-    centre, why = RemoteConfig(section, data, keys, apply), ""
+    remote_config, why = RemoteConfig(section, data, keys, apply), ""
     for _ in section.addresses:
         try:
-            run(centre.take())
+            run(remote_config.take())
         except Unavailable as error:
             why = f"registry.config_key: {error}"
         except ConfigError as error:
@@ -113,6 +113,6 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
             break
         else:
             return ""
-    if not centre.has_copy:
+    if not remote_config.has_copy:
         raise ConfigError(why)
     return why

@@ -28,7 +28,7 @@ class TracingService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._config: Tracing | None = None
-        self._ways: list[OtlpPipeline] = []
+        self._pipelines: list[OtlpPipeline] = []
         """The export pipelines, with the current one last. Earlier ones are retained for their counters."""
         self._spans: SpanRecorder | None = None
         self._ending: list[Deferred[None]] = []
@@ -57,7 +57,7 @@ class TracingService(NodeService):
 
     def counts(self) -> tuple[int, int]:
         """Return the numbers of spans accepted by a collector and of spans lost."""
-        return sum(each.counts[0] for each in self._ways), sum(each.counts[1] for each in self._ways)
+        return sum(each.counts[0] for each in self._pipelines), sum(each.counts[1] for each in self._pipelines)
 
     def _use(self, config: Tracing | None) -> None:
         if config != self._config:
@@ -70,7 +70,7 @@ class TracingService(NodeService):
         core = self._node[CoreService]
         if self._spans is not None:
             self._spans.end()
-            self._ending = [each for each in self._ending if not each.called] + [self._ways[-1].close()]
+            self._ending = [each for each in self._ending if not each.called] + [self._pipelines[-1].close()]
         self._config, self._spans = config, None
         if config is not None:
             from relay.bridges.otel.exporter import OtlpPipeline  # only needed with tracing
@@ -78,8 +78,8 @@ class TracingService(NodeService):
 
             reactor, place = self._node.reactor, self._node.place
             process = core.node_id if place is None else f"{core.node_id}.{place.number}"
-            self._ways.append(OtlpPipeline(config, reactor, reactor, process, release()))
-            self._spans = SpanRecorder(config, self._ways[-1], core.hub, random.random)
+            self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, release()))
+            self._spans = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
             self._spans.begin()
 
 

@@ -34,7 +34,7 @@ class WebhookService(NodeService):
         self._others: list[Callable[[LifecycleEvent], None]] = []
         self.reconfigure(node.config)
 
-    def tell_also(self, take: Callable[[LifecycleEvent], None]) -> None:
+    def add_observer(self, take: Callable[[LifecycleEvent], None]) -> None:
         """Register another observer of lifecycle events. With several workers, it is called in the primary worker."""
         self._others.append(take)
         self.reconfigure(self._node.config)

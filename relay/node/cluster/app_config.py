@@ -34,7 +34,7 @@ PREFIX: Final = "$config"
 KEYS: Final = "relay.config."
 TEXT_LETTERS_MAX: Final = 65_536
 """The text and its parsed value together must also fit in ``cluster.keys.value_bytes_max``."""
-_MISTAKES: Final = (
+_PARSE_ERRORS: Final = (
     ValueError, TypeError, OverflowError, RecursionError, SyntaxError, yaml.YAMLError, errors.ConfigError,
 )  # fmt: skip
 
@@ -59,7 +59,7 @@ def stored(text: str, form: Format) -> bytes:
     """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.encode(StoredConfig(form, text, _READERS[form](text)))
-    except _MISTAKES as error:
+    except _PARSE_ERRORS as error:
         raise errors.BadBody(f"text: not {form}: {' '.join(str(error).split()).lstrip(': ')}") from None
 
 

@@ -83,7 +83,7 @@ def make_cluster(
     """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails."""
     directory = data / DIRECTORY
     identity = load_identity(directory, config.name, config.node, secrets.token_bytes)
-    kept = open_kept(config, directory, identity.incarnation, reactor)
+    kept = open_storage(config, directory, identity.incarnation, reactor)
     return ClusterService(
         config,
         identity,
@@ -99,7 +99,7 @@ def make_cluster(
     )
 
 
-def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:
+def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:
     """Open the log and snapshots in ``directory`` and create their threads.
 
     Raises:

@@ -22,7 +22,7 @@ log = Logger(namespace="relay.node.joining")
 
 Done = Callable[[RelayError | None], None]
 
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """The delay before retrying a write after a temporary error."""
 
 
@@ -38,17 +38,17 @@ class DataImport:
         self._clock = clock
         self.happened: Callable[[QueuePut | QueueSettlement | Pause], object] = _nothing
         """Called with each imported queue change, because this node may be the queue's leader."""
-        self._under_way: Deferred[None] | None = None
+        self._task: Deferred[None] | None = None
 
     def begin(self, slots: SlotManager, queues: SlotQueues) -> None:
         """Start the import. Call this once the cluster accepts writes."""
-        self._under_way = Deferred.fromCoroutine(self._hand_over(slots, queues))
-        self._under_way.addErrback(_not_done)
+        self._task = Deferred.fromCoroutine(self._hand_over(slots, queues))
+        self._task.addErrback(_not_done)
 
     def stop(self) -> None:
         """Cancel the import. It resumes at the next start."""
-        if self._under_way is not None:
-            self._under_way.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     async def _hand_over(self, slots: SlotManager, queues: SlotQueues) -> None:
         count = 0
@@ -84,7 +84,7 @@ class DataImport:
             log.info("importing this node's data into the cluster failed: {error}", error=str(error))
             if not error.temporary:
                 return
-            await deferLater(self._clock, AGAIN_S)
+            await deferLater(self._clock, RETRY_S)
 
 
 def _import(slots: SlotManager, part: Import, done: Done) -> None:

@@ -74,7 +74,7 @@ class ClusterNodeService(NodeService):
             reactor, SharedTableSync(hub, core.sessions, node[AuthService].revocations).tables
         )
         api = self._api = CoordinationService(section, hub, shared)
-        self._config_door = hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, section.api == "local", NOT_YET)
+        self._config_guard = hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, section.api == "local", NOT_YET)
         messages = message_options(config)
         self._service = make_cluster(
             section, data, reactor, api.machines, self._begun, messages, registries(node, section)
@@ -154,7 +154,7 @@ class ClusterNodeService(NodeService):
         aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
         self._core.application.add(AppConfig(self._api.keys, aside), own=True)
         self._core.hub.provide(self._core.application.providers())
-        self._config_door.closed = ""
+        self._config_guard.closed = ""
         if self.stores is not None:
             kept = self._service.kept
             self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))

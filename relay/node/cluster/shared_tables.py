@@ -59,7 +59,7 @@ class SharedTableSync:
             return
         if not self._revocations.has(line):
             adding = self._revocations.add(line, self._hub.config.auth.revocations_max)
-            Deferred.fromCoroutine(adding).addErrback(_not_kept)
+            Deferred.fromCoroutine(adding).addErrback(_log_revocation_failure)
         for session in self._meant(line):
             try:
                 self._revocations.check(session.identity)
@@ -73,5 +73,5 @@ class SharedTableSync:
         return [] if realm is None else list(realm.users.get(line.user, ()))
 
 
-def _not_kept(failure: Failure) -> None:
+def _log_revocation_failure(failure: Failure) -> None:
     log.warn("applying a revocation from another node failed: {error}", error=failure.getErrorMessage())

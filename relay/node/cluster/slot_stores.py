@@ -148,7 +148,7 @@ class SlotStores:
         self._orphans = store.serve(replicated)
         return replicated
 
-    def tell_workers(
+    def notify_workers(
         self, told: Told, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
     ) -> None:
         """Register callbacks that pass publications, gaps in histories and last values on to the other workers."""

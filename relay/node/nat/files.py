@@ -51,7 +51,7 @@ class FileService(NodeService):
         self._sweeping = False
         self.shelf: FileRepository | None = None
         core, config = node[CoreService], node.config
-        core.hub.doors[STORE] = self._door
+        core.hub.doors[STORE] = self._check_access
         if config.files is None:
             return
         from relay.nat.files.procedures import FileProcedures
@@ -107,7 +107,7 @@ class FileService(NodeService):
         finally:
             self._sweeping = False
 
-    def _door(self, session: Session, name: str) -> None:
+    def _check_access(self, session: Session, name: str) -> None:
         """Allow any session to call the store if it is enabled. Permissions are checked per recipient."""
         if self.shelf is None or self._node.config.files is None:
             raise errors.Unsupported(OFF)

@@ -14,16 +14,16 @@ from relay.util.log_throttle import LogThrottle, and_others
 
 log = Logger(namespace="relay.node.descriptors")
 
-CURE: Final = "raise it for the node: `ulimit -n`, or LimitNOFILE= of its systemd unit"
+REMEDY: Final = "raise it for the node: `ulimit -n`, or LimitNOFILE= of its systemd unit"
 
 
-def take_all(connections_max: int) -> None:
+def raise_fd_limit(connections_max: int) -> None:
     """Raise the soft limit to the hard limit, and log a message if that is below ``connections_max``."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if 0 <= hard < connections_max:
         log.info("this process is limited to {hard} files and connections, fewer than "
-                 "limits.connections_max; {cure}", hard=hard, cure=CURE)  # fmt: skip
+                 "limits.connections_max; {cure}", hard=hard, cure=REMEDY)  # fmt: skip
 
 
 def at_most_half(wanted: int, setting: str) -> int:
@@ -32,7 +32,7 @@ def at_most_half(wanted: int, setting: str) -> int:
     if not 0 <= soft // 2 < wanted:
         return wanted
     log.warn("{setting} is {half} instead of {wanted}, half of the {soft} files and connections that the system "
-             "allows; {cure}", setting=setting, half=soft // 2, wanted=wanted, soft=soft, cure=CURE)  # fmt: skip
+             "allows; {cure}", setting=setting, half=soft // 2, wanted=wanted, soft=soft, cure=REMEDY)  # fmt: skip
     return soft // 2
 
 
@@ -40,15 +40,15 @@ class FdExhaustionMonitor:
     """Warns when file descriptors run out, because the kernel or libuv then drops connections silently."""
 
     def __init__(self, clock: IReactorTime) -> None:
-        self._seldom = LogThrottle(clock, 10.0)
+        self._log_throttle = LogThrottle(clock, 10.0)
 
     def look(self) -> None:
         """Try to open a descriptor, and log a rate-limited warning if none is left."""
         try:
             os.close(os.open(os.devnull, os.O_RDONLY))
         except OSError as error:
-            others = self._seldom.due("descriptors") if error.errno in (errno.EMFILE, errno.ENFILE) else None
+            others = self._log_throttle.due("descriptors") if error.errno in (errno.EMFILE, errno.ENFILE) else None
             if others is not None:
                 soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
                 log.warn("connections are refused: all of the {soft} files and connections that the system allows are "
-                         "open; {cure}{others}", soft=soft, cure=CURE, others=and_others(others))  # fmt: skip
+                         "open; {cure}{others}", soft=soft, cure=REMEDY, others=and_others(others))  # fmt: skip

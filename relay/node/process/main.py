@@ -34,10 +34,10 @@ from relay.node.core import CoreService
 from relay.node.listeners import ListenersService
 from relay.node.plugins import look_beside
 from relay.node.process.banner import banner
-from relay.node.process.fd_limit import take_all
+from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, observer
 from relay.node.process.malloc_trim import share_heaps
-from relay.node.process.privileges import DaemonStartupTerminal, hand_over, out_of_reach
+from relay.node.process.privileges import DaemonStartupTerminal, hand_over, unreadable_certificates
 from relay.node.process.signals import Signals
 from relay.node.service import TICK_S, NodeServices
 from relay.util.monotonic_clock import make_steady
@@ -55,7 +55,7 @@ GC_THRESHOLDS: Final = (50_000, 20, 100)
 """Collect rarely: hot-path objects have no reference cycles, and each collection pauses the node."""
 
 
-def keep_what_is() -> None:
+def freeze_startup_objects() -> None:
     """Freeze the objects created during start-up, so that the garbage collector never scans them again."""
     gc.collect()
     gc.freeze()
@@ -88,12 +88,12 @@ class Node(MultiService):
         written = config.log.file or logfile
         self._written = os.path.abspath(written) if written else ""  # twistd changes its directory later
         self._ports = ports
-        self._shell: DaemonStartupTerminal | None = None
+        self._terminal: DaemonStartupTerminal | None = None
         self._levels = LogLevelFilter(config.log)
         self._ticker: LoopingCall | None = None
         self._signals: Signals | None = None
         self._writer: LogWriter | None = None
-        self._early = False
+        self._reload_pending = False
         """Whether SIGHUP arrived before the node was running."""
 
     def setServiceParent(self, parent: Any) -> None:
@@ -105,12 +105,12 @@ class Node(MultiService):
             # Log rotation or a reload may send these signals during start-up or shutdown. By default, they would kill
             # the process.
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-            signal.signal(signal.SIGHUP, self._told_early)
+            signal.signal(signal.SIGHUP, self._defer_reload)
             if self._daemon:
-                self._shell = DaemonStartupTerminal()
+                self._terminal = DaemonStartupTerminal()
 
-    def _told_early(self, number: int, frame: FrameType | None) -> None:
-        self._early = True
+    def _defer_reload(self, number: int, frame: FrameType | None) -> None:
+        self._reload_pending = True
 
     # --- start ----------------------------------------------------------------------------------------------------
 
@@ -120,9 +120,9 @@ class Node(MultiService):
 
         make_steady(reactor)
         share_heaps()
-        take_all(self.config.limits.connections_max if self.path is not None else 0)
+        raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         look_beside(self.path)
-        with self._mistakes():
+        with self._exit_on_config_error():
             place = self._place()
             parts = NodeServices(
                 self.config, reactor, capabilities(self.config, place), file=self, place=place, levels=self._levels
@@ -147,7 +147,7 @@ class Node(MultiService):
             self.privilegedStartService()
         parts = self.parts
         assert parts is not None
-        with self._mistakes():
+        with self._exit_on_config_error():
             MultiService.startService(self)
         reactor = parts.reactor
         ticker = self._ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
@@ -158,16 +158,16 @@ class Node(MultiService):
         reactor.callWhenRunning(self._running)
 
     @contextmanager
-    def _mistakes(self) -> Iterator[None]:
+    def _exit_on_config_error(self) -> Iterator[None]:
         """Handle a ``ConfigError`` by stopping the services, printing a one-line message and exiting."""
         try:
             yield
         except ConfigError as error:
             if self.parts is not None:
                 self._give_up(self.parts)
-            if self._shell is not None:
+            if self._terminal is not None:
                 log.critical("{error}", error=str(error))
-                self._shell.tell(f"relay: {error}")
+                self._terminal.tell(f"relay: {error}")
                 raise  # twistd exits, along with the command that the shell is waiting for
             if self._logfile or self.config.log.file:
                 log.critical("{error}", error=str(error))
@@ -188,10 +188,10 @@ class Node(MultiService):
         assert self.parts is not None
         log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
         advise(self.config)
-        for file in out_of_reach(self.config):
+        for file in unreadable_certificates(self.config):
             log.warn("{file}", file=file)
-        if self._shell is not None:
-            self._shell.release()
+        if self._terminal is not None:
+            self._terminal.release()
         if self._banner:
             # twistd has redirected sys.stdout to the log, but the banner is for the terminal.
             terminal = sys.__stdout__
@@ -201,9 +201,9 @@ class Node(MultiService):
                 keys = self.parts[AdminService].api.keys
                 ticket = "#" + keys.issue(Caller(who="the terminal"), CONSOLE_LINK_S, once=True)
             print(banner(self.config, ticket, self.path or ""), file=terminal, flush=True)
-        if self._early:
+        if self._reload_pending:
             self._reload()
-        keep_what_is()
+        freeze_startup_objects()
 
     # --- signals --------------------------------------------------------------------------------------------------
 
@@ -244,13 +244,13 @@ class Node(MultiService):
         assert parts is not None
         from relay.node.checks.config import problems  # imported lazily: it loads most of relay
 
-        found, mistakes, places, source = review(self.path, os.environ, sent)
+        found, messages, places, source = review(self.path, os.environ, sent)
         config = parts[ListenersService].run_time.switched.over(moved(found, self._ports))
-        mistakes += [
+        messages += [
             sourced(each, source) for each in problems(config) if not any(follows(each, place) for place in places)
         ]
-        if mistakes:
-            raise ConfigError("\n".join(mistakes))
+        if messages:
+            raise ConfigError("\n".join(messages))
         return differences(parts.config, config)
 
     def reload(self) -> tuple[list[str], list[str]]:

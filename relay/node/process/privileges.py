@@ -18,7 +18,7 @@ from typing import Any, Final, TextIO
 from relay.config import Config
 from relay.errors import ConfigError
 
-MISTAKE: Final = f"{ConfigError.__module__}.{ConfigError.__name__}"
+CONFIG_ERROR_NAME: Final = f"{ConfigError.__module__}.{ConfigError.__name__}"
 
 
 class DaemonStartupTerminal:
@@ -51,7 +51,7 @@ class _Terse:
         self._stream = stream
 
     def write(self, text: str) -> int:
-        return len(text) if MISTAKE in text else self._stream.write(text)
+        return len(text) if CONFIG_ERROR_NAME in text else self._stream.write(text)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -73,7 +73,7 @@ def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
         raise ConfigError(f"{error.filename or data}: {error.strerror}") from None
 
 
-def out_of_reach(config: Config) -> Iterator[str]:
+def unreadable_certificates(config: Config) -> Iterator[str]:
     """Yield a warning for each certificate file that the current user cannot read."""
     for listener in config.listeners:
         tls = listener.tls

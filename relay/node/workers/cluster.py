@@ -77,7 +77,7 @@ class ClusterServer:
         if stores is None:
             return
         stores.slots.on_leader.append(lambda group: soon(self.look))
-        stores.tell_workers(telling.told, partial(work.tell_all, count, "missed", None), self._values)
+        stores.notify_workers(telling.told, partial(work.tell_all, count, "missed", None), self._values)
         sessions = stores.sessions
         sessions.on_lost.append(partial(work.tell_all, count, "lost"))
 

@@ -41,15 +41,15 @@ class ConnectionCountService(NodeService):
         self._changed.add(address)
         if not self._due:
             self._due = True
-            self._reactor.callLater(STEP_S, self._tell)
+            self._reactor.callLater(STEP_S, self._flush)
 
-    def _tell(self) -> None:
+    def _flush(self) -> None:
         self._due = False
         changed, self._changed = self._changed, set()
         counts = self._addresses.counts
-        self._say(self._workers, {address: counts.get(address, 0) for address in changed})
+        self._send_counts(self._workers, {address: counts.get(address, 0) for address in changed})
 
-    def _say(self, workers: list[int], counts: dict[str, int]) -> None:
+    def _send_counts(self, workers: list[int], counts: dict[str, int]) -> None:
         rows = list(counts.items())
         for at in range(0, max(len(rows), 1), ROWS_MAX):
             for worker in workers:
@@ -71,7 +71,7 @@ class ConnectionCountService(NodeService):
         self._add_up()
 
     def _back(self, worker: int) -> None:
-        self._say([worker], self._addresses.counts)
+        self._send_counts([worker], self._addresses.counts)
 
     def _add_up(self) -> None:
         self._addresses.elsewhere = sum(self._totals.values())

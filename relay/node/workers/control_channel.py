@@ -91,13 +91,13 @@ class ControlChannel:
         self,
         end: socket.socket,
         reactor: Any,
-        heard: Callable[[ControlMessage, list[int]], object],
+        on_message: Callable[[ControlMessage, list[int]], object],
         lost: Callable[[], object],
     ) -> None:
         end.setblocking(False)
         self._end = end
         self._reactor = reactor
-        self._heard = heard
+        self._on_message = on_message
         self._lost = lost
         reactor.addReader(self)
 
@@ -132,7 +132,7 @@ class ControlChannel:
         if found is None:
             self.close()
         else:
-            self._heard(*found)
+            self._on_message(*found)
 
     def connectionLost(self, reason: Any) -> None:
         """Close the socket when the reactor stops."""

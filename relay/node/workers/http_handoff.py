@@ -72,7 +72,7 @@ class HttpHandoff:
         self._entrance = entrance
         self._reactor = reactor
         self._folder = folder
-        self._seldom = LogThrottle(reactor, LINE_S)
+        self._log_throttle = LogThrottle(reactor, LINE_S)
 
     def configure(self) -> None:
         """Do nothing, because worker 0 applies the listener's configuration."""
@@ -118,7 +118,7 @@ class HttpHandoff:
 
     def _not_taken(self, passage: ClientEnd, failure: Failure) -> None:
         passage.end()
-        others = self._seldom.due(self._entrance.name)
+        others = self._log_throttle.due(self._entrance.name)
         if others is not None:
             log.warn(
                 "a connection to {listener} is closed, as worker 0 cannot be reached: {error}{others}",

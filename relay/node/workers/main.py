@@ -20,9 +20,9 @@ from relay.config import Config
 from relay.errors import ConfigError
 from relay.node.assembly import capabilities
 from relay.node.plugins import look_beside
-from relay.node.process.fd_limit import take_all
+from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, observer
-from relay.node.process.main import keep_what_is
+from relay.node.process.main import freeze_startup_objects
 from relay.node.process.malloc_trim import share_heaps
 from relay.node.process.reactor import choose_reactor
 from relay.node.service import TICK_S, NodeServices
@@ -34,7 +34,7 @@ from relay.util.monotonic_clock import make_steady
 
 log = Logger(namespace="relay.workers")
 
-SAID: Final = ("relay.protocols.listen", "relay.node.descriptors")
+QUIET_LOGGERS: Final = ("relay.protocols.listen", "relay.node.descriptors")
 
 
 class WorkerProcess:
@@ -55,7 +55,7 @@ class WorkerProcess:
         self._draining = False
         self._ready = False
         self._config = config
-        self._line = ControlChannel(end, reactor, self._heard, self._alone)
+        self._channel = ControlChannel(end, reactor, self._message_received, self._primary_lost)
         # Start without listeners. Connections wait in the kernel until this worker has the shared state.
         config = msgspec.structs.replace(config, listeners=())
         self.parts = NodeServices(config, reactor, capabilities(config, place), place=place, levels=levels)
@@ -75,12 +75,12 @@ class WorkerProcess:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: self._reactor.callFromThread(self._drain))
         self.parts[SharedStateService].ready.addCallback(self._serve)
-        keep_what_is()
+        freeze_startup_objects()
 
     def _serve(self, _: None) -> None:
         self._ready = True
         self._configure()
-        self._line.send(ControlMessage("up"))
+        self._channel.send(ControlMessage("up"))
 
     def _configure(self) -> None:
         try:
@@ -89,7 +89,7 @@ class WorkerProcess:
             log.error("worker {number} keeps the old configuration: {error}",
                       number=self._place.number, error=str(error))  # fmt: skip
 
-    def _heard(self, note: ControlMessage, files: list[int]) -> None:
+    def _message_received(self, note: ControlMessage, files: list[int]) -> None:
         if note.what == "drain":
             self._drain()
         elif note.what == "reopen":
@@ -105,7 +105,7 @@ class WorkerProcess:
         self._draining = True
         self.parts.drain().addBoth(lambda _: self._stop())
 
-    def _alone(self) -> None:
+    def _primary_lost(self) -> None:
         """Stop, because worker 0 has exited and this worker depends on it."""
         self._stop()
 
@@ -122,7 +122,7 @@ def taken(note: ControlMessage, files: list[int], sockets: SharedSockets) -> Con
     config = read(files[0])
     sockets.listeners = config.listeners
     # Suppress the informational messages that worker 0 has already logged.
-    levels = dict.fromkeys(SAID, "warn") | config.log.levels
+    levels = dict.fromkeys(QUIET_LOGGERS, "warn") | config.log.levels
     return msgspec.structs.replace(
         config,
         log=msgspec.structs.replace(config.log, levels=levels, file=note.logfile),
@@ -149,7 +149,7 @@ def main() -> None:
     writer = observer(config.log, levels)
     globalLogBeginner.beginLoggingTo([writer])
     make_steady(reactor)
-    take_all(0)
+    raise_fd_limit(0)
     share_heaps()
     look_beside(note.path)
     place = WorkerIdentity(

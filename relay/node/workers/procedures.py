@@ -28,9 +28,9 @@ from relay.node.cluster.app_config import AppConfig
 from relay.wire import kinds
 from relay.wire.message import Message
 
-Asked = tuple[int, str, bytes, int, str, str, Permit]
+ForwardedCall = tuple[int, str, bytes, int, str, str, Permit]
 """A forwarded call: its ID, name, body and codec, and the caller's realm, user and permissions."""
-Said = tuple[bytes, int]
+ReplyBody = tuple[bytes, int]
 
 
 @implementer(ILocalProvider)
@@ -45,7 +45,7 @@ class ProcedureProxy:
         for kind in (KeyValueProcedures, ClusterProcedures, AppConfig):
             found = routes_of(object.__new__(kind), "", True)  # for the names only
             hub.provide({name: self for each in found for name in each.names})
-        work.take("raft goes on", tuple[int, Said], self._more)
+        work.take("raft goes on", tuple[int, ReplyBody], self._more)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to worker 0 and pass its replies to ``answer``."""
@@ -53,22 +53,22 @@ class ProcedureProxy:
         self._open[number] = answer
         answer.on_cancel = partial(self._work.tell, 0, "raft no more", number)
 
-        def done(said: Said | None, error: errors.RelayError | None) -> None:
-            self._say(self._open.pop(number), error or said, False)
+        def done(said: ReplyBody | None, error: errors.RelayError | None) -> None:
+            self._reply(self._open.pop(number), error or said, False)
 
         who = session.realm.name, session.user, session.identity.permissions.permit
-        self._work.ask(0, "raft", (number, message.name, message.body, message.codec, *who), Said, done)
+        self._work.ask(0, "raft", (number, message.name, message.body, message.codec, *who), ReplyBody, done)
 
     def push(self, session: Session, message: Message) -> None:
         """Raise ``NoProvider``, because these procedures accept calls only."""
         raise errors.NoProvider(f"{message.name} accepts no pushes", temporary=False)
 
-    def _more(self, worker: int, told: tuple[int, Said], answer: Answer) -> None:
+    def _more(self, worker: int, told: tuple[int, ReplyBody], answer: Answer) -> None:
         if told[0] in self._open:
-            self._say(self._open[told[0]], told[1], True)
+            self._reply(self._open[told[0]], told[1], True)
 
     @staticmethod
-    def _say(answer: IResponder, said: Said | errors.RelayError | None, more: bool) -> None:
+    def _reply(answer: IResponder, said: ReplyBody | errors.RelayError | None, more: bool) -> None:
         try:
             if isinstance(said, tuple):
                 answer.reply(*said, more)
@@ -79,10 +79,10 @@ class ProcedureProxy:
 
 
 @implementer(IResponder)
-class _Back:
+class _RemoteResponder:
     """Sends the replies to a forwarded call back to the secondary worker."""
 
-    def __init__(self, more: Callable[[Said], object], end: Answer) -> None:
+    def __init__(self, more: Callable[[ReplyBody], object], end: Answer) -> None:
         self.done = False
         self.on_cancel: Callable[[], None] | None = None
         self._more = more
@@ -112,8 +112,8 @@ class ProcedureServer:
     def __init__(self, hub: Hub, work: InternalRpc) -> None:
         self._hub = hub
         self._work = work
-        self._open: dict[tuple[int, int], _Back] = {}
-        work.take("raft", Asked, self._asked)
+        self._open: dict[tuple[int, int], _RemoteResponder] = {}
+        work.take("raft", ForwardedCall, self._handle_call)
         work.take("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
     def lost(self, worker: int) -> None:
@@ -125,18 +125,18 @@ class ProcedureServer:
         if key in self._open:
             self._open[key].cancel()
 
-    def _asked(self, worker: int, asked: Asked, answer: Answer) -> None:
+    def _handle_call(self, worker: int, asked: ForwardedCall, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = asked
         door = self._hub.doors[name.partition(".")[0]]
         assert isinstance(door, SystemProcedureGuard)
         if door.closed:
             raise errors.Unavailable(door.closed)
 
-        def end(said: Said | None, error: errors.RelayError | None) -> None:
+        def end(said: ReplyBody | None, error: errors.RelayError | None) -> None:
             del self._open[worker, number]
             answer(said, error)
 
-        back = _Back(lambda said: self._work.tell(worker, "raft goes on", (number, said)), end)
+        back = _RemoteResponder(lambda said: self._work.tell(worker, "raft goes on", (number, said)), end)
         self._open[worker, number] = back
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
         caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from relay.node.workers.cluster import RemoteQueues
 
 HISTORIES: Final = ("memory", "durable")
-AGAIN_S: Final = 0.1
+RETRY_S: Final = 0.1
 SETTLE_S: Final = 2.0
 NUMBER_BITS: Final = 62
 
@@ -218,17 +218,17 @@ class SharedStateService(NodeService):
         """Let a worker start only after worker 0, which may be waiting for its cluster and for revoked tokens."""
         meeting = self._exchange.delivery.meeting
         if meeting.over:
-            self._tell_values(worker, None, answer)
+            self._send_values(worker, None, answer)
         else:
-            meeting.after(partial(self._tell_values, worker, None, answer))
+            meeting.after(partial(self._send_values, worker, None, answer))
 
-    def _tell_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
+    def _send_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
         """Send all last values to ``worker``, one batch per reactor iteration."""
         if left is None:
             left = list(self._core.router.last_values.records())
         self._work.tell(worker, "values", left[:STEP])
         if len(left) > STEP:
-            self._core.hub.clock.callLater(0, self._tell_values, worker, left[STEP:], answer)
+            self._core.hub.clock.callLater(0, self._send_values, worker, left[STEP:], answer)
         else:
             answer(None, None)
 
@@ -270,7 +270,7 @@ class SharedStateService(NodeService):
             if error is None:
                 self.ready.callback(None)
             else:
-                self._core.hub.wheel.after(AGAIN_S, self._begin)  # the link was lost before all values arrived
+                self._core.hub.wheel.after(RETRY_S, self._begin)  # the link was lost before all values arrived
 
         self._work.ask(0, "values", None, None, told)
 

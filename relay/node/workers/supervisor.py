@@ -25,26 +25,26 @@ from relay.util.backoff import Backoff
 log = Logger(namespace="relay.workers")
 
 LIVED_S: Final = 5.0
-AGAIN_S: Final = 1.0
-AGAIN_S_MAX: Final = 10.0
+RESTART_S: Final = 1.0
+RESTART_S_MAX: Final = 10.0
 STOP_S: Final = 15.0
 """How long to wait for a worker to exit before killing it. This is longer than disconnecting clients takes."""
 HANDED_OVER_S: Final = 5.0
 """A worker is also never killed until this long after its deadline for migrating sessions to other nodes."""
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 
 
 class Worker:
     """Supervises one secondary worker process."""
 
-    def __init__(self, number: int, crew: WorkerSupervisor) -> None:
+    def __init__(self, number: int, supervisor: WorkerSupervisor) -> None:
         self.number = number
         self.up = False
         self.process: subprocess.Popen[bytes] | None = None
-        self._crew = crew
-        self._line: ControlChannel | None = None
+        self._supervisor = supervisor
+        self._channel: ControlChannel | None = None
         self._began = 0.0
-        self._backoff = Backoff(AGAIN_S, AGAIN_S_MAX)
+        self._backoff = Backoff(RESTART_S, RESTART_S_MAX)
         self._call: IDelayedCall | None = None
 
     def start(self) -> None:
@@ -58,11 +58,11 @@ class Worker:
                 "worker {number} cannot be started; retrying in {wait_s:g} s: {error}",
                 number=self.number, wait_s=wait_s, error=str(error),
             )  # fmt: skip
-            self._call = self._crew.reactor.callLater(wait_s, self.start)
+            self._call = self._supervisor.reactor.callLater(wait_s, self.start)
 
     def _run(self) -> None:
-        crew = self._crew
-        self._began = crew.reactor.seconds()
+        supervisor = self._supervisor
+        self._began = supervisor.reactor.seconds()
         own, theirs = pair()
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(each or os.getcwd() for each in sys.path)}
         try:
@@ -75,35 +75,35 @@ class Worker:
             raise
         finally:
             theirs.close()
-        self._line = ControlChannel(own, crew.reactor, self._heard, self._lost)
-        self.configure(crew.config)
+        self._channel = ControlChannel(own, supervisor.reactor, self._message_received, self._lost)
+        self.configure(supervisor.config)
 
     def configure(self, config: Config) -> None:
         """Send the worker its configuration and sockets."""
-        if self._line is None:
+        if self._channel is None:
             return
-        crew = self._crew
+        supervisor = self._supervisor
         try:
-            sockets = crew.place.sockets.of(self.number, config.listeners)
+            sockets = supervisor.place.sockets.of(self.number, config.listeners)
             file = written(config)
         except (ConfigError, OSError) as error:
             log.error("worker {number} cannot listen: {error}", number=self.number, error=str(error))
-            self._line.close()  # it is started again later
+            self._channel.close()  # it is started again later
             return
-        place = crew.place
+        place = supervisor.place
         note = ControlMessage(
             "configure", self.number, place.count, place.folder, place.start, place.path, place.logfile, tuple(sockets),
             node=place.node,
         )  # fmt: skip
         try:
-            self._line.send(note, [file, *(each.fileno() for each in sockets.values())])
+            self._channel.send(note, [file, *(each.fileno() for each in sockets.values())])
         finally:
             os.close(file)
 
     def tell(self, what: str) -> None:
         """Send a control message that has no arguments."""
-        if self._line is not None:
-            self._line.send(ControlMessage(what))
+        if self._channel is not None:
+            self._channel.send(ControlMessage(what))
 
     def give_up(self) -> None:
         """Cancel a scheduled restart."""
@@ -111,35 +111,35 @@ class Worker:
             self._call.cancel()
             self._call = None
 
-    def _heard(self, note: ControlMessage, files: list[int]) -> None:
+    def _message_received(self, note: ControlMessage, files: list[int]) -> None:
         if note.what == "up":
             self.up = True
-            self._crew.came()
+            self._supervisor.came()
         else:
             log.error("worker {number} cannot start: {error}", number=self.number, error=note.text)
 
     def _lost(self) -> None:
         """Kill and restart the worker after its control channel has closed."""
-        self._line = None
+        self._channel = None
         self.up = False
-        process, crew = self.process, self._crew
-        if process is None or crew.stopping:
+        process, supervisor = self.process, self._supervisor
+        if process is None or supervisor.stopping:
             return
         process.kill()
         status = process.wait()
         self.process = None
-        if crew.reactor.seconds() - self._began >= LIVED_S:
+        if supervisor.reactor.seconds() - self._began >= LIVED_S:
             self._backoff.reset()
             wait_s = 0.0
         else:
             wait_s = self._backoff.next_s()
-            crew.place.sockets.give_up(self.number)
+            supervisor.place.sockets.give_up(self.number)
         log.error(
             "worker {number} ended ({how}); its clients reconnect, and it starts again{later}",
             number=self.number, how=f"signal {-status}" if status < 0 else f"status {status}",
             later=f" in {wait_s:g} s" if wait_s else "",
         )  # fmt: skip
-        self._call = crew.reactor.callLater(wait_s, self.start)
+        self._call = supervisor.reactor.callLater(wait_s, self.start)
 
 
 class WorkerSupervisor(NodeService):
@@ -201,7 +201,7 @@ class WorkerSupervisor(NodeService):
         def look() -> None:
             left = [each for each in running if each.poll() is None]
             if left and self.reactor.seconds() < until:
-                self.reactor.callLater(LOOK_S, look)
+                self.reactor.callLater(POLL_S, look)
                 return
             for each in left:
                 each.kill()

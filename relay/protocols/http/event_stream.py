@@ -181,23 +181,23 @@ class EventStreamProtocol(HttpStreamProtocol):
     def __init__(
         self,
         setting: ListenerSettings,
-        wish: EventStreamRequest,
+        request: EventStreamRequest,
         token: str,
         identity: Identity | None,
         start: bytes,
         refusal: Refusal,
     ) -> None:
         super().__init__(setting)
-        self._wish = wish
+        self._request = request
         self._token = token
         self.identity = identity
         self._start = start
         self.refusal = refusal
-        self._form = FORMS[wish.format != EVENTS]
-        self.beat = self._form.beat if wish.format != POLL else b""
+        self._form = FORMS[request.format != EVENTS]
+        self.beat = self._form.beat if request.format != POLL else b""
         self._places = {
             name: "" if since is None else f"{since.offset}-{since.epoch}"
-            for name, since in zip(wish.channels, wish.since, strict=True)
+            for name, since in zip(request.channels, request.since, strict=True)
         }
         self._held: list[bytes] | None = []
         self.error: errors.RelayError | None = None
@@ -205,11 +205,11 @@ class EventStreamProtocol(HttpStreamProtocol):
 
     def receive(self, data: bytes) -> Iterator[Message]:
         """Yield the hello, subscriptions and ping that the request stands for. This is called once."""
-        wish = self._wish
+        request = self._request
         yield write(kinds.HELLO, Login(token=self._token, client="http"))
-        for seq, (name, since) in enumerate(zip(wish.channels, wish.since, strict=True), 1):
-            last = 0 if since is not None or names.is_pattern(name) else wish.last
-            options = SubscribeOptions(since=since, last=last, retained=wish.retained and since is None)
+        for seq, (name, since) in enumerate(zip(request.channels, request.since, strict=True), 1):
+            last = 0 if since is not None or names.is_pattern(name) else request.last
+            options = SubscribeOptions(since=since, last=last, retained=request.retained and since is None)
             yield write(kinds.SUBSCRIBE, options, seq, name)
         yield Message(kinds.PING, seq=1)
 
@@ -235,7 +235,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         elif kind == kinds.REPLY:
             self._joined(message)
         elif kind == kinds.ERROR and message.seq:
-            self._refused(self._wish.channels[message.seq - 1], error_of(message))
+            self._refused(self._request.channels[message.seq - 1], error_of(message))
         elif kind == kinds.UNSUBSCRIBE:
             self._refused(message.name, error_of(message))
         elif kind == kinds.GOODBYE:
@@ -271,10 +271,10 @@ class EventStreamProtocol(HttpStreamProtocol):
     def _joined(self, message: Message) -> None:
         """Record the position from a subscribe reply, and report a gap if recovery failed."""
         at = message.seq - 1
-        name = self._wish.channels[at]
+        name = self._request.channels[at]
         reply = read(message, Subscribed)
         self._places[name] = "" if reply.offset is None else f"{reply.offset}-{reply.epoch}"
-        if reply.recovered is False and self._wish.since[at] is not None:
+        if reply.recovered is False and self._request.since[at] is not None:
             self._notice("gap", channel=name)
 
     def _begin(self) -> None:
@@ -289,7 +289,7 @@ class EventStreamProtocol(HttpStreamProtocol):
             held.insert(0, self._start + self._form.begin(self.place))
         if held:
             self.line.write(b"".join(held))
-        for name in self._wish.channels:
+        for name in self._request.channels:
             if not names.is_pattern(name):
                 self.ready[name] = self._form.number  # events with a history position still go through ``send``
 

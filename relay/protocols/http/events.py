@@ -35,7 +35,7 @@ from relay.protocols.http.event_stream import (
     EventStreamRequest,
     Refusal,
 )
-from relay.protocols.http.streaming import arrival_of, carried_on, gathered, head, preflight, shared
+from relay.protocols.http.streaming import arrival_of, head, long_poll, preflight, shared, streaming_response
 from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX, Position
 
 PATH: Final = "/events"
@@ -75,11 +75,11 @@ class EventsEndpoint:
 
     async def _served(self, request: Request, headers: Headers) -> Response:
         entrance = arrival_of(request).entrance
-        wish = wish_of(request, entrance.listener.http.event_channels_max, entrance.listener.http.poll_s_max)
+        options = parse_request(request, entrance.listener.http.event_channels_max, entrance.listener.http.poll_s_max)
         found = self._identify(request)
         who = found if isinstance(found, Identity | str) else await found
         token, identity = (who, None) if isinstance(who, str) else ("", who)
-        content_type = FORMS[wish.format != EVENTS].content_type
+        content_type = FORMS[options.format != EVENTS].content_type
         if request.method == "HEAD":
             return Response(headers=[(b"Content-Type", content_type), NO_STORE, *headers])
 
@@ -88,15 +88,15 @@ class EventsEndpoint:
             response.headers = [*response.headers, *headers]
             return response
 
-        start = b"" if wish.format == POLL else head(content_type, headers)
-        machine = EventStreamProtocol(entrance, wish, token, identity, start, refusal)
-        return carried_on(request, machine) if start else await self._poll(request, machine, wish, headers)
+        start = b"" if options.format == POLL else head(content_type, headers)
+        machine = EventStreamProtocol(entrance, options, token, identity, start, refusal)
+        return streaming_response(request, machine) if start else await self._poll(request, machine, options, headers)
 
     async def _poll(
-        self, request: Request, machine: EventStreamProtocol, wish: EventStreamRequest, headers: Headers
+        self, request: Request, machine: EventStreamProtocol, options: EventStreamRequest, headers: Headers
     ) -> Response:
         """Answer a long poll with the available events and the position from which to continue."""
-        lines = await gathered(request, machine, wish.wait_s)
+        lines = await long_poll(request, machine, options.wait_s)
         error = machine.refused or machine.error
         if error is not None and not lines:
             return machine.refusal(error)
@@ -104,7 +104,7 @@ class EventsEndpoint:
         return Response(body, headers=[JSON, NO_STORE, *headers])
 
 
-def wish_of(request: Request, channels_max: int, wait_s_max: float) -> EventStreamRequest:
+def parse_request(request: Request, channels_max: int, wait_s_max: float) -> EventStreamRequest:
     """Parse the request's query. Raise an ``HttpError`` that names any invalid parameter."""
     try:
         pairs = parse_qsl(request.query, keep_blank_values=True, errors="strict", max_num_fields=FIELDS_MAX)
@@ -112,28 +112,28 @@ def wish_of(request: Request, channels_max: int, wait_s_max: float) -> EventStre
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
     channels = tuple(dict.fromkeys(value for name, value in pairs if name == "channel"))
     others = [(name, value) for name, value in pairs if name != "channel"]
-    said = dict(others)
-    for name in said:
+    params = dict(others)
+    for name in params:
         if name not in FIELDS:
             close = difflib.get_close_matches(name, FIELDS, 1)
-            raise _mistake(f"{name} is not a known parameter; " + (f"did you mean {close[0]}?" if close else _fields()))
-    if len(said) < len(others):
-        raise _mistake("only channel may be given more than once")
+            raise _invalid(f"{name} is not a known parameter; " + (f"did you mean {close[0]}?" if close else _fields()))
+    if len(params) < len(others):
+        raise _invalid("only channel may be given more than once")
     if not channels:
-        raise _mistake("channel is required: /events?channel=news, or a pattern: /events?channel=room.*")
+        raise _invalid("channel is required: /events?channel=news, or a pattern: /events?channel=room.*")
     if len(channels) > channels_max:
-        raise _mistake(f"at most {channels_max} channels in one request (http.event_channels_max)")
-    form = said.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
+        raise _invalid(f"at most {channels_max} channels in one request (http.event_channels_max)")
+    form = params.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
     if form not in (EVENTS, LINES, POLL):
-        raise _mistake(f"format must be events, lines or poll, not {form!r}")
-    last_id = request.all(LAST_ID).decode("latin-1") or said.get("since", "")
-    retained = said.get("retained", "0").lower()
+        raise _invalid(f"format must be events, lines or poll, not {form!r}")
+    last_id = request.all(LAST_ID).decode("latin-1") or params.get("since", "")
+    retained = params.get("retained", "0").lower()
     if retained not in (*TRUE, *FALSE):
-        raise _mistake(f"retained must be true or false, not {retained!r}")
+        raise _invalid(f"retained must be true or false, not {retained!r}")
     return EventStreamRequest(
-        channels=channels, since=places(last_id, len(channels)), last=int(_number("last", said.get("last", "0"))),
+        channels=channels, since=places(last_id, len(channels)), last=int(_number("last", params.get("last", "0"))),
         retained=retained in TRUE, format=form,
-        wait_s=min(_number("wait_s", said.get("wait_s", str(wait_s_max))), wait_s_max),
+        wait_s=min(_number("wait_s", params.get("wait_s", str(wait_s_max))), wait_s_max),
     )  # fmt: skip
 
 
@@ -147,9 +147,9 @@ def places(last_id: str, count: int) -> tuple[Position | None, ...]:
         elif offset.isdecimal() and dash and len(offset) < 17 and int(offset) <= WHOLE_MAX and len(epoch) <= EPOCH_MAX:
             found.append(Position(int(offset), epoch))
         else:
-            raise _mistake(f"{word!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
+            raise _invalid(f"{word!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
     if len(found) > count:
-        raise _mistake("the id of the last event has more channels than the request: request the same channels")
+        raise _invalid("the id of the last event has more channels than the request: request the same channels")
     return (*found, *[None] * (count - len(found)))
 
 
@@ -159,7 +159,7 @@ def _number(name: str, text: str) -> float:
     except ValueError:
         number = -1.0
     if not 0 <= number <= WHOLE_MAX:
-        raise _mistake(f"{name} must be a non-negative number, not {text!r}")
+        raise _invalid(f"{name} must be a non-negative number, not {text!r}")
     return number
 
 
@@ -167,5 +167,5 @@ def _fields() -> str:
     return f"expected one of {', '.join(FIELDS)}"
 
 
-def _mistake(sentence: str) -> HttpError:
+def _invalid(sentence: str) -> HttpError:
     return HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, sentence)

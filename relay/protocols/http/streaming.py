@@ -4,8 +4,8 @@ The request, and any follow-up requests, are the connection's input, and the res
 is therefore limited, throttled, monitored and shown to operators like any other. The response has no length and ends
 when the connection closes, which also works with HTTP/1.0 clients and proxies.
 
-``carried_on`` starts a streaming response. ``gathered`` implements long polling, which buffers the output and leaves
-the connection with HTTP. ``upgraded`` turns a request that a route has checked into a WebSocket.
+``streaming_response`` starts a streaming response. ``long_poll`` implements long polling, which buffers the output and
+leaves the connection with HTTP. ``upgraded`` turns a request that a route has checked into a WebSocket.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def arrival_of(request: Request) -> PendingConnection:
     return client.arrival
 
 
-def carried_on(request: Request, machine: HttpStreamProtocol, data: bytes = b"") -> Response:
+def streaming_response(request: Request, machine: HttpStreamProtocol, data: bytes = b"") -> Response:
     """Stream ``machine``'s output as the response, with ``data`` as its first input. May raise ``HttpError``."""
     arrival = arrival_of(request)
     denial = located(arrival, request.headers)
@@ -220,7 +220,7 @@ class BufferingTransport:
         """Do nothing, because there is no input."""
 
 
-async def gathered(request: Request, machine: HttpStreamProtocol, wait_s: float) -> bytes:
+async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float) -> bytes:
     """Long-poll: return the output of the first reactor iteration in which ``machine`` writes.
 
     Returns:

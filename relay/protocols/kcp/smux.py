@@ -150,13 +150,22 @@ class SmuxTransport:
     """The transport for one smux stream."""
 
     __slots__ = (
-        "_carrier", "_closing", "_ended", "_held", "_paused", "_producer", "_reasons", "_sid", "nodelay", "protocol",
+        "_closing",
+        "_ended",
+        "_held",
+        "_paused",
+        "_producer",
+        "_reasons",
+        "_session",
+        "_sid",
+        "nodelay",
+        "protocol",
     )  # fmt: skip
 
     def __init__(self, carrier: SmuxSession, sid: int, protocol: IProtocol) -> None:
         self.protocol: IProtocol | None = protocol
         self.nodelay = carrier.transport.nodelay
-        self._carrier = carrier
+        self._session = carrier
         self._sid = sid
         self._producer: Any = None
         self._reasons: frozenset[str] = frozenset()  # why the producer is paused
@@ -175,7 +184,7 @@ class SmuxTransport:
             self._take(data)
 
     def _take(self, data: bytes) -> None:
-        self._carrier.machine.consumed(self._sid, len(data))
+        self._session.machine.consumed(self._sid, len(data))
         if self.protocol is not None:
             self.protocol.dataReceived(data)
 
@@ -184,14 +193,14 @@ class SmuxTransport:
         if self._held:
             self._ended = True  # deliver the buffered data first
             return
-        self._carrier.machine.finish(self._sid)
+        self._session.machine.finish(self._sid)
         self.lost(DONE)
 
     def writable(self) -> None:
         """Resume writing now that the stream's window has opened."""
         self._pause("window", False)
         if self._closing:
-            self._carrier.machine.finish(self._sid)
+            self._session.machine.finish(self._sid)
 
     def pause(self, yes: bool) -> None:
         """Apply or release the KCP session's backpressure."""
@@ -202,7 +211,7 @@ class SmuxTransport:
         protocol, self.protocol = self.protocol, None
         if protocol is None:
             return
-        carrier = self._carrier
+        carrier = self._session
         carrier.streams.pop(self._sid, None)
         held, self._held = self._held, deque()
         carrier.machine.consumed(self._sid, sum(map(len, held)))
@@ -230,16 +239,16 @@ class SmuxTransport:
         """Send as much as the window allows, and queue the rest."""
         if self.protocol is None or self._closing:
             return
-        waiting = self._carrier.machine.send(self._sid, data)
-        self._carrier.flush()
+        waiting = self._session.machine.send(self._sid, data)
+        self._session.flush()
         if waiting > STREAM_WAITING_BYTES_MAX:
             self._pause("window", True)
 
     def loseWriteConnection(self) -> None:
         """Send FIN after the queued data."""
         self._closing = True
-        self._carrier.machine.finish(self._sid)
-        self._carrier.flush()
+        self._session.machine.finish(self._sid)
+        self._session.flush()
 
     def loseConnection(self) -> None:
         """Send FIN. The stream ends when the peer closes it too, or on ``abortConnection``."""
@@ -248,14 +257,14 @@ class SmuxTransport:
     def abortConnection(self) -> None:
         """Reset the stream after the current call returns."""
         self._closing = True
-        session = self._carrier.transport
+        session = self._session.transport
         if session is not None:
             session.soon(self._abort)
 
     def _abort(self) -> None:
-        self._carrier.machine.reset(self._sid)
+        self._session.machine.reset(self._sid)
         self.lost(ABORTED)
-        self._carrier.flush()
+        self._session.flush()
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Register a producer, to be paused while the stream or the session is full."""
@@ -272,7 +281,7 @@ class SmuxTransport:
         """Resume delivery, starting with the buffered data."""
         if self._paused:
             self._paused = False
-            session = self._carrier.transport
+            session = self._session.transport
             if session is not None:
                 session.soon(self._resume)
 
@@ -281,10 +290,10 @@ class SmuxTransport:
             self._take(self._held.popleft())
         if self._ended and not self._held:
             self.ended()
-        self._carrier.held()
-        self._carrier.flush()
+        self._session.held()
+        self._session.flush()
 
     def getPeer(self) -> IAddress:
         """Return the address from which the KCP session was opened."""
-        peer: IAddress = self._carrier.transport.getPeer()
+        peer: IAddress = self._session.transport.getPeer()
         return peer

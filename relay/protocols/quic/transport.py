@@ -113,7 +113,7 @@ class QuicTransport(DatagramTransport):
         self.link.connection.slim()
         self._port.confirmed(self, resumed, early)
         if not self._paused and not self.link.connection.over:
-            self._go_on()
+            self._resume()
 
     def ended(self, reason: str, clean: bool) -> None:
         """Handle the end of the QUIC connection."""
@@ -179,11 +179,11 @@ class QuicTransport(DatagramTransport):
     def resumeProducing(self) -> None:
         """Resume delivery, starting with the buffered data."""
         if self._paused and self.protocol is not None:
-            self._port.soon(self._go_on)
+            self._port.soon(self._resume)
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._paused = False
         if self.opening:
             return

@@ -40,7 +40,7 @@ class CableApi:
     """Runs Cable's API methods on behalf of one caller. Every method may raise ``RelayError``."""
 
     def __init__(self, desk: AdminDispatcher, caller: Caller) -> None:
-        self._desk = desk
+        self._dispatcher = desk
         self._caller = caller
 
     async def is_online(self, user: str) -> bool:
@@ -114,7 +114,7 @@ class CableApi:
             request: Asked = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(str(error)) from None
-        reply: Answer = await self._desk.carry_out(operation, request, self._caller)
+        reply: Answer = await self._dispatcher.carry_out(operation, request, self._caller)
         return reply
 
 
@@ -199,15 +199,15 @@ async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Requ
     if caller.source == THIS_MACHINE and not browser_would_tell(request):
         raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
     try:
-        said = await _answer(CableApi(desk, caller), request, data)
+        result = await _answer(CableApi(desk, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
     except errors.RelayError as error:
         problem = problems.problem_of(error)
         raise HttpError(HTTPStatus.BAD_REQUEST if problem.status == 422 else problem.status, str(error)) from None
-    if said is None:
+    if result is None:
         return Response(b"ok", headers=[TEXT, NO_STORE])
-    return Response(msgspec.json.encode(said), headers=[JSON, NO_STORE])
+    return Response(msgspec.json.encode(result), headers=[JSON, NO_STORE])
 
 
 def routes(

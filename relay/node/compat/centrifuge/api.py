@@ -42,7 +42,7 @@ STATUSES: Final = {102: 404, 104: 404, codes.UNRECOVERABLE: 416, codes.INTERNAL:
 REASON_MAX: Final = 100
 """The maximum length of a disconnect reason, in characters."""
 
-MISTAKES: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The exceptions raised for a malformed request body."""
 
 Json = dict[str, Any]
@@ -103,7 +103,7 @@ class CentrifugoMethods:
     """Translates each Centrifugo API method into admin operations."""
 
     def __init__(self, desk: AdminDispatcher, wall: Callable[[], float]) -> None:
-        self._desk = desk
+        self._dispatcher = desk
         self._wall = wall
 
     async def carry_out(self, method: str, data: bytes, caller: Caller) -> Json:
@@ -114,7 +114,7 @@ class CentrifugoMethods:
             return {"result": await METHODS[method](self, _wanted(data or b"{}"), caller)}
         except ApiError as fault:
             return {"error": codes.error(fault.code, str(fault))}
-        except MISTAKES as error:
+        except DECODE_ERRORS as error:
             return {"error": codes.error(codes.BAD_REQUEST, f"{method}: {error}")}
         except errors.RelayError as error:
             return {"error": _error(errors.number_of(error), str(error))}
@@ -122,19 +122,19 @@ class CentrifugoMethods:
     # --- messages ---------------------------------------------------------------------------------------------------
 
     async def _publish(self, wanted: ApiParams, caller: Caller) -> Json:
-        reply = await self._desk.carry_out(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
+        reply = await self._dispatcher.carry_out(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
         return _place(reply)
 
     async def _broadcast(self, wanted: ApiParams, caller: Caller) -> Json:
         """Publish to several channels and return the outcome for each."""
         steps = tuple(messages.Step(publish=_publication(wanted, each)) for each in wanted.channels)
-        found = await self._desk.carry_out(messages.BATCH, messages.Batch(steps=steps), caller)
+        found = await self._dispatcher.carry_out(messages.BATCH, messages.Batch(steps=steps), caller)
         return {"responses": [_stepped(each) for each in found.replies]}
 
     async def _rpc(self, wanted: ApiParams, caller: Caller) -> Json:
         data = b"" if wanted.params is UNSET else bytes(wanted.params)
         call = messages.Call(name=name_of(wanted.method), data=data, codec="json" if data else "raw")
-        answer = await self._desk.carry_out(messages.CALL, call, caller)
+        answer = await self._dispatcher.carry_out(messages.CALL, call, caller)
         return {"data": _value(answer)}
 
     # --- channels ---------------------------------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class CentrifugoMethods:
 
     async def _members(self, wanted: ApiParams, caller: Caller) -> channels.MembersShown:
         asked = channels.AskPresence(channel=_channel(wanted.channel))
-        return await self._desk.carry_out(channels.PRESENCE, asked, caller)
+        return await self._dispatcher.carry_out(channels.PRESENCE, asked, caller)
 
     async def _history(self, wanted: ApiParams, caller: Caller) -> Json:
         since = wanted.since or StreamPosition()
@@ -158,14 +158,14 @@ class CentrifugoMethods:
             channel=_channel(wanted.channel), limit=limit, backwards=wanted.reverse,
             after=0 if wanted.reverse else since.offset, before=since.offset if wanted.reverse else 0,
         )  # fmt: skip
-        found = await self._desk.carry_out(channels.HISTORY, asked, caller)
+        found = await self._dispatcher.carry_out(channels.HISTORY, asked, caller)
         if since.epoch and since.epoch != found.epoch:
             raise ApiError(codes.UNRECOVERABLE)
         return {"publications": list(map(_shown, found.messages)), "offset": found.last, "epoch": found.epoch}
 
     async def _history_remove(self, wanted: ApiParams, caller: Caller) -> Json:
         asked = channels.PurgeHistory(channel=_channel(wanted.channel))
-        await self._desk.carry_out(channels.PURGE, asked, caller)
+        await self._dispatcher.carry_out(channels.PURGE, asked, caller)
         return {}
 
     async def _channels(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -174,7 +174,7 @@ class CentrifugoMethods:
         after = ""
         while True:
             asked = channels.ListChannels(limit=PAGE_MAX, after=after)
-            page = await self._desk.carry_out(channels.LIST_CHANNELS, asked, caller)
+            page = await self._dispatcher.carry_out(channels.LIST_CHANNELS, asked, caller)
             for each in page.channels:
                 name = channel_of(each.channel)
                 if not wanted.pattern or fnmatchcase(name, wanted.pattern):
@@ -189,16 +189,16 @@ class CentrifugoMethods:
 
     async def _subscribe(self, wanted: ApiParams, caller: Caller) -> Json:
         asked = channels.Subscribe(channel=_channel(wanted.channel), user=_user(wanted))
-        await self._desk.carry_out(channels.SUBSCRIBE, asked, caller)
+        await self._dispatcher.carry_out(channels.SUBSCRIBE, asked, caller)
         return {}
 
     async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
         """Unsubscribe a user, whether the server or the client created the subscription."""
         name, user = _channel(wanted.channel), _user(wanted)
         if not wanted.client:
-            await self._desk.carry_out(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
+            await self._dispatcher.carry_out(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
         asked = channels.Remove(channel=name, user=user, session=wanted.client)
-        await self._desk.carry_out(channels.REMOVE, asked, caller)
+        await self._dispatcher.carry_out(channels.REMOVE, asked, caller)
         return {}
 
     async def _disconnect(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -209,7 +209,7 @@ class CentrifugoMethods:
         after = ""
         while True:
             asked = sessions.ListSessions(user=_user(wanted), session=wanted.client, limit=PAGE_MAX, after=after)
-            page = await self._desk.carry_out(sessions.LIST_SESSIONS, asked, caller)
+            page = await self._dispatcher.carry_out(sessions.LIST_SESSIONS, asked, caller)
             for each in page.sessions:
                 if each.session not in wanted.whitelist:
                     await self._end(wanted, each.session, caller)
@@ -221,20 +221,20 @@ class CentrifugoMethods:
         """Close one of the user's sessions, or all of them if ``session`` is empty."""
         said = wanted.disconnect or Disconnect()
         end = sessions.EndSessions(user=_user(wanted), session=session, text=said.reason[:REASON_MAX], code=said.code)
-        await self._desk.carry_out(sessions.END_SESSIONS, end, caller)
+        await self._dispatcher.carry_out(sessions.END_SESSIONS, end, caller)
 
     async def _refresh(self, wanted: ApiParams, caller: Caller) -> Json:
         """Require a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
         if wanted.expired or wanted.expire_at:
             asked = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
-            await self._desk.carry_out(sessions.REFRESH_SESSIONS, asked, caller)
+            await self._dispatcher.carry_out(sessions.REFRESH_SESSIONS, asked, caller)
         return {}
 
     # --- the node ---------------------------------------------------------------------------------------------------
 
     async def _info(self, wanted: ApiParams, caller: Caller) -> Json:
-        found = await self._desk.carry_out(node.SHOW_NODE, node.ShowNode(), caller)
+        found = await self._dispatcher.carry_out(node.SHOW_NODE, node.ShowNode(), caller)
         return {"nodes": [{
             "uid": found.node, "name": found.node, "version": found.version, "num_clients": found.connections,
             "num_users": found.users, "num_channels": found.channels, "num_subs": 0,
@@ -293,7 +293,7 @@ class CentrifugoApi:
             raise HttpError(HTTPStatus.NOT_FOUND, f"there is no method {method!r}; there are {', '.join(METHODS)}")
         try:
             msgspec.json.decode(data or b"{}", type=dict[str, Raw])
-        except MISTAKES as error:
+        except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
         said = await self._methods.carry_out(method, data, caller)
         fault = said.get("error")
@@ -312,7 +312,7 @@ class CentrifugoApi:
         answers = []
         try:
             wanted = [_wanted(line) for line in lines if line.strip()]
-        except MISTAKES as error:
+        except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
         for each in wanted:
             params = b"{}" if isinstance(each.params, UnsetType) else bytes(each.params)

@@ -21,7 +21,7 @@ from relay.dialects.centrifuge import commands, http_streaming, protobuf
 from relay.errors import RemoteProtocolError
 from relay.http.message import Headers, HttpError, Request, Response
 from relay.http.site import Route
-from relay.protocols.http.streaming import arrival_of, carried_on, head, preflight, shared
+from relay.protocols.http.streaming import arrival_of, head, preflight, shared, streaming_response
 from relay.wire import kinds
 from relay.wire.internode import DeliveryTally, Target
 from relay.wire.message import Message
@@ -62,7 +62,7 @@ def _stream(make: Make) -> Callable[[Request], Any]:
         data = await request.read() if request.method == "POST" else _in_query(request)
         setting = arrival_of(request).entrance
         machine = make(setting, request.media_type, lambda content_type: head(content_type, headers))
-        return carried_on(request, machine, data)
+        return streaming_response(request, machine, data)
 
     return serve
 

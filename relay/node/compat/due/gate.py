@@ -33,7 +33,7 @@ from relay.node.compat.due.peers import Peers
 from relay.wire import kinds, names
 from relay.wire.message import Fields, Message
 
-NOBODY: Final = "no such client"
+NO_SUCH_CLIENT: Final = "no such client"
 
 
 @attrs.define(eq=False)
@@ -295,7 +295,7 @@ class GateRequestHandler:
     def _one(self, kind: int, target: int) -> GateClient:
         client = self._all(kind).get(target)
         if client is None:
-            raise errors.NoReceiver(NOBODY)
+            raise errors.NoReceiver(NO_SUCH_CLIENT)
         return client
 
     def _sessions(self, request: Request) -> Iterator[Session]:

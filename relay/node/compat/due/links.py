@@ -68,11 +68,11 @@ class DueLinkFactory(protocol.Factory):
         self.served = served
         self.incoming: set[IncomingLink] = set()
         self._networks = NetworkFilter(section.allow)
-        self._seldom = LogThrottle(clock, WARN_S)
+        self._log_throttle = LogThrottle(clock, WARN_S)
 
     def warn(self, cause: str, sentence: str) -> None:
         """Log a warning, rate-limited per ``cause``."""
-        others = self._seldom.due(cause)
+        others = self._log_throttle.due(cause)
         if others is not None:
             log.warn("due_cluster: {sentence}{others}", sentence=sentence, others=and_others(others))
 
@@ -153,7 +153,7 @@ class IncomingLink(_Link):
         super().__init__(links, host, links.frame_bytes_max)
         self.kind = 0
         self.id = ""
-        self._heard_s = 0.0
+        self._received_s = 0.0
         self._deadline: IDelayedCall | None = None
 
     def answer(self, request: Request, code: int, result: bytes = b"") -> None:
@@ -181,15 +181,15 @@ class IncomingLink(_Link):
             raise error
         self._links.warn("large", f"a frame from {self.id!r} is dropped: {error}")
 
-    def _look(self) -> None:
+    def _check_alive(self) -> None:
         links = self._links
-        left_s = self._heard_s + links.section.heartbeat_s * SILENT_INTERVALS_MAX - links.clock.seconds()
+        left_s = self._received_s + links.section.heartbeat_s * SILENT_INTERVALS_MAX - links.clock.seconds()
         if not self.id:
             self.abort("no handshake in time (due_cluster.connect_s)")
         elif left_s <= 0:
             self.abort("it is silent (due_cluster.heartbeat_s)")
         else:
-            self._deadline = links.clock.callLater(left_s, self._look)
+            self._deadline = links.clock.callLater(left_s, self._check_alive)
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
@@ -197,11 +197,11 @@ class IncomingLink(_Link):
         """Wait for the handshake."""
         super().connectionMade()
         self._links.incoming.add(self)
-        self._deadline = self._links.clock.callLater(self._links.section.connect_s, self._look)
+        self._deadline = self._links.clock.callLater(self._links.section.connect_s, self._check_alive)
 
     def dataReceived(self, data: bytes) -> None:
         """Treat any data as a heartbeat."""
-        self._heard_s = self._links.clock.seconds()
+        self._received_s = self._links.clock.seconds()
         super().dataReceived(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
@@ -225,7 +225,7 @@ class OutgoingLink(protocol.Factory):
         self._name = name
         self._endpoint = endpoint
         self._connecting: Deferred[Any] | None = None
-        self._open: _Asking | None = None
+        self._open: _OutgoingProtocol | None = None
         self._waiting = bytearray()
         self._retry_s = 0.0
 
@@ -242,7 +242,7 @@ class OutgoingLink(protocol.Factory):
         if self._connecting is None:
             connecting: Deferred[Any] = self._endpoint.connect(self)
             self._connecting = connecting
-            connecting.addCallback(lambda asking: asking.greeted)
+            connecting.addCallback(lambda connection: connection.greeted)
             connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)
 
     def close(self) -> None:
@@ -252,10 +252,10 @@ class OutgoingLink(protocol.Factory):
         if self._open is not None:
             self._open.close()
 
-    def _greeted(self, asking: _Asking) -> None:
-        self._connecting, self._open = None, asking
+    def _greeted(self, connection: _OutgoingProtocol) -> None:
+        self._connecting, self._open = None, connection
         waiting, self._waiting = self._waiting, bytearray()
-        asking.transport.write(bytes(waiting))
+        connection.transport.write(bytes(waiting))
 
     def _failed(self, failure: Failure) -> None:
         why = failure.getErrorMessage() or "no handshake in time (due_cluster.connect_s)"
@@ -263,22 +263,22 @@ class OutgoingLink(protocol.Factory):
         self._connecting, self._waiting = None, bytearray()
         self._retry_s = self._links.clock.seconds() + RETRY_S
 
-    def _lost(self, asking: _Asking) -> None:
-        if self._open is asking:
+    def _lost(self, connection: _OutgoingProtocol) -> None:
+        if self._open is connection:
             self._open = None
 
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
-    def buildProtocol(self, addr: IAddress | None) -> _Asking:
-        return _Asking(self._links, self._name, self._lost)
+    def buildProtocol(self, addr: IAddress | None) -> _OutgoingProtocol:
+        return _OutgoingProtocol(self._links, self._name, self._lost)
 
 
-class _Asking(_Link):
+class _OutgoingProtocol(_Link):
     """The connection of an ``OutgoingLink``. ``greeted`` fires with it once the handshake is acknowledged."""
 
-    def __init__(self, links: DueLinkFactory, name: str, lost: Callable[[_Asking], None]) -> None:
+    def __init__(self, links: DueLinkFactory, name: str, lost: Callable[[_OutgoingProtocol], None]) -> None:
         super().__init__(links, name, REPLY_BYTES_MAX)
-        self.greeted: Deferred[_Asking] = Deferred(lambda _: self.transport.abortConnection())
+        self.greeted: Deferred[_OutgoingProtocol] = Deferred(lambda _: self.transport.abortConnection())
         self._lost = lost
         self._beats = LoopingCall(self._beat)
         self._beats.clock = links.clock

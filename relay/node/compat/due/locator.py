@@ -56,7 +56,7 @@ class Locator:
         )  # fmt: skip
         outages = OutageLog(section.address)
         self._commands = RedisConnection(endpoint, login, outages, clock, self._read_all, _nothing, answers=True)
-        self._events = RedisConnection(endpoint, login, outages, clock, self._subscribe, _nothing, self._heard)
+        self._events = RedisConnection(endpoint, login, outages, clock, self._subscribe, _nothing, self._event_received)
 
     def start(self) -> None:
         """Start connecting. The gate starts even if Redis is down."""
@@ -109,7 +109,7 @@ class Locator:
     def _subscribe(self, protocol: Any) -> None:
         self._done(protocol.subscribe(f"{self._prefix}:cluster:node:event").addCallback(self._read_all))
 
-    def _heard(self, channel: bytes, content: bytes) -> None:
+    def _event_received(self, channel: bytes, content: bytes) -> None:
         try:
             event = msgspec.json.decode(content, type=Event)
         except (ValueError, msgspec.MsgspecError, RecursionError) as error:

@@ -49,7 +49,7 @@ class RemoteClients:
         self._peers = peers
         self._entrance = entrance
         self._form = form_of(entrance.listener.due)
-        self._guests: dict[tuple[str, int], RemoteClient] = {}
+        self._clients: dict[tuple[str, int], RemoteClient] = {}
 
     def routes(self) -> list[Route]:
         """Return the routes to register: those configured and those that have a handler."""
@@ -74,8 +74,8 @@ class RemoteClients:
 
     def unlinked(self, source: IncomingLink) -> None:
         """Drop the gate's clients, because their disconnects could no longer be reported."""
-        for key in [each for each in self._guests if each[0] == source.id and source.kind == link.GATE]:
-            self._guests.pop(key).gone()
+        for key in [each for each in self._clients if each[0] == source.id and source.kind == link.GATE]:
+            self._clients.pop(key).gone()
 
     def _serve(self, source: IncomingLink, request: Request) -> None:
         if source.kind != link.GATE or request.route not in (link.TRIGGER, link.DELIVER):
@@ -83,28 +83,28 @@ class RemoteClients:
         key = (source.id, request.target)
         if request.route == link.TRIGGER and request.kind in (link.CONNECTED, link.DISCONNECTED):
             # A restarted gate reuses connection IDs, possibly before its old links are detected as dead.
-            if key in self._guests:
-                self._guests.pop(key).gone()
+            if key in self._clients:
+                self._clients.pop(key).gone()
             if request.kind == link.DISCONNECTED:
                 return
         if request.route == link.DELIVER and not self._form.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due_cluster.clients")
-        guest = self._guests.get(key)
-        if guest is None or guest.may_return:
-            guest = self._begin(key)
-        guest.take(request)
+        remote = self._clients.get(key)
+        if remote is None or remote.may_return:
+            remote = self._begin(key)
+        remote.take(request)
 
     def _begin(self, key: tuple[str, int]) -> RemoteClient:
         entrance = self._entrance
-        if key not in self._guests and len(self._guests) >= entrance.limits.connections_max:
+        if key not in self._clients and len(self._clients) >= entrance.limits.connections_max:
             reason = kinds.LIMIT
         else:
             reason = entrance.gate.admit("", entrance.name)
         if reason:
             raise errors.Unavailable(REFUSED.get(reason, "the node is stopping"))
-        guest = self._guests[key] = RemoteClient(entrance, self._access, self._peers, *key)
-        guest.begin()
-        return guest
+        remote = self._clients[key] = RemoteClient(entrance, self._access, self._peers, *key)
+        remote.begin()
+        return remote
 
 
 class RemoteClient:
@@ -203,8 +203,8 @@ class RemoteClient:
 class _Machine(DueProtocol):
     """A due protocol without heartbeats that reports changes of user to its ``RemoteClient``."""
 
-    def __init__(self, entrance: ListenerContext, guest: RemoteClient) -> None:
-        self.guest = guest
+    def __init__(self, entrance: ListenerContext, remote: RemoteClient) -> None:
+        self.remote = remote
         super().__init__(entrance)
 
     @property
@@ -215,7 +215,7 @@ class _Machine(DueProtocol):
     def identity(self, identity: Any) -> None:
         self._identity = identity
         if identity is not None:
-            self.guest.speaks_for(identity.user)
+            self.remote.speaks_for(identity.user)
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         self.turns = turns
@@ -227,16 +227,16 @@ class _Line(StreamOutput):
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         assert isinstance(self.machine, _Machine)
-        if not self.machine.guest.push(head + body):
+        if not self.machine.remote.push(head + body):
             self.overflow()
 
 
 class _Peer(Peer):
-    __slots__ = ("_guest",)
+    __slots__ = ("_client",)
 
-    def __init__(self, arrival: PendingConnection, guest: RemoteClient, machine: _Machine) -> None:
-        super().__init__(arrival, guest, TRANSPORT, machine)
-        self._guest = guest
+    def __init__(self, arrival: PendingConnection, remote: RemoteClient, machine: _Machine) -> None:
+        super().__init__(arrival, remote, TRANSPORT, machine)
+        self._client = remote
 
     def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
         return _Line(machine, self.outbox)
@@ -246,5 +246,5 @@ class _Peer(Peer):
 
     def last_frame(self, reason: int, text: str) -> bytes:
         if self._io is not None:
-            self._guest.closed(reason)
+            self._client.closed(reason)
         return b""

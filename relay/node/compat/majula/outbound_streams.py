@@ -74,8 +74,8 @@ class OutboundStreams:
             self.listen(self._known(args))
         else:
             self.listen(_forward(args))
-        said = {key: args.get(key) for key in ("local_addr", "remote_node", "remote_addr")}
-        return {"status": "ok", "message": "Dynamic FRP listener started", **said}
+        result = {key: args.get(key) for key in ("local_addr", "remote_node", "remote_addr")}
+        return {"status": "ok", "message": "Dynamic FRP listener started", **result}
 
     def _known(self, args: Args) -> MajulaForward:
         for key, forward in self._registered.items():

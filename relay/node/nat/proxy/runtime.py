@@ -40,7 +40,7 @@ from relay.wire.message import Message
 
 log = Logger(namespace="relay.proxy")
 
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 """How often a draining node checks whether the proxy's requests have finished."""
 PROBLEMS_MAX: Final = 10
 """The most problems to report in one error about a routing table."""
@@ -89,9 +89,9 @@ class ProxyRuntime:
         self._node = node
         self._config = config
         self._core = core = node[CoreService]
-        self._asking = RouterRequester(core.hub)
-        self._doors: dict[str, ProxyListener] = {}
-        self._orders = AcmeRunner(node.reactor, self._covered, self._look_for_certificates)
+        self._requester = RouterRequester(core.hub)
+        self._acceptors: dict[str, ProxyListener] = {}
+        self._orders = AcmeRunner(node.reactor, self._covered, self._reload_certificates)
         self.proxy = Proxy(config.proxy, node.reactor, core.hub.wheel, self._opener, pass_on, self._https_port)
         self.versions = TableHistory(folder / "tables.json" if node.keeps_data else None)
         self.driver: ExternalProxyDriver | None = None
@@ -101,7 +101,7 @@ class ProxyRuntime:
 
     def door(self, entrance: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
         """Create and register the acceptor for a ``proxy`` listener."""
-        door = self._doors[entrance.name] = ProxyListener(self.proxy, entrance, contexts)
+        door = self._acceptors[entrance.name] = ProxyListener(self.proxy, entrance, contexts)
         return door
 
     def start(self) -> None:
@@ -156,12 +156,12 @@ class ProxyRuntime:
 
     async def drain(self) -> None:
         """Wait up to ``drain_s`` for in-flight requests to finish."""
-        for door in self._doors.values():
+        for door in self._acceptors.values():
             door.stop()
         reactor = self._node.reactor
         end = reactor.seconds() + self.proxy.options.drain_s
         while self.proxy.under_way() and reactor.seconds() < end:
-            await deferLater(reactor, LOOK_S)
+            await deferLater(reactor, POLL_S)
 
     async def stop(self) -> None:
         """Stop the proxy, certificate orders and the driver."""
@@ -198,7 +198,7 @@ class ProxyRuntime:
 
     async def _call(self, name: str, body: bytes) -> bytes:
         asked = Message(kinds.PULL, name, body, kinds.JSON, 0, SEQ)
-        found = self._asking.ask(CALLER, self._core.router.procedures.pull, asked)
+        found = self._requester.ask(CALLER, self._core.router.procedures.pull, asked)
         return self._core.hub.for_handler(found if isinstance(found, Message) else await found).body
 
     def _listeners(self) -> Iterator[Listener]:
@@ -220,13 +220,13 @@ class ProxyRuntime:
         return ""
 
     def _contexts(self) -> Iterator[TlsContexts]:
-        for name, door in self._doors.items():
+        for name, door in self._acceptors.items():
             if door.contexts is not None and self._core.entrances.get(name) is door.entrance:
                 yield door.contexts
 
     def _covered(self, host: str) -> bool:
         return any(each.named.covers(host, time.time()) for each in self._contexts())
 
-    def _look_for_certificates(self) -> None:
+    def _reload_certificates(self) -> None:
         for contexts in self._contexts():
             contexts.check()

@@ -82,13 +82,13 @@ class ProxyService(NodeService):
 class ProxyCollector(Collector):
     """Collects the proxy's metrics, once the proxy exists."""
 
-    def __init__(self, capability: ProxyService) -> None:
-        self._capability = capability
+    def __init__(self, proxy_service: ProxyService) -> None:
+        self._service = proxy_service
 
     def collect(self) -> Iterator[Metric]:
-        if self._capability.made is None:
+        if self._service.made is None:
             return
-        proxy = self._capability.made.proxy
+        proxy = self._service.made.proxy
         answers = CounterMetricFamily("relay_proxy_answers", "Responses by status class.", labels=["pool", "status"])
         active = GaugeMetricFamily("relay_proxy_requests_active", "Active requests and WebSockets.", labels=["pool"])
         states = GaugeMetricFamily("relay_proxy_backends", "Backends by their state.", labels=["pool", "state"])

@@ -34,7 +34,7 @@ from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelRequest
 
 log = Logger(namespace="relay.tunnels")
 
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 """How often a draining node checks whether any streams remain."""
 
 
@@ -44,9 +44,9 @@ class TunnelRuntime:
     def __init__(self, node: NodeServices, config: Tunnels) -> None:
         core = self._core = node[CoreService]
         self._node = node
-        self._visitors: set[IngressConnection] = set()
+        self._connections: set[IngressConnection] = set()
         self.registry = TunnelRegistry(
-            config, core.access, core.hub.wheel, at_turn_end(node.reactor), self._door, os.urandom,
+            config, core.access, core.hub.wheel, at_turn_end(node.reactor), self._open_ingress, os.urandom,
             lambda: node.draining or node[AdmissionService].gate.draining.on,
         )  # fmt: skip
         core.hooks.add(self.registry)
@@ -78,12 +78,12 @@ class TunnelRuntime:
             self.registry.session_ended(session, "")
         until = reactor.seconds() + self._config().drain_s
         while reactor.seconds() < until and (
-            any(each.mux.streams and each.attached for each in carriers.values()) or any(map(_ends, self._visitors))
+            any(each.mux.streams and each.attached for each in carriers.values()) or any(map(_ends, self._connections))
         ):
-            await deferLater(reactor, LOOK_S)
+            await deferLater(reactor, POLL_S)
         if carriers:
             self.end("the node is stopping")
-            await deferLater(reactor, LOOK_S)
+            await deferLater(reactor, POLL_S)
 
     def end(self, why: str) -> None:
         """Close all multiplexed tunnel connections."""
@@ -93,20 +93,20 @@ class TunnelRuntime:
     def _config(self) -> Tunnels:
         return self.registry.accounts.config
 
-    def _door(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        door = self._web_door(name) if name.wanted.kind == "http" else self._port_door(name, ports)
+    def _open_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+        door = self._http_ingress(name) if name.wanted.kind == "http" else self._port_ingress(name, ports)
         user = name.owner[1].partition("\0")[0] or "a client without a user"
         log.info("{user} has the tunnel {name} at {url}", user=user, name=name.wanted.name, url=door.url)
         return door
 
-    def _port_door(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+    def _port_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
         kind, reactor, wheel = name.wanted.kind, self._node.reactor, self._core.hub.wheel
         taken = {each.door.port for each in self.registry.names.values() if each.wanted.kind == kind}
         for port in (each for each in ports if each not in taken):
             try:
                 if kind == "udp":
                     return UdpIngress(name, port, reactor, wheel, self._config)
-                return TcpIngress(name, port, reactor, wheel, self._config, self._visitors)
+                return TcpIngress(name, port, reactor, wheel, self._config, self._connections)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise errors.Refused(f"the node cannot listen on port {port}: {why_not(error)}") from None
@@ -114,7 +114,7 @@ class TunnelRuntime:
             raise errors.Conflict(f"port {name.wanted.port} is in use; choose another, or leave it to the node")
         raise errors.Conflict("all of this user's ports are in use (ports of its quota)")
 
-    def _web_door(self, name: TunnelEndpoint) -> Ingress:
+    def _http_ingress(self, name: TunnelEndpoint) -> Ingress:
         from relay.nat.tunnels.http_ingress import HttpIngress  # loads the proxy
 
         base = _base(self._node.config)
@@ -135,9 +135,9 @@ def _base(config: Config) -> str:
     return f"{scheme}://{{}}" if usual else f"{scheme}://{{}}:{port}"
 
 
-def _ends(visitor: IngressConnection) -> bool:
+def _ends(connection: IngressConnection) -> bool:
     """Return whether the connection has a deadline running, as it does while flushing its last bytes."""
-    return visitor.bucket is not None
+    return connection.bucket is not None
 
 
 def _shown(tunnel: Tunnel) -> TunnelShown:

@@ -35,7 +35,7 @@ class TunnelService(NodeService):
         self.made: TunnelRuntime | None = None
         self.collectors = (TunnelCollector(lambda: [] if self.made is None else self.made.shown("")),)
         core = node[CoreService]
-        core.hub.doors[PREFIX] = self._door
+        core.hub.doors[PREFIX] = self._check_access
         core.desk.take(table.LIST_TUNNELS, self._list)
         core.desk.take(table.OPEN_TUNNEL, self._open)
         core.desk.take(table.CLOSE_TUNNEL, self._close)
@@ -73,7 +73,7 @@ class TunnelService(NodeService):
         if self.made is not None:
             self.made.end("the node has stopped")
 
-    def _door(self, session: Session, name: str) -> None:
+    def _check_access(self, session: Session, name: str) -> None:
         """Allow any session to call the procedures if tunnels are enabled. Permissions are checked per name."""
         if not self._on:
             raise errors.Unsupported(OFF)

@@ -60,7 +60,7 @@ class UdpIngress(TimerEntry):
         self._by_id: dict[int, Flow] = {}
         self._last_id = 0
         self._marks: dict[bytes, DatagramPathState] = {}
-        self._beside: dict[Tunnel, DatagramPathState] = {}
+        self._paths: dict[Tunnel, DatagramPathState] = {}
         self._socket = DatagramSocket(bound_socket(f"udp:{config().interface}:{port}"), reactor, self._receive)
         self._socket.start()
         wheel.add(self, SWEEP_S)
@@ -69,13 +69,13 @@ class UdpIngress(TimerEntry):
         """Drop the flows and direct paths of tunnels that are no longer usable."""
         usable = self._name.usable()
         self._keep(lambda flow: flow.tunnel in usable)
-        self._beside = {tunnel: each for tunnel, each in self._beside.items() if tunnel in self._name.tunnels}
-        self._marks = {each.shortcut.mark: each for each in self._beside.values()}
+        self._paths = {tunnel: each for tunnel, each in self._paths.items() if tunnel in self._name.tunnels}
+        self._marks = {each.shortcut.mark: each for each in self._paths.values()}
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
         """Create a direct UDP path for ``tunnel`` and return its secret."""
         secret = os.urandom(SECRET_BYTES)
-        self._beside[tunnel] = DatagramPathState(tunnel, DatagramPath(secret, at_node=True))
+        self._paths[tunnel] = DatagramPathState(tunnel, DatagramPath(secret, at_node=True))
         self.changed()
         return secret
 
@@ -103,30 +103,30 @@ class UdpIngress(TimerEntry):
     def _receive(self, batch: Batch) -> None:
         now = self._wheel.clock.seconds()
         for data, place in batch:
-            beside = self._marks.get(data[:MARK_BYTES])
-            if beside is not None:
-                self._from_client(beside, data, place, now)
+            path = self._marks.get(data[:MARK_BYTES])
+            if path is not None:
+                self._from_client(path, data, place, now)
                 continue
             flow = self._flows.get(place) or self._begin(place, now)
             if flow is None or not flow.tunnel.lets_pass(INWARDS, len(data)):
                 continue
             flow.used_at, tunnel = now, flow.tunnel
-            beside = self._beside.get(tunnel)
-            if beside is not None and now < beside.until and tunnel.carrier.session is not None:
-                self._socket.send(beside.shortcut.pack(flow.id, data), beside.place)
+            path = self._paths.get(tunnel)
+            if path is not None and now < path.until and tunnel.carrier.session is not None:
+                self._socket.send(path.shortcut.pack(flow.id, data), path.place)
             elif not tunnel.carrier.mux.datagram(tunnel.number, flow.id, data):
                 tunnel.refused += 1
 
-    def _from_client(self, beside: DatagramPathState, packet: bytes, place: Address, now: float) -> None:
-        whole = beside.shortcut.unpack(packet)
-        if whole is None or beside.tunnel.carrier.session is None:
+    def _from_client(self, path: DatagramPathState, packet: bytes, place: Address, now: float) -> None:
+        whole = path.shortcut.unpack(packet)
+        if whole is None or path.tunnel.carrier.session is None:
             return
         flow, data = whole
         if flow != PROBE:
-            self.answer(beside.tunnel, flow, data)
+            self.answer(path.tunnel, flow, data)
             return
-        beside.place, beside.until = place, now + SILENCE_S if data == b"\x01" else -inf
-        self._socket.send(beside.shortcut.pack(PROBE, data[:1]), place)
+        path.place, path.until = place, now + SILENCE_S if data == b"\x01" else -inf
+        self._socket.send(path.shortcut.pack(PROBE, data[:1]), place)
 
     def _begin(self, place: Address, now: float) -> Flow | None:
         if len(self._flows) >= self._config().flows_max:

@@ -74,7 +74,7 @@ class SignalTests(SynchronousTestCase):
         node.setServiceParent(Application("relay"))
         for number in (signal.SIGHUP, signal.SIGUSR1):
             signal.raise_signal(number)
-        self.assertTrue(node._early)
+        self.assertTrue(node._reload_pending)
 
     def test_no_reload_while_draining(self) -> None:
         """A draining node does not open its listeners again."""

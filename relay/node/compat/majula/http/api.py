@@ -25,7 +25,7 @@ from relay.http.response_writer import head_of
 from relay.http.site import Route
 from relay.node.compat.majula.http.auth import SECRETS, ApiAccess, admit, answer, guarded, refusal, refused_for
 from relay.node.compat.majula.http.operations import BY_PATH, MajulaOperations, WebSocketBackend
-from relay.protocols.http.streaming import arrival_of, carried_on, head, preflight, upgraded
+from relay.protocols.http.streaming import arrival_of, head, preflight, streaming_response, upgraded
 
 PARAMETERS_MAX: Final = 100
 FORM: Final = b"application/x-www-form-urlencoded"
@@ -73,7 +73,7 @@ class MajulaApi:
                 arrival_of(request).entrance, self._operations.config.node, client, topic, partial(admit, caller),
                 head(b"text/event-stream", headers), partial(_whole_refusal, headers),
             )  # fmt: skip
-            return carried_on(request, machine)
+            return streaming_response(request, machine)
         if path in BY_PATH:
             return answer(await _as_majula(self._operations.carry_out(path, caller, args)), headers=headers)
         at_once = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}

@@ -79,8 +79,8 @@ class MajulaOperations:
         self.hub = hub
         self._starts = starts
         self._router = router
-        self._desk = desk
-        self._asking = RouterRequester(hub)
+        self._dispatcher = desk
+        self._requester = RouterRequester(hub)
         self._groups = RaftGroupApi(self._pull, elections, lambda: self.config.node)
 
     @property
@@ -92,14 +92,14 @@ class MajulaOperations:
         """Publish ``text`` to a topic, as JSON if it parses as JSON."""
         data = text.encode()
         wanted = messages.Publish(channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text")
-        await self._desk.carry_out(messages.PUBLISH, wanted, caller)
+        await self._dispatcher.carry_out(messages.PUBLISH, wanted, caller)
 
     async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
         """Send a private message. It is not an error if the client is offline."""
         push = packages.sent(self.config.node, node, client, text, SEQ)
         wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
         try:
-            await self._desk.carry_out(messages.PUSH, wanted, caller)
+            await self._dispatcher.carry_out(messages.PUSH, wanted, caller)
         except errors.NoReceiver:
             return
 
@@ -114,7 +114,7 @@ class MajulaOperations:
             name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
         )
         try:
-            called = await self._desk.carry_out(messages.CALL, wanted, caller)
+            called = await self._dispatcher.carry_out(messages.CALL, wanted, caller)
         except errors.NoProvider:
             if own and function in OWN:
                 return await self.built_in(caller, function, args)
@@ -169,13 +169,13 @@ class MajulaOperations:
         reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
         pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
         wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
-        page = await self._desk.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
+        page = await self._dispatcher.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
         known = [each.procedure for each in page.procedures]
         known += [each for each in self.hub.local if each[0] != "$" and caller.may.allows("call", each)]
         return [each for each in map(names.service_of, known) if each is not None]
 
     async def _pull(self, caller: Caller, message: Message) -> Message:
-        found = self._asking.ask(caller, self._router.procedures.pull, message)
+        found = self._requester.ask(caller, self._router.procedures.pull, message)
         return found if isinstance(found, Message) else await found
 
 

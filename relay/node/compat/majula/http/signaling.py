@@ -27,7 +27,7 @@ class SignalingApi:
     """Serves the signaling endpoints on one listener."""
 
     def __init__(self, desk: AdminDispatcher, admission: ApiAccess, wall: Callable[[], float]) -> None:
-        self._desk = desk
+        self._dispatcher = desk
         self._admission = admission
         self._wall = wall
         self._seen: dict[tuple[str, str], tuple[str, float]] = {}
@@ -70,7 +70,7 @@ class SignalingApi:
         after = ""
         while len(online) < options.nodes_max:
             wanted = sessions.ListSessions(device=NAME, after=after, limit=min(PAGE_MAX, options.nodes_max))
-            page = await self._desk.carry_out(sessions.LIST_SESSIONS, wanted, caller)
+            page = await self._dispatcher.carry_out(sessions.LIST_SESSIONS, wanted, caller)
             online |= {each.user: each.client for each in page.sessions}
             after = page.next
             if not after:
