@@ -1,12 +1,14 @@
-"""Wire protocols as machines from bytes to messages and back; no I/O.
+"""Client protocol adapters ("dialects"): state machines that translate bytes to messages and back, without I/O.
 
-========  ============================================================================================================
-table     the rows: one for each form of a protocol, read by listeners, configuration, metrics and the core
-machine   what the machines of other protocols are made of
-bodies    whether a payload is JSON, text or bytes
-proofs    logins by a challenge
-mqtt      MQTT 3.1.1 and 5, a package
-wamp      WAMP v2, a package
-relay_v1  relay's own protocol, in its two forms
-========  ============================================================================================================
+Shared modules:
+    registry         the table of protocols, used by listeners, configuration, metrics and the core
+    base             base classes and interfaces for third-party protocols
+    length_prefixed  base class for protocols whose frames start with their length
+    http_streaming   base class for protocols carried by a streaming HTTP response
+    inflight         the window of unacknowledged frames
+    challenge_auth   challenge-response authentication
+    payloads         detection of JSON, text and binary payloads
+
+``relay_v1`` and ``relay_grpc`` implement relay's native protocol. Each third-party protocol has a package: ``cable``,
+``centrifuge``, ``due``, ``fabrica``, ``majula``, ``mqtt``, ``teleport`` and ``wamp``.
 """

@@ -1,9 +1,11 @@
-"""What a dialect of another protocol is made of: a machine without I/O for each connection.
+"""Base classes and interfaces for adapters of third-party client protocols ("dialects").
 
-    bytes ─▶ Machine.receive ─▶ Messages ─▶ the core
-    the core ─▶ encode(message), once for all receivers ─▶ Shared ─▶ Machine.send: what is this client's own ─▶ Line
+Each connection has its own ``DialectProtocol``, a state machine that performs no I/O::
 
-The contract is in ``docs/architecture.md``, "Dialects"; the rows are in ``relay.dialects.registry``.
+    bytes ─▶ DialectProtocol.receive ─▶ Messages ─▶ the core
+    the core ─▶ SharedEncoding (once for all recipients) ─▶ DialectProtocol.send (per client) ─▶ DialectOutput
+
+The contract is described in ``docs/architecture.md``, "Dialects". ``relay.dialects.registry`` lists the protocols.
 """
 
 from __future__ import annotations
@@ -19,109 +21,117 @@ from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
 from relay.wire.message import Message
 
 ENCODINGS_FROM: Final = 8
-"""Lower numbers are those of relay's own forms (``relay.wire.contracts``)."""
+"""Lower numbers are reserved for relay's native encodings (``relay.wire.contracts``)."""
 
 _encodings = count(ENCODINGS_FROM)
 
 
 class ListenerSettings(Protocol):
-    """What a machine may ask of the listener that it serves at."""
+    """The configuration and services that a listener provides to its protocol instances."""
 
     listener: Listener
     limits: Limits
     timing: Timing
     common: dict[str, Any]
-    """By protocol, what its connections share, those of other listeners too."""
+    """State shared by all connections of a protocol, across listeners, keyed by protocol name."""
 
     def random_bytes(self, size: int) -> bytes:
-        """Unpredictable bytes."""
+        """Return ``size`` cryptographically random bytes."""
 
     def wall(self) -> float:
-        """Unix time in seconds."""
+        """Return the Unix time in seconds."""
 
     def warn(self, cause: str, sentence: str) -> None:
-        """Say something in the log, now and then for each ``cause``."""
+        """Log a warning, rate-limited per ``cause``."""
 
 
 class DialectOutput(Protocol):
-    """What a machine writes to; each call is a frame of its own where the transport has frames. ``gate`` and
-    ``session`` are the core's: what holds writes back, and whose."""
+    """The connection that a protocol writes to. On a framed transport, each write is a separate frame.
+
+    Attributes:
+        gate: Set by the core to hold back writes.
+        session: The session that the writes belong to, also set by the core.
+    """
 
     gate: Any
     session: Any
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        """Send ``head`` and ``body`` as one; a large ``body`` is not copied, so connections may share it.
+        """Send ``head`` and ``body`` together. A large ``body`` is not copied, so connections may share it.
 
-        With the ``key`` and ``flags`` that ``DialectProtocol.send`` was given a slow client may miss it; without them
-        it arrives, or the connection ends.
+        Passing on the ``key`` and ``flags`` given to ``DialectProtocol.send`` allows the write to be dropped for a slow
+        client. Without them, the data is either delivered or the connection closes.
         """
 
     def ping(self) -> None:
-        """Ask for a sign of life, where the transport has a way of its own to do so (WebSocket)."""
+        """Send a transport-level ping, if the transport has one (WebSocket)."""
 
     def changed(self) -> None:
-        """The machine's memory has changed by what the client sent."""
+        """Report that input from the client changed the session state."""
 
     def answered(self, answer: object) -> bool:
-        """The client's answer to ``DialectProtocol.challenge``; False when nobody has asked."""
+        """Pass on the client's response to ``DialectProtocol.challenge``. Return False if none was expected."""
 
     def overflow(self) -> None:
-        """The client does not take, or does not acknowledge, what it is sent: the connection ends as that of a slow
-        one; its session waits for it."""
+        """Disconnect the client as a slow consumer, because it does not read or acknowledge its messages.
+
+        The session remains resumable.
+        """
 
 
 class DialectScheduler(Protocol):
-    """What a machine may have done later; nothing of it happens once its connection has ended."""
+    """Schedules work for a protocol instance. Pending work is discarded when the connection closes."""
 
     def tell(self, message: Message) -> None:
-        """Hand ``message`` to the core in the next turn, as if the client had sent it."""
+        """Pass ``message`` to the core in the next reactor iteration, as if the client had sent it."""
 
     def after(self, delay_s: float, function: Callable[[], object]) -> None:
-        """Call ``function`` then."""
+        """Call ``function`` after ``delay_s`` seconds."""
 
 
 class SessionState(Protocol):
-    """What a machine keeps of a session over its connections."""
+    """Protocol state that belongs to a session and survives reconnects."""
 
     @property
     def received(self) -> int:
-        """How many of the session's frames the client has, or need not be sent again."""
+        """The number of session frames that the client has received, or that need not be resent."""
 
 
 @runtime_checkable
 class PersistentSessionState(SessionState, Protocol):
-    """A memory that can be stored, so that its session survives a restart of the node. ``Row.restored`` makes it anew.
+    """Session state that can be stored, so that the session survives a node restart.
 
-    Whatever the client hears of a change is on the disk before: the machine calls ``DialectOutput.changed``, and what
-    it writes from then on waits until that is stored.
+    ``DialectSpec.restored`` loads it again. A change always reaches the disk before the client learns of it: the
+    protocol calls ``DialectOutput.changed``, and later writes are buffered until the change is stored.
     """
 
     def dump(self) -> Mapping[str, bytes]:
-        """All of it, in parts; those that are as they were are not written again."""
+        """Serialize the state as named parts. Unchanged parts are not written to the store again."""
 
     def hand_over(self) -> Mapping[str, bytes]:
-        """As ``dump``, for another node, where what the core has not answered yet is answered."""
+        """Serialize the state for migration to another node, which will answer the requests still pending."""
 
     def expect(self, frames: int) -> None:
-        """So many come at once, as the client was away: they may wait, whatever the limit."""
+        """Allow a backlog of ``frames`` frames, missed while disconnected, to be queued regardless of limits."""
 
     @property
     def seen(self) -> int:
-        """How many of the session's frames it has been given, also those that are not stored."""
+        """The number of session frames that were passed to this state, including those that are not stored."""
 
     def skip(self, place: int) -> None:
-        """The session's frames up to ``place`` are given up, as too much waits: they count as received."""
+        """Abandon the session frames up to position ``place`` after an overflow, counting them as received."""
 
 
 class SharedEncoding:
-    """A message on its way out, as all receivers of an encoding have it in common; made once for all of them.
+    """An outgoing message, encoded once for all recipients that use the same encoding.
 
-    Subclasses add what is written for everybody. ``__init__`` raises ``BadName`` or ``BadBody`` for a message that
-    nobody can be sent; then it counts for nobody.
+    Subclasses add the bytes that are common to all recipients. ``__init__`` raises ``BadName`` or ``BadBody`` if the
+    message cannot be represented in the protocol; it then counts as delivered to none of them.
 
-    ``name``: of an event's channel, where many clients get exactly the same, so that ``DialectProtocol.ready`` is
-    asked; else ''. ``frames``: those that ``frame`` has made.
+    Attributes:
+        name: The channel of an event that many clients receive byte for byte, which makes the core consult
+            ``DialectProtocol.ready``. Otherwise "".
+        frames: A cache of the results of ``frame``.
     """
 
     name = ""
@@ -131,37 +141,40 @@ class SharedEncoding:
         self.frames: dict[int, bytes] = {}
 
     def frame(self, number: int) -> bytes:
-        """What all get whose ``DialectProtocol.ready`` says ``number``."""
+        """Return the frame for all clients whose ``DialectProtocol.ready`` maps the channel to ``number``."""
         raise NotImplementedError
 
     def __len__(self) -> int:
-        """About the size on the wire, for the metrics."""
+        """Return the approximate size on the wire, for metrics."""
         return len(self.message.body)
 
 
 class DialectProtocol:
-    """One connection's. Subclasses give ``name`` (the row's), ``receive`` and ``send``.
+    """Translates between one client's wire protocol and the core's messages.
 
-    ``failed``: why the client is sent away, set once; ``receive`` is not called again then.
+    Subclasses set ``name`` to that of their ``DialectSpec``, and implement ``receive`` and ``send``.
+
+    Attributes:
+        failed: The protocol error that ends the connection. Once it is set, ``receive`` is not called again.
     """
 
     name: str = ""
     text = False
-    """Its WebSocket messages are text, else binary."""
+    """Whether WebSocket messages are sent as text instead of binary."""
     window_s: float | None = None
-    """How long its session waits for the client when the connection is gone (None: as others); looked at then."""
+    """How long the session stays resumable, or None for the default. Read when the connection is lost."""
     busy = False
-    """More waits for the client than it takes at once: its groups pass it over while others have room."""
+    """Whether the client has a backlog. Shared subscriptions then prefer members that have capacity."""
     declines = False
-    """Its client may answer a pull by saying that another provider should (``kinds.BEYOND``)."""
+    """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""
     changes_words = False
-    """``last_words`` may change while the client is connected: it calls ``line.changed()`` then."""
+    """Whether ``last_words`` can change during a connection. The protocol then calls ``line.changed()``."""
     answers_cancel = False
-    """Its client answers a pull that was cancelled, too, if only to say so."""
+    """Whether the client also answers a cancelled call, if only to confirm the cancellation."""
     ends_apart = False
-    """Its clients' tokens may say by the claim ``expire_at`` when a connection or subscription ends."""
+    """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
     certificate = ""
-    """Common name of the client's verified certificate."""
+    """The common name of the client's verified certificate."""
     encoding: int = 0
     encode: ClassVar[type[SharedEncoding]] = SharedEncoding
 
@@ -172,88 +185,107 @@ class DialectProtocol:
     def __init__(self, setting: ListenerSettings) -> None:
         self.setting = setting
         self.ready: dict[str, int] = {}
-        """Channels whose events this client gets as others do, at most once: by name, the number of the frame for
-        ``SharedEncoding.frame``. They do not come to ``send`` then."""
+        """Channels whose events bypass ``send`` and are delivered at most once, as a frame shared with other clients.
+        Maps the channel name to the frame number for ``SharedEncoding.frame``.
+        """
         self.line: DialectOutput
         self.failed: RemoteProtocolError | None = None
         self.identity: Any = None
-        """Who the client speaks for; there before the welcome. Where it is known before the hello, the authenticators
-        are not asked."""
+        """The client's identity, available before the welcome. Setting it before the hello skips the authenticators."""
         self.refused: RelayError | None = None
-        """Why the core does not let the client in; the goodbye follows."""
+        """The reason the core rejected the client, set just before the goodbye."""
         self.frame_bytes_max = FRAME_BYTES_MAX_AT_FIRST
-        """Raised when the first message has come."""
+        """The frame size limit, which is raised after the first message."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """The connection is there; what the core gets before the client has sent anything: the hello of a protocol
-        that has none."""
+        """Handle a new connection, and return any messages for the core that precede the client's input.
+
+        A protocol that has no handshake returns its hello here.
+        """
         return ()
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """The messages that ``data`` completes: any chunk of a stream, or one WebSocket message.
+        """Parse a chunk of a stream, or one WebSocket message, and return the messages that it completes.
 
-        As a generator it may write direct answers between them in the right order. The first message is a hello whose
-        body is a ``Login``.
+        The first message must be a hello whose body is a ``Login``. An implementation that is a generator can write
+        direct replies between messages, which keeps them in order.
         """
         raise NotImplementedError
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """Write what ``shared`` is for this client; nothing, where the protocol has no words for it. Never raises.
+        """Write a message to this client, or ignore it if the protocol has no equivalent. Must not raise.
 
-        Every session frame (``kind`` from ``SESSION_KIND_MIN`` on) comes here once and in order, and again after a
-        resume. Others are about the connection: welcome, ping, pong, goodbye.
+        Every session frame (``kind`` of at least ``SESSION_KIND_MIN``) is passed here once and in order, and is
+        replayed after a resume. The other kinds concern the connection: welcome, ping, pong and goodbye.
         """
         raise NotImplementedError
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
-        """A session begins (None), or goes on with what ``recall`` gave on its last connection. Comes before the
-        welcome; what it returns is kept with the session. None: the session ends with its connection."""
+        """Start or resume a session. Called before the welcome.
+
+        Args:
+            memory: The state that this method returned on the previous connection, or None for a new session.
+
+        Returns:
+            The state to keep with the session, or None if the session ends with its connection.
+        """
         return None
 
     def challenge(self, question: Any) -> None:
-        """Write ``question`` to the client that has said hello; its answer is for ``line.answered``. Raises
-        ``Unsupported`` where the protocol has no challenges."""
+        """Send an authentication challenge after the hello. Pass the response to ``line.answered``.
+
+        Raises:
+            Unsupported: The protocol has no challenges.
+        """
         raise Unsupported(f"{self.name} has no challenges")
 
     def closed(self) -> None:
-        """The transport is gone."""
+        """Handle the loss of the transport."""
 
     def ponged(self) -> None:
-        """The client has answered a ping of the transport's, and so has all that was written before it."""
+        """Handle a transport-level pong, which proves that the client received everything sent before the ping."""
 
     def knows(self, memory: SessionState) -> bool:
-        """Whether a session with that memory is one that ``recall`` can go on with."""
+        """Return whether ``recall`` can resume a session that has this state."""
         return False
 
     def unable(self, message: Message) -> str:
-        """Why the client cannot answer the pull ``message``, as the end of a sentence about it; '': it can. Asked where
-        further parts follow, or it has metadata."""
+        """Explain why the client cannot handle the call ``message``, or return "" if it can.
+
+        The result completes a sentence whose subject is the client. Called only for calls that have further parts or
+        metadata.
+        """
         return "takes a call as a whole" if message.flags & kinds.MORE else ""
 
     def last_words(self) -> Iterable[tuple[float, Message]]:
-        """What is to be published when the connection is lost or closed, or another takes its place: each after so many
-        seconds, or at the end of the session if that is earlier (``math.inf``: then), unless the client is back."""
+        """Return the will messages to publish when the connection is lost, closed or replaced.
+
+        Each is paired with a delay in seconds. It is published after that delay or at the end of the session, whichever
+        comes first, unless the client reconnects. ``math.inf`` waits for the end of the session.
+        """
         return ()
 
     def unfinished(self) -> Iterable[Message]:
-        """Messages of groups that the client has not taken: they go to another member when its session ends."""
+        """Return undelivered shared-subscription messages, which go to another member when the session ends."""
         return ()
 
     def joined(self, name: str) -> None:
-        """The server has made the client a member of a channel or pattern, after the welcome."""
+        """Handle a server-side subscription to a channel or pattern that was added after the welcome."""
 
     def parted(self, name: str) -> None:
-        """The server has ended that."""
+        """Handle the removal of a subscription by the server."""
 
     def commanded(self, proof: str, data: bytes) -> bool:
-        """The client has sent ``data`` by another way than the connection, as protocols over HTTP do; False: ``proof``
-        is not what it was told, or there is no other way."""
+        """Accept ``data`` that the client sent outside the connection, as HTTP-based protocols do.
+
+        Returns:
+            False if ``proof`` is not the secret that the client was given, or the protocol has no such side channel.
+        """
         return False
 
     def dismiss(self, code: int) -> None:
-        """An application is about to end the connection, for a reason of its own: the client is told ``code``, where
-        its protocol has numbers for that."""
+        """Record an application's close ``code`` before it disconnects the client, if the protocol can send one."""
 
     def close_code(self, reason: int) -> int:
-        """The code of the last WebSocket frame for a close reason of relay's."""
+        """Return the WebSocket close code for one of relay's close reasons."""
         return 1000 if reason == kinds.NORMAL else kinds.WEBSOCKET_CLOSE_BASE + reason

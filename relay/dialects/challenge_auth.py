@@ -1,10 +1,10 @@
-"""How clients of WAMP and MQTT prove who they are: signatures of a challenge, checked without anything random or slow.
+"""Challenge-response authentication for WAMP and MQTT clients.
 
-=============  ==========================================================================================
-wampcra        HMAC-SHA256 of a text, by a secret or by the key that PBKDF2 makes of a password
-cryptosign     Ed25519 of 32 bytes
-scram          RFC 5802 as autobahn-python has it: Argon2id, nonces joined as bytes, an empty channel binding
-=============  ==========================================================================================
+Verification needs neither randomness nor slow key derivation. The methods are::
+
+    wampcra      HMAC-SHA256 of a string, keyed by a secret or by a key derived from a password with PBKDF2
+    cryptosign   an Ed25519 signature of 32 bytes
+    scram        RFC 5802 as in autobahn-python: Argon2id, nonces joined as bytes, and an empty channel binding
 """
 
 from __future__ import annotations
@@ -30,13 +30,15 @@ CHALLENGE_BYTES: Final = 32
 NONCE_BYTES: Final = 16
 SIGNATURE_BYTES: Final = 64
 TO_BE_PROVED: Final = "\0to be proved"
-"""Nobody's password: where no authenticator challenges the client, nobody takes it for an anonymous one."""
+"""A placeholder password that never matches. It prevents a client from being treated as anonymous when no authenticator
+challenges it.
+"""
 _TOKEN: Final = re.compile(r"e[w-z0-9_-][\w-]*\.[\w-]+\.[\w-]*", re.ASCII)
-"""A JSON Web Token: three parts in base64url, the first of which begins with a brace."""
+"""Matches a JSON Web Token: three base64url parts, the first of which encodes an opening brace."""
 
 
 class AuthChallenge(msgspec.Struct):
-    """A challenge. ``welcome``: what of the answer the client has to see in its welcome (``authextra``)."""
+    """A challenge to send to a client. ``welcome`` holds the data to return in its welcome (``authextra``)."""
 
     method: str
     extra: dict[str, Any]
@@ -44,7 +46,7 @@ class AuthChallenge(msgspec.Struct):
 
 
 class SaltedPassword(msgspec.Struct, frozen=True):
-    """A password for wampcra, as the configuration keeps it: ``pbkdf2$ITERATIONS$KEYLEN$SALT$KEY``."""
+    """A salted wampcra password, configured as ``pbkdf2$ITERATIONS$KEYLEN$SALT$KEY``."""
 
     iterations: int
     keylen: int
@@ -53,7 +55,10 @@ class SaltedPassword(msgspec.Struct, frozen=True):
 
 
 class ScramPassword(msgspec.Struct, frozen=True):
-    """A password for scram: ``argon2id$ITERATIONS$MEMORY$SALT$STORED$SERVER``, the memory in KiB, the rest base64."""
+    """A SCRAM verifier, configured as ``argon2id$ITERATIONS$MEMORY$SALT$STORED$SERVER``.
+
+    The memory cost is in KiB. The salt and the keys are in base64.
+    """
 
     iterations: int
     memory: int
@@ -63,23 +68,23 @@ class ScramPassword(msgspec.Struct, frozen=True):
 
 
 def is_token(password: str) -> bool:
-    """Whether what came as a password is a JSON Web Token, and not just a password with two dots."""
+    """Return whether a password field holds a JSON Web Token, as opposed to a password with two dots."""
     return _TOKEN.fullmatch(password) is not None
 
 
 def cra_signature(secret: str, challenge: str) -> str:
-    """What a client with ``secret`` answers."""
+    """Compute the wampcra response to ``challenge``."""
     return base64.b64encode(hmac.digest(secret.encode(), challenge.encode(), "sha256")).decode()
 
 
 def salted_key(password: str, salt: str, iterations: int, keylen: int) -> str:
-    """The secret that a client makes of a password."""
+    """Derive the wampcra secret from a password, as a client does."""
     key = hashlib.pbkdf2_hmac("sha256", password.encode(), salt.encode(), iterations, keylen)
     return base64.b64encode(key).decode()
 
 
 def signed(public_key: str, challenge: bytes, signature: str) -> bool:
-    """Whether ``signature``, the hex text of Ed25519's and of what it signs, is that of ``challenge``."""
+    """Verify a cryptosign response: the Ed25519 signature followed by ``challenge``, in hexadecimal."""
     try:
         data = bytes.fromhex(signature)
         if data[SIGNATURE_BYTES:] != challenge:
@@ -91,13 +96,13 @@ def signed(public_key: str, challenge: bytes, signature: str) -> bool:
 
 
 def scram_keys(salted: bytes) -> tuple[bytes, bytes]:
-    """Stored key and server key of a salted password: the unpadded base64 text of Argon2id's 32 bytes."""
+    """Derive the stored key and server key. ``salted`` is Argon2id's 32-byte output in unpadded base64."""
     client = hmac.digest(salted, b"Client Key", "sha256")
     return hashlib.sha256(client).digest(), hmac.digest(salted, b"Server Key", "sha256")
 
 
 def scram_answer(known: ScramPassword, authid: str, client_nonce: str, nonce: str, proof: str) -> str | None:
-    """The server's signature when ``proof`` is that of who knows the password, else None."""
+    """Verify a SCRAM client proof. Return the server signature, or None if the proof is wrong."""
     said = f"n={authid},r={client_nonce},r={nonce},s={known.salt},i={known.iterations},c=,r={nonce}".encode()
     signature = hmac.digest(known.stored, said, "sha256")
     try:
@@ -111,7 +116,7 @@ def scram_answer(known: ScramPassword, authid: str, client_nonce: str, nonce: st
 
 
 def read_salted(text: str) -> SaltedPassword | None:
-    """A secret of the configuration that was made of a password; None: it is one as it is."""
+    """Parse a configured salted password. Return None if ``text`` is a plain secret."""
     kind, _, rest = text.partition("$")
     parts = rest.split("$")
     if kind != "pbkdf2" or len(parts) != 4 or not (parts[0].isdigit() and parts[1].isdigit()):
@@ -120,7 +125,7 @@ def read_salted(text: str) -> SaltedPassword | None:
 
 
 def read_scram(text: str) -> ScramPassword:
-    """Likewise for scram. Raises ``ConfigError``."""
+    """Parse a configured SCRAM verifier. Raises ``ConfigError`` if it is malformed."""
     parts = text.split("$")
     try:
         kind, iterations, memory, salt, stored, server = parts

@@ -1,7 +1,7 @@
-"""Machines whose clients hear by an HTTP response that goes on, and speak by further requests or not at all.
+"""Base classes for protocols that deliver messages in a streaming HTTP response.
 
-``relay.protocols.http.streaming`` carries them. Each thing that is written to the client stands between ``before`` and
-``after``, so that it is an event of its own, or a line.
+Clients send data in separate requests, or not at all. The transport is ``relay.protocols.http.streaming``. It wraps
+each write in ``before`` and ``after``, which makes it a server-sent event or a line.
 """
 
 from __future__ import annotations
@@ -12,19 +12,23 @@ from relay.dialects.base import DialectOutput, DialectProtocol
 
 
 class HttpStreamOutput(DialectOutput, Protocol):
-    """What such a machine writes to."""
+    """The streaming response that an ``HttpStreamProtocol`` writes to."""
 
     def hear(self, data: bytes) -> None:
-        """The client has said ``data`` by another request: it comes to ``DialectProtocol.receive``, after this turn."""
+        """Pass ``data`` from a separate request to ``DialectProtocol.receive``, after this reactor iteration."""
 
     def leave(self) -> None:
-        """There is nothing for the client to hear: the session ends, after this turn."""
+        """End the session after this reactor iteration, because there is nothing to stream."""
 
 
 class HttpStreamProtocol(DialectProtocol):
-    """``head``: the response's, which is written before all else; b'' for one that writes it itself, when it knows
-    whether there is anything to hear. ``beat``: a sign of life for ``DialectOutput.ping``, which the client need not
-    answer."""
+    """A protocol whose output is a streaming HTTP response.
+
+    Attributes:
+        head: The response headers, written first. Empty if the protocol writes them itself, once it knows whether the
+            request succeeds.
+        beat: The keep-alive that ``DialectOutput.ping`` writes. The client need not answer it.
+    """
 
     line: HttpStreamOutput
     head = b""
@@ -33,5 +37,5 @@ class HttpStreamProtocol(DialectProtocol):
     beat = b""
 
     def last(self, reason: int, text: str) -> bytes:
-        """The last bytes of the response, for a close reason of relay's."""
+        """Return the final bytes of the response for one of relay's close reasons."""
         return b""

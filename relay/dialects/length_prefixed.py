@@ -1,8 +1,8 @@
-"""What the dialects have in common whose frames begin with their length: due, Teleport, Cable, Fabrica, Majula.
+"""Base class for protocols with length-prefixed frames: due, Teleport, Cable, Fabrica and Majula.
 
     bytes ─▶ size_of ─▶ one frame ─▶ take ─▶ Messages
 
-A WebSocket's messages are read as a stream, too: a frame may span several of them.
+WebSocket messages are also treated as a stream, so a frame may span several of them.
 """
 
 from __future__ import annotations
@@ -24,21 +24,27 @@ NOTHING: Final[tuple[Message, ...]] = ()
 ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
 TOLD: Final = (kinds.PUSH, kinds.EVENT)
 KINDS: Final = {"call": kinds.PULL, "push": kinds.PUSH, "publish": kinds.PUBLISH}
-"""What a table of the configuration may make of a frame."""
+"""Maps the kind names used in configured route tables to message kinds."""
 UNPACKED_BYTES_FREE: Final = 65_536
-"""So much may come of a frame of any size: small bodies pack very well."""
+"""Any frame may decompress to this size regardless of the ratio limit, because small bodies compress very well."""
 UNPACK_LIMITS: Final = "limits.frame_bytes_max, limits.inflate_ratio_max"
 
 
 class _Said(msgspec.Struct):
-    """The body of an application's error."""
+    """The body of an application error."""
 
     message: str = ""
 
 
 class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
-    """Subclasses give ``size_of``, ``take`` and ``send``. ``asked``: by the ``seq`` of each request that the core has
-    not answered, what its answer has to repeat; the core bounds them."""
+    """Splits a byte stream into frames and tracks pending requests.
+
+    Subclasses implement ``size_of``, ``take`` and ``send``.
+
+    Attributes:
+        asked: Maps the ``seq`` of each pending request to the data that its response must repeat. The core limits the
+            number of pending requests.
+    """
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
@@ -49,12 +55,14 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         self._needed = 0
 
     def size_of(self, data: bytes, at: int) -> int:
-        """Of the frame that begins there, with its head; 0: too little of it has come. Raises
-        ``RemoteProtocolError``."""
+        """Return the size of the frame at offset ``at``, including its header, or 0 if more data is needed.
+
+        Raises ``RemoteProtocolError`` for an invalid header.
+        """
         raise NotImplementedError
 
     def take(self, frame: bytes) -> Iterable[Message]:
-        """What a frame is for the core. Raises ``RemoteProtocolError``."""
+        """Translate one frame into messages for the core. Raises ``RemoteProtocolError`` if it is invalid."""
         raise NotImplementedError
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
@@ -86,47 +94,47 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
             self.failed = error
 
     def unpacked_max(self, frame: bytes) -> int:
-        """How many bytes what is compressed in ``frame`` may become."""
+        """Return the maximum size that the compressed data in ``frame`` may expand to."""
         by_ratio = max(len(frame) * self.setting.limits.inflate_ratio_max, UNPACKED_BYTES_FREE)
         return min(by_ratio, self.frame_bytes_max)
 
     def ask(self, note: Note) -> int:
-        """The ``seq`` of a request to the core."""
+        """Record a pending request and return its ``seq``."""
         self._seq += 1
         self.asked[self._seq] = note
         return self._seq
 
     def answered(self, answer: Message) -> Note | None:
-        """What was noted for the request that ``answer`` is for; None: for none."""
+        """Return the data recorded for the request that ``answer`` responds to, or None if it is unknown."""
         return self.asked.get(answer.seq) if answer.flags & kinds.MORE else self.asked.pop(answer.seq, None)
 
     def refuse(self, pull: Message, error: RelayError) -> None:
-        """Answer a call in the client's place."""
+        """Fail a call on the client's behalf."""
         fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: "not_done"}
         self.turns.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, pull.seq, fields))
 
     def unheard(self, error: Message, what: str) -> None:
-        """The log gets an error for which the protocol has no words."""
+        """Log an error that the protocol cannot report to the client."""
         self.setting.warn(f"{self.name} {error.get(kinds.ERROR_CODE)}", f"{self.name}: {what}: {sentence_of(error)!r}")
 
 
 def hello(login: Login) -> Message:
-    """The first message for the core."""
+    """Build the hello, which is the first message for the core."""
     return write(kinds.HELLO, login)
 
 
 def sentence_of(error: Message) -> str:
-    """What an error says to people."""
+    """Return the human-readable text of an error message."""
     if error.codec == kinds.JSON:
         try:
             return msgspec.json.decode(error.body, type=_Said).message
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            pass  # a provider's own form: shown as it is
+            pass  # The provider uses its own error format, so show the body unchanged.
     return error.body.decode(errors="replace")
 
 
 def text_of(data: bytes, what: str) -> str:
-    """Raises ``RemoteProtocolError`` unless ``data`` is UTF-8."""
+    """Decode UTF-8, or raise a ``RemoteProtocolError`` that names ``what``."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -134,7 +142,7 @@ def text_of(data: bytes, what: str) -> str:
 
 
 def whole(text: str) -> int | None:
-    """The number that is written so and in no other way; None for any other text."""
+    """Parse an integer in canonical decimal notation. Return None for any other text."""
     digits = text.removeprefix("-")
     if not (digits.isascii() and digits.isdigit() and len(digits) <= 20):
         return None

@@ -1,13 +1,13 @@
-"""The wire protocols that are spoken here: one row makes a form of one known to all that need to know.
+"""The registry of supported wire protocols, with one ``DialectSpec`` per protocol and encoding.
 
-    listeners        ``protocol`` is what their ``protocols`` in the configuration may name
-    first bytes      ``first``: those by which a stream is recognized (``relay.protocols.sniff``)
-    WebSocket        ``subprotocols``, and ``path`` for clients that offer none; there ``queries`` may choose, too
+    listeners        ``protocol`` is the name to list in a listener's ``protocols`` setting
+    detection        ``first`` holds the initial bytes that identify a stream (``relay.protocols.sniff``)
+    WebSocket        ``subprotocols`` selects it, or ``path`` and ``queries`` if the client offers none
     metrics, logs    ``name``
-    core             what the row makes: a machine with its ``encode`` (``relay.wire.contracts.Dialect``)
+    core             ``stream`` and ``messages`` create the protocol object (``relay.wire.contracts.Dialect``)
 
-A further protocol is a further row here; its module is loaded by the first connection that speaks it. What a machine
-is: ``relay.dialects.base`` and ``docs/architecture.md``, "Dialects".
+To add a protocol, add an entry to ``ROWS``. Its module is imported by the first connection that uses it. See
+``relay.dialects.base`` and ``docs/architecture.md``, "Dialects", for the interface to implement.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from relay.wire.contracts import BoundedDialect
 
 CARRIERS: Final = ("http", "websocket")
-"""What a listener's ``protocols`` may name beside those of the rows."""
+"""Transports that a listener's ``protocols`` may list in addition to the registered protocols."""
 GRPC: Final = "grpc"
-"""Another carrier, of sessions and of the API; HTTP/2 by its first bytes."""
+"""The transport for gRPC sessions and the gRPC API, detected by the HTTP/2 preface."""
 GRPC_FIRST: Final = b"PRI * HTTP/2.0\r\n"
-"""RFC 9113 section 3.4, as far as it fits into what is looked at."""
+"""The start of the HTTP/2 preface (RFC 9113 section 3.4), cut to the length that detection inspects."""
 PROXY: Final = "proxy"
-"""HTTP for the reverse proxy."""
+"""HTTP handled by the reverse proxy."""
 PROXY_FIRST: Final = tuple(bytes((letter,)) for letter in b"ABCDEFGHIJKLMNOPQRSTUVWXYZ")
-"""Backends may know any method."""
+"""Any upper-case letter, because backends may support any method."""
 RELAY: Final = "relay"
 WAMP: Final = "wamp"
 MQTT: Final = "mqtt"
@@ -43,23 +43,28 @@ MAJULA: Final = "majula"
 ANY: Final = (b"",)
 SIGNALING: Final = "majula-signaling"
 OWN_UPGRADES: Final = frozenset((MAJULA, SIGNALING))
-"""Protocols whose WebSockets are opened by paths of HTTP, which ask for a key first."""
+"""Protocols whose WebSockets are opened by HTTP routes, which check a key first."""
 HTTP_METHODS: Final = tuple(
     b"%b " % method
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
 )
-"""The first bytes of both (RFC 9110 section 9.1)."""
+"""The initial bytes of HTTP and WebSocket connections (RFC 9110 section 9.1)."""
 
 
 class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One form of a wire protocol. ``stream`` and ``messages`` make its machine for one connection; None: it is not
-    spoken on streams, or not on WebSocket.
+    """Describes one encoding of a wire protocol: how to detect it and how to create its protocol object.
 
-    ``first``: no prefix of one row may be a prefix of another's on the same listener. An empty one is whatever is
-    not HTTP: beside the carriers the protocol is alone on its listener then. ``quiet``: its clients may connect and say
-    nothing, so where nothing else is spoken they are served at once. ``text``: its WebSocket messages are text, else
-    binary. ``bare``: its clients offer no subprotocol on the listener's own path either. ``star_origin``: they
-    send ``Origin: *``, as their own server takes no other by default.
+    Attributes:
+        first: The prefixes that identify a stream. On one listener, no protocol's prefix may start with another's. An
+            empty prefix matches anything except HTTP, so the protocol can share a listener only with the HTTP-based
+            transports.
+        quiet: Clients may connect without sending anything. They are served immediately if the listener has no other
+            protocol.
+        stream: Creates the protocol object for a stream, or None if streams are not supported.
+        bare: Clients offer no subprotocol, even on the listener's own WebSocket path.
+        star_origin: Clients send ``Origin: *``, because their original server accepts nothing else by default.
+        text: WebSocket messages are text instead of binary.
+        messages: Creates the protocol object for a WebSocket, or None if WebSocket is not supported.
     """
 
     name: str
@@ -75,7 +80,7 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
     text: bool = False
     messages: Callable[[ListenerSettings], BoundedDialect] | None = None
     restored: Callable[[Mapping[str, bytes]], PersistentSessionState] | None = None
-    """Makes a session's memory of what ``PersistentSessionState.dump`` gave; None: its sessions end with the node."""
+    """Loads session state from the result of ``PersistentSessionState.dump``. None if sessions are not persistent."""
 
 
 def _binary_stream(setting: ListenerSettings) -> BoundedDialect:
@@ -112,8 +117,11 @@ def _wamp(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
 
 
 def _wamp_rows() -> Iterator[DialectSpec]:
-    """Each form on WebSocket, alone and batched, and on RawSocket: there the second byte has the client's limit and
-    the number of its form, and a row of its own refuses the numbers that are none."""
+    """Yield a spec for each WAMP serializer on WebSocket, batched WebSocket and RawSocket.
+
+    RawSocket's second byte holds the client's size limit and the serializer number. A final spec rejects the unknown
+    numbers.
+    """
     others = set(range(16))
     for number, form in enumerate(("json", "msgpack", "cbor"), 1):
         for name in (f"{form}", f"{form}.batched"):
@@ -240,31 +248,31 @@ ROWS: Final[dict[str, DialectSpec]] = {
         DialectSpec(name=MAJULA, protocol=MAJULA, first=ANY, quiet=True, stream=_majula),
     )
 }  # fmt: skip
-"""By name. Tests and plugins may add to it before listeners are made."""
+"""The registered protocols by name. Tests and plugins may add entries before listeners are created."""
 
 
 def protocols() -> tuple[str, ...]:
-    """All that a listener's ``protocols`` may name."""
+    """Return the valid values for a listener's ``protocols`` setting."""
     return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *CARRIERS, GRPC, PROXY]))
 
 
 def on_streams(spoken: Iterable[str]) -> list[DialectSpec]:
-    """The rows that first bytes may choose on a listener with these ``protocols``."""
+    """Return the specs that protocol detection can select on a listener with these ``protocols``."""
     named = set(spoken)
     return [row for row in ROWS.values() if row.protocol in named and row.stream is not None]
 
 
 def on_websocket(spoken: Iterable[str]) -> list[DialectSpec]:
-    """The rows that a WebSocket may choose there; relay's own are always among them."""
+    """Return the specs available over WebSocket on such a listener. relay's native ones are always included."""
     named = {RELAY, *spoken}
     return [row for row in ROWS.values() if row.protocol in named and row.messages is not None]
 
 
 class SubprotocolSelector:
-    """What a WebSocket of one listener may speak: by its path and by the subprotocols that the client offers.
+    """Selects the protocol of a WebSocket from its path and the subprotocols that the client offers.
 
-    On ``path``, the listener's own, the subprotocol must be one of all rows'. On the path of a row it chooses among
-    the rows there, else the query; the first of them is for clients that say nothing.
+    On the listener's own ``path``, any enabled subprotocol may be used. On a protocol's path, the subprotocol or else
+    the query string selects among the specs for that path, and the first is the default.
     """
 
     __slots__ = ("_rows", "paths", "subprotocols")
@@ -279,8 +287,11 @@ class SubprotocolSelector:
         self.subprotocols = [each for row in rows for each in row.subprotocols]
 
     def choose(self, path: str, offered: Iterable[str], query: Iterable[str] = ()) -> tuple[DialectSpec, str] | None:
-        """The row and the subprotocol to answer with, the first of the client's that is spoken; '' for none. ``query``:
-        the parts of the address behind ``?``."""
+        """Return the spec and the first supported subprotocol ("" if none), or None if nothing matches.
+
+        Args:
+            query: The ``key=value`` parts of the query string.
+        """
         rows = self._rows.get(path, ())
         for subprotocol in offered:
             for row in rows:
@@ -295,7 +306,7 @@ class SubprotocolSelector:
 
 
 def conflicts(spoken: Iterable[str]) -> list[tuple[str, str]]:
-    """Pairs of protocols that first bytes cannot tell apart on one listener."""
+    """Return the pairs of protocols that cannot share a listener because their initial bytes are ambiguous."""
     named = set(spoken)
     prefixes = [(row.protocol, row.first) for row in on_streams(named)]
     prefixes += [(carrier, HTTP_METHODS) for carrier in CARRIERS if carrier in named]

@@ -1,4 +1,4 @@
-"""relay's own protocol over gRPC: each frame is a message ``relay.v1.Frame``, on a stream that carries one session."""
+"""relay's native protocol over gRPC. A stream carries one session, and each frame is a ``relay.v1.Frame``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAME: Final = "relay.grpc"
 
 
 class GrpcFrames:
-    """A stream of frames, in any chunks, as messages; ``failed`` is set once."""
+    """Decodes a stream of gRPC frames into messages. ``failed`` is set on the first protocol error."""
 
     __slots__ = ("_held", "failed", "frame_bytes_max")
 
@@ -29,12 +29,12 @@ class GrpcFrames:
         self._held = bytearray()
 
     def receive(self, data: bytes) -> list[Message]:
-        """The messages that ``data`` completes."""
+        """Return the messages that ``data`` completes."""
         found: list[Message] = []
         self._held += data
         try:
             for each in taken(self._held, self.frame_bytes_max):
-                found.append(grpc_frames.read(each))  # noqa: PERF401 - those before a wrong one count
+                found.append(grpc_frames.read(each))  # noqa: PERF401 - keep the messages that precede an invalid one
         except RemoteProtocolError as error:
             self.failed = error
         return found

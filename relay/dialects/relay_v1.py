@@ -1,15 +1,16 @@
-"""relay's own protocol, version 1, as dialects: binary or JSON, on a stream or in messages.
+"""Version 1 of relay's native protocol as dialects: binary or JSON, over streams or message transports.
 
-Source: ``docs/protocol.md``. The machines are those of ``relay.wire``; here they get their names and encodings::
+The protocol is specified in ``docs/protocol.md``. These classes add names and encodings to the codecs in
+``relay.wire``::
 
-    BinaryStream     lengths before the frames          TCP, TLS, Unix sockets; both sides
-    BinaryMessages   one frame per message              datagrams; a client's side of a WebSocket
-    WebSocketBinary  the same, encoded as whole frames of a WebSocket server
-    JsonLines        one object per line                TCP, TLS, Unix sockets; both sides
-    JsonMessages     one object per message             a client's side of a WebSocket
-    WebSocketJson    the same, encoded as whole frames of a WebSocket server
+    BinaryStream     length-prefixed frames             TCP, TLS, Unix sockets; client and server
+    BinaryMessages   one frame per message              datagrams; WebSocket clients
+    WebSocketBinary  one frame per message              WebSocket servers; encodes complete WebSocket frames
+    JsonLines        one object per line                TCP, TLS, Unix sockets; client and server
+    JsonMessages     one object per message             WebSocket clients
+    WebSocketJson    one object per message             WebSocket servers; encodes complete WebSocket frames
 
-``receive`` of the message forms takes the payload of one message.
+For the message-based classes, ``receive`` takes the payload of exactly one message.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from relay.wire.websocket import TEXT, server_frame
 
 
 def encode_websocket_json(message: Message) -> bytes:
-    """``message`` in JSON form as one frame of a WebSocket server."""
+    """Encode ``message`` as JSON in a complete server-side WebSocket frame."""
     return server_frame(TEXT, encode_json(message))
 
 
 class BinaryStream(BinaryDecoder):
-    """The binary form on a stream. A server expects the preface; a client sends it (``relay.wire.kinds.PREFACE``)."""
+    """The binary encoding on a stream. Clients send ``relay.wire.kinds.PREFACE`` first, and servers expect it."""
 
     __slots__ = ()
     name = "relay.binary"
@@ -41,7 +42,7 @@ class BinaryStream(BinaryDecoder):
 
 
 class JsonLines(LineDecoder):
-    """The JSON form on a stream."""
+    """The JSON encoding on a stream."""
 
     __slots__ = ()
     name = "relay.json"
@@ -50,7 +51,7 @@ class JsonLines(LineDecoder):
 
 
 class _Messages:
-    """What both message forms share: the size and the failure of one message."""
+    """Size checking and error handling for the message-based encodings."""
 
     __slots__ = ("failed", "frame_bytes_max")
 
@@ -69,7 +70,7 @@ class _Messages:
 
 
 class BinaryMessages(_Messages):
-    """The binary form where the transport keeps messages apart."""
+    """The binary encoding on a transport that preserves message boundaries."""
 
     __slots__ = ()
     name = "relay.binary"
@@ -77,12 +78,12 @@ class BinaryMessages(_Messages):
     encode = staticmethod(encode_frame)
 
     def receive(self, data: bytes) -> list[Message]:
-        """The message that ``data`` is, or none and ``failed``."""
+        """Decode one message. On error, set ``failed`` and return an empty list."""
         return self._receive(data, decode_frame)
 
 
 class JsonMessages(_Messages):
-    """The JSON form where the transport keeps messages apart."""
+    """The JSON encoding on a transport that preserves message boundaries."""
 
     __slots__ = ()
     name = "relay.json"
@@ -90,12 +91,12 @@ class JsonMessages(_Messages):
     encode = staticmethod(encode_json)
 
     def receive(self, data: bytes) -> list[Message]:
-        """The message that ``data`` is, or none and ``failed``."""
+        """Decode one message. On error, set ``failed`` and return an empty list."""
         return self._receive(data, decode_json)
 
 
 class WebSocketBinary(BinaryMessages):
-    """A WebSocket server's side: what ``encode`` returns is written to the socket as it is."""
+    """The binary encoding for a WebSocket server. ``encode`` returns a frame that is ready for the socket."""
 
     __slots__ = ()
     encoding = WS_BINARY
@@ -103,7 +104,7 @@ class WebSocketBinary(BinaryMessages):
 
 
 class WebSocketJson(JsonMessages):
-    """A WebSocket server's side: what ``encode`` returns is written to the socket as it is."""
+    """The JSON encoding for a WebSocket server. ``encode`` returns a frame that is ready for the socket."""
 
     __slots__ = ()
     encoding = WS_JSON

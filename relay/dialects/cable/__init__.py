@@ -1,1 +1,1 @@
-"""Clients of Cable: docs/cable.md."""
+"""The server side of the Cable client protocol. See docs/cable.md."""

@@ -1,10 +1,9 @@
-"""What the kinds, properties and codes of Cable are in relay, and back.
+"""Maps Cable's message kinds, properties and status codes to relay's names, metadata and errors.
 
-=========================  =====================================================================
-a message of kind 3        a push named ``cable.3``; in a channel the metadata ``cable.kind``
-property 7                 the metadata ``cable.7``; 1 and 2, user and channel, are where it goes
-a message to all           has the metadata ``cable.to``, so that its receivers get no property 1
-=========================  =====================================================================
+    Cable                In relay
+    a message of kind 3  a push named ``cable.3``; on a channel, the metadata ``cable.kind``
+    property 7           the metadata ``cable.7``; properties 1 (user) and 2 (channel) are the destination
+    a broadcast          has the metadata ``cable.to``, so that recipients do not get property 1
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ PREFIX: Final = "cable."
 KIND: Final = "cable.kind"
 TO_ALL: Final = {"cable.to": "all"}
 NAMES: Final = tuple(f"{PREFIX}{number}" for number in range(256))
-"""Of kinds, and of properties."""
+"""relay's name for each Cable message kind or property key, indexed by its number."""
 NUMBERS: Final = {name: number for number, name in enumerate(NAMES)}
 BYTES: Final = {name: bytes((number,)) for name, number in NUMBERS.items()}
 
 ACCEPTED, AUTH_FAILED, SERVER_ERROR = 0, 1, 3
-"""Of CONNACK."""
+"""CONNACK result codes."""
 INVALID_PACKET: Final = 6
 INTERNAL_ERROR: Final = 7
 CLOSE_CODES: Final = {
@@ -44,29 +43,29 @@ STATUSES: Final = {
     errors.Refused.code: 104, errors.BadName.code: 255, errors.Unsupported.code: 255,
 }  # fmt: skip
 ERRORS: Final = {status: code for code, status in reversed(STATUSES.items())}
-"""The first of each."""
+"""Maps each status back to the first error that ``STATUSES`` lists for it."""
 
 
 def codec_of(payload: bytes) -> int:
-    """JSON for an object or an array of it, text for other UTF-8, else raw."""
+    """Guess a payload's codec: JSON for a JSON object or array, text for other UTF-8, and otherwise raw."""
     if not payload:
         return kinds.RAW
     return kinds.JSON if payload[0] in b"{[" and is_json(payload) else text_or_raw(payload)
 
 
 def metadata_of(properties: Properties) -> dict[str, str]:
-    """For relay."""
+    """Convert Cable properties to relay metadata."""
     return {NAMES[key]: value for key, value in properties.items()}
 
 
 def properties_of(message: Message) -> Properties:
-    """Back."""
+    """Convert a message's metadata to Cable properties."""
     metadata = message.get(kinds.METADATA) or {}
     return {NUMBERS[key]: value for key, value in metadata.items() if key in NUMBERS}
 
 
 def kind_of(message: Message) -> int:
-    """Of a push or an event; 0 where it says none."""
+    """Return the Cable message kind of a push or event, or 0 if it has none."""
     said = whole((message.get(kinds.METADATA) or {}).get(KIND, ""))
     if said is not None and 0 <= said < len(NAMES):
         return said

@@ -1,18 +1,18 @@
-"""The packets of Cable. Numbers are big-endian, a text has its length before it as a varint.
+"""Encodes and decodes Cable packets.
 
-    4 bits type │ 2 bits: further bytes of the length │ 10 bits and those bytes: the length of the body │ body
+Numbers are big-endian, and strings are prefixed with their length as a varint::
 
-==========  ============================================================
-CONNECT     u8 version, user, client, password, properties
-CONNACK     u8 code, properties
-MESSAGE     u8 kind, properties, payload
-REQUEST     u16 id, method, properties, payload
-RESPONSE    u16 id, u8 status, properties, payload
-PING, PONG  properties
-CLOSE       u8 code, properties
-==========  ============================================================
+    4 bits: type │ 2 bits: extra length bytes │ 10 bits and the extra bytes: body length │ body
 
-Properties are a u8 count, and for each a u8 key and a text.
+    CONNECT     u8 version, user, client, password, properties
+    CONNACK     u8 code, properties
+    MESSAGE     u8 kind, properties, payload
+    REQUEST     u16 id, method, properties, payload
+    RESPONSE    u16 id, u8 status, properties, payload
+    PING, PONG  properties
+    CLOSE       u8 code, properties
+
+Properties are a u8 count followed by that many pairs of a u8 key and a string.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from relay.wire.protobuf_fields import read_varint, sized
 
 CONNECT, CONNACK, MESSAGE, REQUEST, RESPONSE, PING, PONG, CLOSE = range(8)
 USER, CHANNEL, CLIENT = 1, 2, 3
-"""Keys of properties."""
+"""Property keys."""
 LENGTH_BITS: Final = 10
 PROPERTIES_MAX: Final = 255
 NO_PROPERTIES: Final = b"\0"
@@ -33,7 +33,7 @@ Properties = dict[int, str]
 
 
 def size_of(data: bytes, at: int) -> int:
-    """Of the packet that begins there; 0: its head is not all there."""
+    """Return the size of the packet at offset ``at``, or 0 if its header is incomplete."""
     first = data[at]
     # Fast path: a body of less than 1 KiB.
     if not first & 0x0C and at + 1 < len(data):
@@ -45,7 +45,7 @@ def size_of(data: bytes, at: int) -> int:
 
 
 def head(type_: int, body_bytes: int) -> bytes:
-    """What stands before a body."""
+    """Encode a packet header."""
     if not body_bytes >> LENGTH_BITS:
         return (type_ << 12 | body_bytes).to_bytes(2)
     more = -(-(body_bytes.bit_length() - LENGTH_BITS) // 8)
@@ -53,24 +53,27 @@ def head(type_: int, body_bytes: int) -> bytes:
 
 
 def packet(type_: int, body: bytes = NO_PROPERTIES) -> bytes:
-    """All of one."""
+    """Encode a complete packet."""
     return head(type_, len(body)) + body
 
 
 def text(value: str) -> bytes:
-    """As it is written."""
+    """Encode a length-prefixed string."""
     return sized(value.encode())
 
 
 def properties(found: Properties) -> bytes:
-    """As they are written; of too many the first."""
+    """Encode properties, dropping any after the first ``PROPERTIES_MAX``."""
     some = list(found.items())[:PROPERTIES_MAX]
     return b"%c%b" % (len(some), b"".join([b"%c%b" % (key, text(value)) for key, value in some]))
 
 
 def to_user(data: bytes) -> tuple[int, str, bytes] | None:
-    """Kind, user and payload of a MESSAGE whose one property is a user of less than 128 bytes, quicker than by a
-    ``Reader``; None for other packets."""
+    """Decode a MESSAGE whose only property is a user of under 128 bytes, faster than ``Reader`` can.
+
+    Returns:
+        The kind, user and payload, or None for any other packet.
+    """
     at = 2 + (data[0] >> 2 & 3)
     try:
         end = at + 4 + data[at + 3]
@@ -78,11 +81,11 @@ def to_user(data: bytes) -> tuple[int, str, bytes] | None:
             return None
         return (data[at], data[at + 4 : end].decode(), data[end:]) if end <= len(data) else None
     except (IndexError, UnicodeDecodeError):
-        return None  # a ``Reader`` says what is wrong
+        return None  # ``Reader`` will report the error.
 
 
 class Reader:
-    """The body of a packet, part by part; all of it raises ``RemoteProtocolError``."""
+    """Reads the fields of a packet body in order. Raises ``RemoteProtocolError`` for malformed input."""
 
     __slots__ = ("_at", "_data", "type")
 
@@ -92,19 +95,19 @@ class Reader:
         self.type = data[0] >> 4
 
     def data(self, size: int) -> bytes:
-        """So many bytes."""
+        """Read ``size`` bytes."""
         start = self._at
         self._at += size
         if self._at > len(self._data):
-            raise RemoteProtocolError("a part of a packet ends behind it")
+            raise RemoteProtocolError("a field extends past the end of the packet")
         return self._data[start : self._at]
 
     def byte(self) -> int:
-        """A u8."""
+        """Read a u8."""
         return self.data(1)[0]
 
     def text(self) -> str:
-        """A text."""
+        """Read a length-prefixed string."""
         size, self._at = read_varint(self._data, self._at)
         try:
             return self.data(size).decode()
@@ -112,9 +115,9 @@ class Reader:
             raise RemoteProtocolError("a text of a packet is not UTF-8") from None
 
     def properties(self) -> Properties:
-        """Properties."""
+        """Read a list of properties."""
         return {self.byte(): self.text() for _ in range(self.byte())}
 
     def rest(self) -> bytes:
-        """The payload."""
+        """Return the rest of the packet, which is its payload."""
         return self._data[self._at :]

@@ -1,9 +1,9 @@
-"""One client of Cable.
+"""Translates between a Cable client's packets and the core's messages.
 
-    CONNECT ─▶ hello, the client id as the device      MESSAGE ─▶ push or publish, by its kind
-    REQUEST ◀─▶ a call, in both directions              CLOSE ◀─▶ goodbye
+    CONNECT ─▶ hello, with the client ID as the device      MESSAGE ─▶ push or publish, depending on its kind
+    REQUEST ◀─▶ a call, in either direction                 CLOSE ◀─▶ goodbye
 
-Messages are not acknowledged, so one that is refused is told to the log alone.
+Cable does not acknowledge messages, so a rejected message is only logged.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ TABLES_KNOWN_MAX: Final = 64
 
 
 class EncodedMessage(SharedEncoding):
-    """A message on its way out. ``packet``: what all get of it, once somebody did."""
+    """An outgoing message. ``packet`` caches its encoding if that is the same for all recipients."""
 
     packet = b""
 
 
 class CableProtocol(LengthPrefixedProtocol[bytes]):
-    """See the module. A request is noted by its id."""
+    """The protocol state of one Cable connection. Pending requests are tracked by their Cable ID."""
 
     name = "cable"
     encode = EncodedMessage
@@ -46,9 +46,9 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         self._table = _table_of(setting.listener.cable)
         self._greeted = self._welcomed = False
         self._calls: dict[bytes, int] = {}
-        """The core's numbers of the calls that the client has not answered, by their ids."""
+        """Maps the Cable ID of each call that the client has not answered to the core's sequence number."""
         self._to_me = ("", NO_PROPERTIES)
-        """The user, and the properties of a message that is for him."""
+        """The session's user, and the cached properties of a message addressed to that user."""
 
     def size_of(self, data: bytes, at: int) -> int:
         """As ``LengthPrefixedProtocol``."""
@@ -142,7 +142,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             return (_with(kinds.PUSH, NAMES[kind], properties, payload),)
         if to != "none":
             why = "is not in cable.kinds" if to is None else f"names no {to}"
-            self.setting.warn("cable kind", f"cable: a message of the kind {kind} {why}, and is dropped")
+            self.setting.warn("cable kind", f"cable: dropped a message of kind {kind} that {why}")
         return NOTHING
 
     def _response(self, seq: int, status: int, properties: Properties, payload: bytes) -> Iterable[Message]:
@@ -158,7 +158,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
     # --- to the client ----------------------------------------------------------------------------------------------
 
     def _told(self, parcel: EncodedMessage) -> bytes:
-        """The packet of a push or an event: as its sender wrote it, with the user or channel that it is for."""
+        """Encode a push or event as its sender wrote it, adding the destination user or channel."""
         message, user = parcel.message, self.identity.user
         properties = properties_of(message)
         for_all = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
@@ -173,7 +173,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         return found
 
     def _answered(self, message: Message) -> None:
-        """Of an answer in parts the client gets the last."""
+        """Send the response to a request. Only the last part of a streamed reply is sent."""
         number = self.answered(message)
         if number is None:
             if message.kind == kinds.ERROR and message.get(kinds.ERROR_CODE) != errors.NoReceiver.code:
@@ -200,7 +200,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
 
 def _carried(body: Reader) -> Properties:
-    """The properties that go on; the client's id, by which datagrams say whose they are, does not."""
+    """Read the properties to forward, omitting the client ID, which only identifies a datagram's sender."""
     properties = body.properties()
     properties.pop(CLIENT, None)
     return properties
@@ -210,14 +210,14 @@ def _with(
     kind: int, name: str, properties: Properties, payload: bytes, seq: int = 0, fields: Fields | None = None,
     more: dict[str, str] | None = None,
 ) -> Message:  # fmt: skip
-    """A message whose metadata are ``properties`` and ``more``."""
+    """Build a message whose metadata combines ``properties`` and ``more``."""
     if properties or more:
         fields = {**(fields or {}), kinds.METADATA: metadata_of(properties) | (more or {})}
     return Message(kind, name, payload, codec_of(payload), 0, seq, fields)
 
 
 def _before(key: int, value: str, properties: Properties) -> Properties:
-    """``properties`` with one more, which no sender can forge or crowd out."""
+    """Put a property first, so that a sender can neither forge it nor push it past the property limit."""
     properties.pop(key, None)
     return {key: value} | properties
 

@@ -1,13 +1,17 @@
-"""Centrifuge's client protocol (https://centrifugal.dev): the server that its SDKs expect.
+"""The server side of the Centrifuge client protocol (https://centrifugal.dev), for use with its SDKs.
 
-machine    one client's connection: connect, and what the core says
-requests   each command as what the core is asked for
-answers    what the core says as replies
-commands   what clients send, as types
-pushes     messages of the core as clients get them, made once for all
-forms      JSON and protobuf: what a body is in them
-protobuf   commands and replies in protobuf
-channels   channels as names, and what a client has subscribed to
-tokens     what a token says to the dialect; the core verifies it
-codes      errors, and close codes after which the SDKs do the right thing
+    protocol        the state machine of one connection
+    commands        types of client commands, and their JSON decoder
+    requests        translation of commands into requests to the core
+    replies         translation of the core's responses into replies
+    pushes          server-initiated messages, encoded once for all clients
+    encodings       the JSON and protobuf encodings
+    protobuf        the protobuf codec
+    http_streaming  HTTP streaming, SSE and unidirectional transports
+    channels        channel name mapping and subscription state
+    client_info     the client information shown to other subscribers
+    filters         publication filters on tags
+    delta           Fossil delta compression
+    tokens          Centrifuge's JWT claims
+    codes           error and close codes
 """

@@ -1,6 +1,8 @@
-"""Channels as relay's names, and what one client has subscribed to.
+"""Maps Centrifuge channels to relay names, and holds the state of a subscription.
 
-    news:a.b  ◀─▶  news.a%2Eb         the namespace is the first segment: relay.wire.names
+The namespace becomes the first segment, and the rest is escaped by ``relay.wire.names``::
+
+    news:a.b  ◀─▶  news.a%2Eb
 """
 
 from __future__ import annotations
@@ -16,20 +18,27 @@ SEPARATOR: Final = ":"
 
 @lru_cache(maxsize=16_384)
 def name_of(channel: str) -> str:
-    """The name of a channel, or of an RPC method. What comes of it may be none: the core says so."""
+    """Convert a channel or RPC method to a relay name. The core rejects the result if it is invalid."""
     return names.to_name(channel, SEPARATOR)
 
 
 @lru_cache(maxsize=16_384)
 def channel_of(name: str) -> str:
-    """Back."""
+    """Convert a relay name to a Centrifuge channel."""
     return names.to_text(name, SEPARATOR)
 
 
 class Subscription:
-    """One of a client's. ``live``: it has been confirmed. ``join_leave``: it hears who comes and goes. ``info``: what
-    the others see of it, as ``infos`` has it. ``delta``: it gets what has changed since ``base``, the payload before
-    (None: it has none). ``wants``: which publications, by their tags (None: all)."""
+    """A client's subscription to one channel.
+
+    Attributes:
+        live: Whether the core has confirmed it.
+        join_leave: Whether the client receives join and leave events.
+        info: The information shown to other subscribers, in the format of ``client_info``.
+        delta: Whether publications are sent as deltas against ``base``.
+        base: The previous payload, or None if the client has none.
+        wants: The filter on publication tags, or None to receive everything.
+    """
 
     __slots__ = ("base", "delta", "info", "join_leave", "live", "wants")
 

@@ -1,4 +1,4 @@
-"""What others see of a client: an info of its connection, and one of its subscription.
+"""Maps Centrifuge's connection info and channel info to relay's single presence ``info`` value.
 
     relay's ``info``                          ``conn_info``    ``chan_info``
     {"n": 1}                                  {"n": 1}
@@ -10,21 +10,21 @@ from __future__ import annotations
 from typing import Any, Final
 
 Json = dict[str, Any]
-"""Any: as JSON has it."""
+"""A JSON object."""
 
 CONNECTION: Final = "conn_info"
 CHANNEL: Final = "chan_info"
 
 
 def info_of(connection: Any, channel: Any) -> Any:
-    """Both as one value for the core: that of the connection alone stays as it is."""
+    """Combine connection and channel info into one value. Connection info on its own is returned unchanged."""
     if channel is None:
         return connection
     return {CHANNEL: channel} if connection is None else {CONNECTION: connection, CHANNEL: channel}
 
 
 def shown(user: str, client: str, info: Any = None) -> Json:
-    """A client, as others see it."""
+    """Build the client info object that other subscribers see."""
     said: Json = {"user": user, "client": client}
     if isinstance(info, dict) and CHANNEL in info and info.keys() <= {CONNECTION, CHANNEL}:
         return said | info

@@ -1,7 +1,7 @@
-"""Errors of replies, and the codes with which a connection ends.
+"""Centrifuge's error codes and close codes, and their mapping from relay's.
 
-SDKs come back after 3000-3499 and 4000-4499, and any code under 3000 but 1009; not after 3500-3999 and 4500-4999. Of
-errors those that are ``temporary`` make them subscribe again.
+SDKs reconnect after close codes 3000-3499, 4000-4499 and any code below 3000 except 1009. They do not reconnect after
+3500-3999 or 4500-4999. An error marked ``temporary`` makes them subscribe again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TEXTS: Final = {
     108: "not available", TOKEN_EXPIRED: "token expired", 111: "too many requests",
     UNRECOVERABLE: "unrecoverable position",
 }  # fmt: skip
-"""By the numbers of Centrifugo, as its documentation lists them."""
+"""Error messages by code, as listed in Centrifugo's documentation."""
 OF_ERRORS: Final[dict[int, int]] = {
     errors.Unsupported.code: 108,
     errors.BadName.code: BAD_REQUEST,
@@ -45,7 +45,7 @@ OF_ERRORS: Final[dict[int, int]] = {
     errors.LimitExceeded.code: 106,
 }
 LASTING: Final = (102, DENIED, 104, 106, BAD_REQUEST, 108, TOKEN_EXPIRED)
-"""Never temporary, whatever relay says: the SDK would ask for ever."""
+"""Errors that are never marked temporary, because the SDK would retry forever."""
 
 INVALID_TOKEN: Final = 3500
 BAD_COMMAND: Final = 3501
@@ -70,15 +70,15 @@ CLOSES: Final[dict[int, int]] = {
     kinds.VERSION_MISMATCH: BAD_COMMAND,
     kinds.UNAVAILABLE: 3004,
 }
-"""Of relay's reasons."""
+"""Maps relay's close reasons to Centrifuge close codes."""
 
 BY_THE_SERVER: Final = 2000
 SUBSCRIPTION_EXPIRED: Final = 2501
-"""Of an unsubscribe push: from 2500 on the SDK subscribes again."""
+"""Codes for an unsubscribe push. For 2500 and above, the SDK subscribes again."""
 
 
 class CentrifugeProtocolError(RemoteProtocolError):
-    """The connection ends with ``close``."""
+    """A protocol violation that closes the connection with the code ``close``."""
 
     def __init__(self, close: int, text: str) -> None:
         super().__init__(text)
@@ -86,7 +86,7 @@ class CentrifugeProtocolError(RemoteProtocolError):
 
 
 def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
-    """The error of a reply."""
+    """Build the error object of a reply."""
     said: dict[str, Any] = {"code": code, "message": text or TEXTS[code]}
     if temporary:
         said["temporary"] = True
@@ -94,7 +94,7 @@ def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
 
 
 def error_of(message: Message) -> dict[str, Any]:
-    """An error of the core, or of who provides a procedure: an application's own go through with their text."""
+    """Convert an error from the core or a provider. Application errors keep their code and message."""
     number = message.get(kinds.ERROR_CODE, errors.InternalError.code)
     text = text_of(message)
     if number >= errors.APPLICATION_CODE_MIN:
@@ -104,12 +104,12 @@ def error_of(message: Message) -> dict[str, Any]:
 
 
 def text_of(message: Message) -> str:
-    """What an error says to people."""
+    """Return the human-readable text of an error message."""
     if message.codec == kinds.JSON:
         try:
             return _detail(checked(message.body)).message
         except (msgspec.DecodeError, errors.BadBody):
-            pass  # shown as the text that it is
+            pass  # Fall back to the body as plain text.
     return message.body.decode("utf-8", "replace")
 
 

@@ -1,8 +1,10 @@
-"""What clients send: a text frame has one command or more, a line each.
+"""The commands that Centrifuge clients send, and their JSON decoder.
 
-{"id":7,"subscribe":{"channel":"news"}}          an id that the reply repeats, and one request
-{"send":{"data":…}}                              no id, no reply
-{}                                               the answer to a ping
+A text frame holds one or more commands, one per line::
+
+    {"id":7,"subscribe":{"channel":"news"}}          a request, with an ID that the reply repeats
+    {"send":{"data":…}}                              no ID and no reply
+    {}                                               a pong
 """
 
 from __future__ import annotations
@@ -24,7 +26,12 @@ NO_DATA: Final = Raw(b"")
 
 
 class Subscribe(msgspec.Struct, frozen=True):
-    """``flag`` 2: rather an error than ``recovered: false``; ``tf``: only publications with such tags."""
+    """Subscribes to a channel.
+
+    Attributes:
+        flag: A bit field. With 2 set, a failed recovery is an error instead of ``recovered: false``.
+        tf: A filter on publication tags.
+    """
 
     channel: str = ""
     token: str = ""
@@ -38,7 +45,7 @@ class Subscribe(msgspec.Struct, frozen=True):
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """``subs``: where it was in the server's own subscriptions."""
+    """Opens the connection. ``subs`` holds the client's positions in its server-side subscriptions."""
 
     token: str = ""
     data: Raw = NO_DATA
@@ -48,39 +55,39 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Unsubscribe(msgspec.Struct, frozen=True):
-    """No more of a channel."""
+    """Unsubscribes from a channel."""
 
     channel: str = ""
 
 
 class Presence(msgspec.Struct, frozen=True):
-    """Who is in a channel?"""
+    """Requests the members of a channel."""
 
     channel: str = ""
 
 
 class PresenceStats(msgspec.Struct, frozen=True):
-    """How many are there?"""
+    """Requests the number of clients and users in a channel."""
 
     channel: str = ""
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """A publication."""
+    """Publishes to a channel."""
 
     channel: str = ""
     data: Raw = NO_DATA
 
 
 class Since(msgspec.Struct, frozen=True):
-    """A place in a history."""
+    """A position in a channel's history."""
 
     offset: Offset = 0
     epoch: Epoch = ""
 
 
 class History(msgspec.Struct, frozen=True):
-    """``limit`` 0: the position only; -1: all."""
+    """Requests a channel's history. A ``limit`` of 0 returns only the position, and -1 returns everything."""
 
     channel: str = ""
     limit: int = 0
@@ -89,33 +96,33 @@ class History(msgspec.Struct, frozen=True):
 
 
 class Rpc(msgspec.Struct, frozen=True):
-    """A call."""
+    """Calls a procedure."""
 
     data: Raw = NO_DATA
     method: str = ""
 
 
 class Send(msgspec.Struct, frozen=True):
-    """A message for the application, without an answer."""
+    """Sends a one-way message to the application."""
 
     data: Raw = NO_DATA
 
 
 class Refresh(msgspec.Struct, frozen=True):
-    """A new token of the connection."""
+    """Replaces the connection's token."""
 
     token: str = ""
 
 
 class SubRefresh(msgspec.Struct, frozen=True):
-    """A new token of a subscription."""
+    """Replaces a subscription's token."""
 
     channel: str = ""
     token: str = ""
 
 
 class Emulation(msgspec.Struct, frozen=True):
-    """Commands for the connection of ``session``, which has no way up of its own. ``data``: in JSON a string."""
+    """Carries commands for ``session``, whose transport is receive-only. In JSON, ``data`` is a string."""
 
     session: str
     node: str = ""
@@ -123,7 +130,7 @@ class Emulation(msgspec.Struct, frozen=True):
 
 
 class Command(msgspec.Struct, frozen=True):
-    """One of them is there, or none: the answer to a ping."""
+    """The envelope of a command. It holds one request, or none if it is a pong."""
 
     id: Id = 0
     connect: Connect | None = None
@@ -139,7 +146,7 @@ class Command(msgspec.Struct, frozen=True):
     sub_refresh: SubRefresh | None = None
 
     def request(self) -> object:
-        """That one."""
+        """Return the request that is set, or None."""
         return next((found for name in REQUESTS if (found := getattr(self, name)) is not None), None)
 
 
@@ -148,7 +155,10 @@ _read: Final = msgspec.json.Decoder(Command).decode
 
 
 def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
-    """The commands of a frame: id and request, None for the answer to a ping. Raises ``CentrifugeProtocolError``."""
+    """Yield the ID and request of each command in a frame. A pong's request is None.
+
+    Raises ``CentrifugeProtocolError`` for a malformed frame.
+    """
     lines = data.split(b"\n", commands_max)
     if len(lines) > commands_max:
         raise too_many(commands_max)
@@ -158,12 +168,12 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
         try:
             command = _read(line)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise CentrifugeProtocolError(BAD_COMMAND, f"no command: {error}") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
         yield checked(command, line.strip() == b"{}")
 
 
 def checked(command: Command, empty: bool) -> tuple[int, object]:
-    """Its id and request. Raises ``CentrifugeProtocolError`` for one that is neither whole nor ``empty``."""
+    """Return a command's ID and request. Raises ``CentrifugeProtocolError`` if it is incomplete but not ``empty``."""
     request = command.request()
     if request is None and not empty:
         raise CentrifugeProtocolError(BAD_COMMAND, f"a command that is none of {', '.join(REQUESTS)}")
@@ -173,7 +183,7 @@ def checked(command: Command, empty: bool) -> tuple[int, object]:
 
 
 def too_many(commands_max: int) -> CentrifugeProtocolError:
-    """The error for a frame with more."""
+    """Build the error for a frame that has too many commands."""
     return CentrifugeProtocolError(
         BAD_COMMAND, f"more than {commands_max} commands in a frame (centrifuge.commands_max)"
     )

@@ -1,13 +1,15 @@
-"""What has changed from one payload to the next, as the delta of Fossil (https://fossil-scm.org/home/doc/trunk/www/delta_format.wiki).
+r"""Computes deltas between consecutive payloads in the Fossil format.
 
-    19\n                the size of the new payload: numbers have 64 digits, the largest first
-    C@0,                copy 12 bytes of the old one, from its start
+The format is described at https://fossil-scm.org/home/doc/trunk/www/delta_format.wiki. For example::
+
+    19\\n                the size of the new payload; numbers are in base 64, most significant digit first
+    C@0,                copy 12 bytes from the start of the old payload
     3:new               insert 3 bytes
-    4@F,                copy 4 bytes from the 15th on
+    4@F,                copy 4 bytes from offset 15
     1Ab3;               the checksum of the new payload
 
-What both begin and end with is found by comparing halves, which costs next to nothing. What is between is gone through
-in steps of a block, and each is looked for near the place where the old payload should have it.
+The common prefix and suffix are found by binary search, which is very cheap. The middle is scanned block by block,
+looking for each block near its expected position in the old payload.
 """
 
 from __future__ import annotations
@@ -18,18 +20,18 @@ from typing import Final
 
 DIGITS: Final = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz~"
 BLOCK: Final = 12
-"""A copy takes some six bytes itself."""
+"""The shortest match to look for. A copy instruction itself takes about six bytes."""
 NEAR: Final = 256
-"""Bytes before and behind the expected place."""
+"""How many bytes to search on either side of the expected position."""
 MISSES_MAX: Final = 256
-"""After so many steps without a find the payloads have little in common."""
+"""Stop searching after this many consecutive misses, because the payloads have little in common."""
 
 Piece = tuple[int, int, int]
-"""Of the new payload from … to, and where it is in the old one; -1: it is new."""
+"""A start and end in the new payload, and the matching offset in the old one (-1 for new data)."""
 
 
 def delta(old: bytes, new: bytes, text: bool = False) -> bytes:
-    """What makes ``new`` of ``old``. ``text``: it is UTF-8, as both are."""
+    """Return the delta that turns ``old`` into ``new``. With ``text``, UTF-8 inputs yield a UTF-8 delta."""
     parts = [_number(len(new)), b"\n"]
     for start, end, at in _pieces(old, new, text and not new.isascii()):
         if at < 0:
@@ -40,14 +42,14 @@ def delta(old: bytes, new: bytes, text: bool = False) -> bytes:
 
 
 def checksum(data: bytes) -> int:
-    """The sum of its words of four bytes."""
+    """Return the sum of the 32-bit words of ``data``."""
     padded = data + bytes(-len(data) % 4)
     words: tuple[int, ...] = struct.unpack(f">{len(padded) // 4}I", padded)
     return sum(words) & 0xFFFF_FFFF
 
 
 def _pieces(old: bytes, new: bytes, text: bool) -> Iterator[Piece]:
-    """``new`` in order, without empty pieces. ``text``: none begins or ends within a letter."""
+    """Split ``new`` into non-empty pieces, in order. With ``text``, never split inside a UTF-8 character."""
     done = 0
     for start, end, at in _found(old, new):
         first = max(start, done)
@@ -65,7 +67,7 @@ def _pieces(old: bytes, new: bytes, text: bool) -> Iterator[Piece]:
 
 
 def _found(old: bytes, new: bytes) -> Iterator[Piece]:
-    """Parts of ``new`` that ``old`` has, in their order."""
+    """Yield the ranges of ``new`` that also occur in ``old``, in order."""
     head = _head(old, new)
     tail = _tail(old[head:], new[head:])
     if head:
@@ -77,7 +79,7 @@ def _found(old: bytes, new: bytes) -> Iterator[Piece]:
 
 
 def _blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
-    """The same between ``start`` and ``end``, at least a block each."""
+    """Yield matching ranges of at least one block between ``start`` and ``end``."""
     place, shift, misses = start, 0, 0
     while place <= end - BLOCK and misses < MISSES_MAX:
         expected = place + shift
@@ -86,7 +88,7 @@ def _blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
             place += BLOCK
             misses += 1
             continue
-        # It may have begun before the block, and goes on behind it.
+        # Extend the match in both directions.
         back = _tail(old[:at], new[start:place])
         size = _head(old[at:], new[place:end])
         yield place - back, place + size, at - back
@@ -95,7 +97,7 @@ def _blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
 
 
 def _head(one: bytes, other: bytes) -> int:
-    """How many bytes both begin with."""
+    """Return the length of the common prefix."""
     least, most = 0, min(len(one), len(other))
     while least < most:
         size = (least + most + 1) // 2
@@ -107,7 +109,7 @@ def _head(one: bytes, other: bytes) -> int:
 
 
 def _tail(one: bytes, other: bytes) -> int:
-    """How many bytes both end with."""
+    """Return the length of the common suffix."""
     least, most = 0, min(len(one), len(other))
     while least < most:
         size = (least + most + 1) // 2
@@ -119,7 +121,7 @@ def _tail(one: bytes, other: bytes) -> int:
 
 
 def _letter(data: bytes, at: int, step: int) -> int:
-    """The next place, forwards or back, at which a letter begins."""
+    """Return the nearest UTF-8 character boundary in the direction of ``step``."""
     while 0 < at < len(data) and data[at] & 0xC0 == 0x80:
         at += step
     return at

@@ -1,14 +1,12 @@
-"""The two forms of the protocol, and what a body is in them.
+"""The JSON and protobuf encodings of the Centrifuge protocol.
 
-=============  ============================  ===========================================
-body           ``data`` in JSON              ``data`` in protobuf
-=============  ============================  ===========================================
-JSON, WAMP     inline                        the bytes of the body
-text           a string                      likewise
-MessagePack    its value as JSON             likewise
-others         a string of base64            likewise
-empty          ``null``                      empty
-=============  ============================  ===========================================
+In protobuf, ``data`` always holds the bytes of the message body. In JSON it depends on the body's codec::
+
+    JSON, WAMP     inline
+    text           a string
+    MessagePack    the value converted to JSON
+    others         a base64 string
+    empty          ``null``
 """
 
 from __future__ import annotations
@@ -27,34 +25,34 @@ from relay.wire.bodies import decode_body
 from relay.wire.message import Message
 
 Json = dict[str, Any]
-"""Any: as JSON has it. ``data`` is ``Raw``."""
+"""A JSON object, in which ``data`` is a ``Raw``."""
 
 NULL: Final = b"null"
 
 
 class Encoding(Protocol):
-    """One of them. ``text``: its payloads are UTF-8, and so is all that is made of them."""
+    """A wire encoding of the protocol. ``text`` is True if payloads and their deltas must be UTF-8."""
 
     text: bool
 
     def read(self, data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
-        """The commands of a frame: id and request, None for the answer to a ping. Raises ``Broken``."""
+        """Yield each command's ID and request (None for a pong). Raises ``CentrifugeProtocolError``."""
 
     def write(self, said: Json) -> bytes:
-        """A reply."""
+        """Encode a reply or push."""
 
     def data(self, message: Message) -> Raw:
-        """The body for the client. Raises ``BadBody``."""
+        """Convert a message body to a ``data`` field. Raises ``BadBody`` if it is malformed."""
 
     def chained(self, payload: bytes) -> Raw:
-        """``payload``, or what has changed in it, for a client that gets deltas."""
+        """Convert a full payload or a delta to a ``data`` field for a client that uses deltas."""
 
     def codec(self, data: bytes) -> int:
-        """What the client's ``data`` is for others."""
+        """Return the relay codec of ``data`` received from the client."""
 
 
 class JsonEncoding:
-    """A line each."""
+    """The JSON encoding, with one command or reply per line."""
 
     text = True
     read = staticmethod(commands.read)
@@ -64,17 +62,17 @@ class JsonEncoding:
         return msgspec.json.encode(said)
 
     def data(self, message: Message) -> Raw:
-        """As ``Encoding``: in one line."""
+        """Convert a message body to JSON on a single line."""
         body, codec = message.body, message.codec
         if codec in (kinds.JSON, kinds.WAMP):
-            # Lines part messages; in JSON they can only stand between its tokens.
+            # Newlines separate messages. In JSON they occur only between tokens, so replacing them is safe.
             return Raw(checked(body).replace(b"\n", b" ") if body else NULL)
         if codec in (kinds.TEXT, kinds.MSGPACK):
             return Raw(msgspec.json.encode(decode_body(body, codec)))
         return Raw(b'"%b"' % base64.b64encode(body) if body else NULL)
 
     def chained(self, payload: bytes) -> Raw:
-        """As ``Encoding``: a string, which holds both."""
+        """Encode as a JSON string, which can hold either a payload or a delta."""
         return Raw(msgspec.json.encode(payload.decode()))
 
     def codec(self, data: bytes) -> int:
@@ -83,7 +81,7 @@ class JsonEncoding:
 
 
 class ProtobufEncoding:
-    """With lengths."""
+    """The protobuf encoding, with length-prefixed commands and replies."""
 
     text = False
     read = staticmethod(protobuf.read)
@@ -98,7 +96,7 @@ class ProtobufEncoding:
         return Raw(payload)
 
     def codec(self, data: bytes) -> int:
-        """As ``Encoding``: most SDKs' applications send JSON."""
+        """Detect the codec from the content. Most applications send JSON."""
         if not data:
             return kinds.RAW
         return kinds.JSON if is_json(data) else text_or_raw(data)

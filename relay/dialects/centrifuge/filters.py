@@ -1,9 +1,10 @@
-"""Which publications a subscription wants, by their tags: a tree that the client gives as ``tf``.
+"""Filters publications by their tags, using the expression tree that a subscriber sends as ``tf``.
 
-    {"key": "ticker", "cmp": "eq", "val": "BTC"}                  a comparison
-    {"op": "and", "nodes": [{…}, {…}]}                            and, or, not: what others say together
+    {"key": "ticker", "cmp": "eq", "val": "BTC"}      a comparison
+    {"op": "and", "nodes": [{…}, {…}]}                a combination with and, or, or not
 
-A tag that is not there is as an empty one for ``in`` and ``nin``, unequal to all, and neither text nor number.
+A missing tag counts as an empty string for ``in`` and ``nin``. It is unequal to every value, and fails all string and
+numeric comparisons.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ import msgspec
 from relay.errors import BadBody, LimitExceeded
 
 Test = Callable[[Mapping[str, str]], bool]
-"""Whether a publication with these tags is wanted."""
+"""A predicate on a publication's tags."""
 
 
 class Filter(msgspec.Struct, frozen=True):
-    """A node of the tree."""
+    """A node of the filter expression tree."""
 
     op: str = ""
     key: str = ""
@@ -48,11 +49,11 @@ _NUMBERS: Final[dict[str, Callable[[Decimal, Decimal], bool]]] = {
 }  # fmt: skip
 _TOGETHER: Final = ("and", "or", "not")
 LETTERS_MAX: Final = 4096
-"""Of the texts in a tree: a client may keep one for each of its subscriptions."""
+"""Limits the total length of a filter's strings, because a client may keep one filter per subscription."""
 
 
 def test_of(tree: Filter, nodes_max: int) -> Test:
-    """What ``tree`` says. Raises ``BadBody`` or ``LimitExceeded``."""
+    """Compile a filter into a predicate. Raises ``BadBody`` if it is invalid, or ``LimitExceeded`` if too large."""
     count, letters, waiting = 0, 0, [tree]
     while waiting:
         count += 1
@@ -91,7 +92,7 @@ def _comparison(node: Filter) -> Test:
         raise BadBody(f"a filter's cmp is one of {', '.join([*_TEXTS, *_NUMBERS])}; not {node.cmp!r}")
     compare, limit = _NUMBERS[node.cmp], _number(value)
     if limit is None:
-        raise BadBody(f"a filter compares {key!r} with {value!r}, which is no number")
+        raise BadBody(f"a filter compares {key!r} with {value!r}, which is not a number")
 
     def compared(tags: Mapping[str, str]) -> bool:
         found = _number(tags.get(key))

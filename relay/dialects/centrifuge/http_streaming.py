@@ -1,10 +1,11 @@
-"""Centrifuge without a WebSocket: replies and pushes in an HTTP response that goes on.
+"""Centrifuge's HTTP streaming, server-sent events (SSE) and unidirectional transports.
 
-===============  =====================================================================================================
-two ways         the client's further commands come by ``/emulation``, which may reach any node: it names the session,
-                 with a secret that the client was told
-one way          the connect request alone, no ids, pushes without their wrapper: what a page reads without an SDK
-===============  =====================================================================================================
+On a bidirectional transport, replies and pushes arrive in a streaming response, and the client posts further commands
+to ``/emulation``. Such a request may reach any node, so it names the session and includes a secret issued to the
+client.
+
+On a unidirectional transport, the client sends only the connect request. Replies have no IDs and pushes have no
+envelope, so that a web page can read them without an SDK.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ from relay.wire.message import Message
 
 SECRET_BYTES: Final = 18
 SEPARATOR: Final = "/"
-"""Between secret, session and realm; neither secrets nor ids of sessions have it."""
+"""Separates the secret, session and realm in an address. It never occurs in secrets or session IDs."""
 
 _connect: Final = msgspec.json.Decoder(c.Connect).decode
 
 
 def target_of(address: str) -> tuple[str, Target]:
-    """Realm and session in what a client knows of its connection."""
+    """Parse the session address issued to a client into a realm and a target."""
     secret, _, place = address.partition(SEPARATOR)
     session, _, realm = place.partition(SEPARATOR)
     return realm, Target(COMMANDS, session, text=secret)
 
 
 class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
-    """Both ways. Subclasses say the form, and what stands around each reply."""
+    """A bidirectional connection over HTTP streaming. Subclasses choose the encoding and the delimiters."""
 
     def __init__(self, setting: ListenerSettings, head: bytes) -> None:
         super().__init__(setting)
@@ -65,7 +66,7 @@ class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
         super().send(shared, key, flags)
 
     def last(self, reason: int, text: str) -> bytes:
-        """What is a close code on a WebSocket."""
+        """Return the disconnect push that takes the place of a WebSocket close code."""
         code = self.close_code(reason)
         if code == codes.CLOSES[kinds.NORMAL]:
             return b""
@@ -74,14 +75,14 @@ class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
 
 
 class JsonLines(HttpStreamCentrifuge, CentrifugeJson):
-    """A line each."""
+    """HTTP streaming with newline-delimited JSON."""
 
     name = "centrifuge.http_stream"
     after = b"\n"
 
 
 class ProtobufStream(HttpStreamCentrifuge, CentrifugeProtobuf):
-    """Each with its length."""
+    """HTTP streaming with length-prefixed protobuf."""
 
     name = "centrifuge.http_stream.protobuf"
 
@@ -98,14 +99,14 @@ class ServerSent(HttpStreamCentrifuge, CentrifugeJson):
 
 
 class UnidirectionalPush(JsonPush):
-    """A push without its wrapper."""
+    """A push without its envelope."""
 
     def wrapped(self, said: Json) -> Json:
         return bare(said)
 
 
 def bare(said: Json) -> Json:
-    """A reply or push as clients get it that ask for nothing."""
+    """Strip the envelope from a push, or the ID from a reply, for a unidirectional client."""
     inner: Json | None = said.get("push")
     if inner is not None:
         return inner
@@ -113,14 +114,14 @@ def bare(said: Json) -> Json:
 
 
 class Unidirectional(CentrifugeJson):
-    """A client that connects and listens, on a WebSocket."""
+    """A receive-only client on a WebSocket."""
 
     name = "centrifuge.uni_websocket"
     encode = UnidirectionalPush
     answers_pings = False
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """The connect request; after it there is nothing to say."""
+        """Parse the connect request, which is the only input allowed."""
         try:
             if self.state != WAITING:
                 raise CentrifugeProtocolError(
@@ -129,7 +130,7 @@ class Unidirectional(CentrifugeJson):
             try:
                 request = _connect(data if data.strip() else b"{}")
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-                raise CentrifugeProtocolError(BAD_COMMAND, f"no connect request: {error}") from None
+                raise CentrifugeProtocolError(BAD_COMMAND, f"invalid connect request: {error}") from None
             yield from self._connect(0, request)
         except RemoteProtocolError as error:
             self.failed = error
@@ -143,7 +144,7 @@ class Unidirectional(CentrifugeJson):
 
 
 class UnidirectionalLines(Unidirectional, HttpStreamProtocol):
-    """The same as lines of an HTTP response."""
+    """A receive-only client on a streaming HTTP response of newline-delimited JSON."""
 
     name = "centrifuge.uni_http_stream"
     after = b"\n"
@@ -160,7 +161,7 @@ class UnidirectionalLines(Unidirectional, HttpStreamProtocol):
 
 
 class UnidirectionalEvents(UnidirectionalLines):
-    """The same as server-sent events."""
+    """A receive-only client on server-sent events."""
 
     name = "centrifuge.uni_sse"
     before = b"data: "

@@ -1,7 +1,8 @@
-"""Commands and replies in protobuf: each with its length before it, as many in a frame as one likes.
+"""Encodes Centrifuge replies and decodes commands in protobuf.
 
-The tables are those of centrifugal/protocol, definitions/client.proto, as far as relay has words for them; a field more
-is a line. What clients send and is not there is passed over.
+A frame holds any number of length-prefixed messages. The field tables follow definitions/client.proto in
+centrifugal/protocol, limited to the fields that relay supports. To support another field, add it to its table. Unknown
+fields from clients are ignored.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ TEXT: Final = "text"
 BYTES: Final = "bytes"
 LIST: Final = "list of "
 MAP: Final = "map of "
-"""Before the type of what is in it; keys are texts."""
+"""``LIST`` and ``MAP`` are prefixes for an element type. Map keys are strings."""
 
 Table = dict[int, tuple[str, str]]
-"""Name and type of each field: one of the above, or another table's name."""
+"""Maps field numbers to a name and a type, which is one of the constants above or the name of another table."""
 
 RECEIVED: Final[dict[str, tuple[type, Table]]] = {
     "command": (c.Command, {
@@ -106,11 +107,11 @@ _SENT: Final[dict[str, Table]] = {
 SENT: Final = {
     table: {name: (number, type_) for number, (name, type_) in fields.items()} for table, fields in _SENT.items()
 }
-"""By the names that replies have in JSON."""
+"""The tables for outgoing messages, keyed by the field names used in JSON."""
 
 
 def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
-    """As ``commands.read``."""
+    """Yield the ID and request of each command in a frame, like ``commands.read``."""
     at = found = 0
     while at < len(data):
         found += 1
@@ -125,12 +126,12 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
         except Malformed as error:
             raise CentrifugeProtocolError(BAD_COMMAND, str(error)) from None
         except RecursionError:
-            raise CentrifugeProtocolError(BAD_COMMAND, "no command: a filter as deep as that") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, "invalid command: the filter is nested too deeply") from None
         yield c.checked(command, not size)
 
 
 def emulation(data: bytes) -> c.Emulation:
-    """The body of a request with commands for a connection. Raises ``CentrifugeProtocolError``."""
+    """Decode the body of an emulation request. Raises ``CentrifugeProtocolError`` if it is malformed."""
     try:
         found: c.Emulation = _message(data, "emulation")
     except Malformed as error:
@@ -139,7 +140,7 @@ def emulation(data: bytes) -> c.Emulation:
 
 
 def write(said: dict[str, Any]) -> bytes:
-    """A reply with its length."""
+    """Encode a length-prefixed reply."""
     return sized(_written(said, "reply"))
 
 
@@ -161,7 +162,7 @@ def _message(data: bytes, table: str) -> Any:
     try:
         return msgspec.convert(found, type_)
     except msgspec.ValidationError as error:
-        raise CentrifugeProtocolError(BAD_COMMAND, f"no command: {error}") from None
+        raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
 
 
 def _value(value: int | bytes, kind: str) -> Any:

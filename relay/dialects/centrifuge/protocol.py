@@ -1,9 +1,9 @@
-"""One Centrifuge client's connection: connect, then each command to what the core is asked for.
+"""The state machine of a Centrifuge client connection.
 
-    waiting ──connect──▶ checking ──welcome, and the server's own subscriptions──▶ open ──▶ closed
+    waiting ──connect──▶ checking ──welcome and server-side subscriptions──▶ open ──▶ closed
 
-Commands may follow connect in the same frame: the core holds them back. What it says to them before the client has the
-reply to connect is held back here.
+Commands may follow connect in the same frame, and the core buffers them. Their replies are buffered here until the
+connect reply has been sent.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ CLOSED: Final = 3
 
 PING: Final[Json] = {}
 HEARTBEATS_TO_PING: Final = 1.5
-"""So long after the last sign of life the core asks for another, at the latest."""
+"""The core pings at most this many heartbeat intervals after the client's last activity."""
 VERSION: Final = "relay"
 FRAME: Final = 0
-"""The number of the one that all clients of a form get."""
+"""The number of the frame shared by all clients of an encoding (see ``DialectProtocol.ready``)."""
 FOSSIL: Final = "fossil"
-"""The deltas that SDKs know."""
+"""The delta format that the SDKs support."""
 PLACE: Final = ("recoverable", "positioned", "epoch", "offset", "data")
-"""What a push says about a subscription."""
+"""The fields of a subscribe result that are included in a subscribe push."""
 
 
 class CentrifugeProtocol(DialectProtocol):
-    """See the module. Subclasses say the form."""
+    """Translates between a Centrifuge client and the core. Subclasses choose the encoding by setting ``form``."""
 
     form: ClassVar[Encoding]
     ends_apart = True
     answers_pings = True
-    """Its client does."""
+    """Whether the client answers pings."""
     address = ""
-    """By which the client sends commands where it cannot write to the connection."""
+    """The session address for emulation requests, if the client cannot write to the connection."""
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
@@ -64,25 +64,25 @@ class CentrifugeProtocol(DialectProtocol):
         self._requests = CommandHandler(setting, self.form, self._say)
         self.ready = self._requests.ready
         self._unwanted: list[str] = []
-        """The core has subscribed to them, and the client was told an error."""
+        """Channels to unsubscribe from, because the core subscribed but the client was sent an error."""
         self._connect_id = 0
         self._welcome: Welcome | None = None
-        """Until the client has the reply to connect."""
+        """The core's welcome, held until the connect reply is sent."""
         self._user = self._session = ""
         self._own: dict[str, Json] = {}
-        """The server's subscriptions for this client, as the reply to connect has them."""
+        """The server-side subscriptions to list in the connect reply."""
         self._missing = 0
-        """How many of them are not answered yet."""
+        """The number of server-side subscriptions that the core has not answered yet."""
         self._held: list[bytes] = []
         self._held_bytes = 0
         self._close = 0
-        """The code, where relay's reason does not say it."""
+        """A close code that overrides the one derived from relay's close reason."""
         self._pinged_at = 0.0
 
     # --- from the client ------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """The commands of a frame."""
+        """Translate the commands in one frame."""
         try:
             if len(data) > self.frame_bytes_max:
                 raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
@@ -122,7 +122,10 @@ class CentrifugeProtocol(DialectProtocol):
             yield message
 
     def _sent(self) -> None:
-        """Nobody takes what the client sends; but who only sends is never pinged, and takes the server for lost."""
+        """Discard a send command, but ping periodically.
+
+        The core never pings a client that keeps sending, and the SDK would conclude that the server is gone.
+        """
         now = self.setting.wall()
         if now - self._pinged_at >= self.setting.timing.heartbeat_s:
             self._ping(now)
@@ -134,7 +137,7 @@ class CentrifugeProtocol(DialectProtocol):
         assert isinstance(shared, EncodedPush)
         message = shared.message
         kind = message.kind
-        # Fast path: a publication. One that has a place in a history is never left out for a slow client.
+        # Fast path: a publication. One that has a history offset is never dropped for a slow client.
         if kind == kinds.EVENT:
             subscription = self._requests.channels.get(message.name)
             if subscription is not None and subscription.live:
@@ -143,7 +146,7 @@ class CentrifugeProtocol(DialectProtocol):
                 if subscription.delta:
                     data = shared.after(subscription.base)
                     subscription.base = shared.payload
-                    self._write(data)  # what comes next follows from it
+                    self._write(data)  # Must not be dropped: the next delta depends on it.
                 elif message.get(kinds.OFFSET):
                     self._write(shared.data)
                 else:
@@ -171,7 +174,7 @@ class CentrifugeProtocol(DialectProtocol):
         request = asked.request
         if message.flags & kinds.MORE:
             if type(request) is c.History:
-                with suppress(BadBody):  # somebody's who says that it is JSON
+                with suppress(BadBody):  # Skip a publication whose body is wrongly labelled as JSON.
                     asked.found.append(publication(message, self.form))
             return
         del self._requests.asked[message.seq]
@@ -193,7 +196,7 @@ class CentrifugeProtocol(DialectProtocol):
                 self._say({"id": asked.id, "error": codes.error(codes.INTERNAL, str(error))})
 
     def _refreshed(self, asked: PendingCommand, message: Message) -> Json:
-        """The new token holds from now on. One for other channels is for another connection, which the SDK opens."""
+        """Apply a refreshed token. If its channels differ, close the connection so that the SDK reconnects."""
         before, claims = self._requests.claims, asked.detail
         self._requests.claims = claims
         if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:
@@ -202,7 +205,7 @@ class CentrifugeProtocol(DialectProtocol):
         return self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
 
     def _joined(self, asked: PendingCommand, message: Message) -> None:
-        """The core has subscribed, or refuses to."""
+        """Handle the core's response to a subscribe request."""
         joining: PendingSubscription = asked.detail
         subscription = joining.subscription
         current = self._requests.channels.get(asked.name) is subscription
@@ -233,13 +236,13 @@ class CentrifugeProtocol(DialectProtocol):
         else:
             self._reply(asked.id, "subscribe", said)
             if current and self.state == OPEN and not subscription.delta and subscription.wants is None:
-                self.ready[asked.name] = FRAME  # those with a place in a history come to ``send`` all the same
+                self.ready[asked.name] = FRAME  # Events with a history offset still go through ``send``.
             if subscription.join_leave:
                 me = shown(self._user, self._session, subscription.info)
                 self._say(push(joining.wish.channel, "join", {"info": me}))
 
     def _open(self) -> None:
-        """The reply to connect, then what waits for it."""
+        """Send the connect reply, followed by the buffered output."""
         welcome = self._welcome
         if welcome is None or self.state != CHECKING:
             return
@@ -269,7 +272,10 @@ class CentrifugeProtocol(DialectProtocol):
         return {"client": self._session, "version": VERSION}
 
     def _farewell(self) -> None:
-        """The close code says why; a token that has expired is an error, after which the SDK asks for another."""
+        """Handle a goodbye. The close code gives the reason.
+
+        An expired token is also reported as an error reply, which makes the SDK fetch a new one.
+        """
         state, self.state = self.state, CLOSED
         if state == CHECKING and isinstance(self.refused, Expired):
             said = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
@@ -319,11 +325,11 @@ class CentrifugeProtocol(DialectProtocol):
             self._held.append(data)
             self._held_bytes += len(data)
             if self._held_bytes > self._options.held_bytes_max:
-                self._open()  # the server's other subscriptions come as pushes
+                self._open()  # The remaining server-side subscriptions will be sent as pushes.
 
 
 class CentrifugeJson(CentrifugeProtocol):
-    """Frames of text."""
+    """Centrifuge with JSON in text frames."""
 
     name = "centrifuge.json"
     text = True
@@ -332,7 +338,7 @@ class CentrifugeJson(CentrifugeProtocol):
 
 
 class CentrifugeProtobuf(CentrifugeProtocol):
-    """Binary frames."""
+    """Centrifuge with protobuf in binary frames."""
 
     name = "centrifuge.protobuf"
     form = PROTOBUF

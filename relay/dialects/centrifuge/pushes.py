@@ -1,4 +1,4 @@
-"""Messages of the core as clients get them; each is written once for all clients of a form."""
+"""Converts the core's messages to Centrifuge pushes, encoded once for all clients of an encoding."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from relay.wire.message import Message
 
 
 def member_of(member: Member) -> Json:
-    """Who is in a channel."""
+    """Convert a presence member to a client info object."""
     return shown(member.user, member.session, member.info)
 
 
 def publication(message: Message, form: Encoding) -> Json:
-    """An event, or one of a history. Raises ``BadBody``."""
+    """Convert a live or historical event to a publication. Raises ``BadBody`` if its body is malformed."""
     said: Json = {"data": form.data(message)}
     sender = message.sender
     if sender is not None:
@@ -40,16 +40,16 @@ def publication(message: Message, form: Encoding) -> Json:
 
 
 def push(channel: str, what: str, said: Json) -> Json:
-    """A push about a channel."""
+    """Wrap a channel notification in a push envelope."""
     return {"push": {"channel": channel, what: said}}
 
 
 class EncodedPush(SharedEncoding):
-    """A message on its way to clients of one form. ``data``: the push that it is for all of them; b'' for none."""
+    """An outgoing message for all clients of one encoding. ``data`` is the push, or empty if there is none."""
 
     form: ClassVar[Encoding]
     payload = b""
-    """After ``after``: what the next publication is compared with."""
+    """The base for the next delta. Set by ``after``."""
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
@@ -64,8 +64,10 @@ class EncodedPush(SharedEncoding):
         return self.data
 
     def after(self, base: bytes | None) -> bytes:
-        """The event for a client whose last payload was ``base``: what has changed, where that is shorter. It is made
-        once for all who have that one."""
+        """Encode the event for a client whose previous payload was ``base``, as a delta if that is shorter.
+
+        The result is cached for all clients that have the same base.
+        """
         known = self._after.get(id(base))
         if known is None:
             said = publication(self.message, self.form)
@@ -77,11 +79,11 @@ class EncodedPush(SharedEncoding):
                 changed = payload
             said["data"] = self.form.chained(changed)
             frame = self.form.write(self.wrapped(push(channel_of(self.message.name), "pub", said)))
-            known = self._after[id(base)] = base, frame  # with ``base``, so that no other gets its id
+            known = self._after[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
         return known[1]
 
     def wrapped(self, said: Json) -> Json:
-        """A push as these clients know it."""
+        """Return the push in the envelope that these clients expect."""
         return said
 
     def _pushed(self) -> Json | None:
@@ -103,12 +105,12 @@ class EncodedPush(SharedEncoding):
 
 
 class JsonPush(EncodedPush):
-    """For JSON."""
+    """A push encoded as JSON."""
 
     form = JSON
 
 
 class ProtobufPush(EncodedPush):
-    """For protobuf."""
+    """A push encoded as protobuf."""
 
     form = PROTOBUF

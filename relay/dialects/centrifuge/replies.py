@@ -1,4 +1,4 @@
-"""What the core answers, as the results of replies."""
+"""Converts the core's responses to the results of Centrifuge replies."""
 
 from __future__ import annotations
 
@@ -16,13 +16,18 @@ from relay.wire.handshake import HistoryEnd, Members, Subscribed, read
 from relay.wire.message import Message
 
 REFRESH_AHEAD_S: Final = 25.0
-"""SDKs ask for the next token when ``ttl`` is over, and the core ends what has expired: so they are told less, but at
-least half of it."""
+"""How much to shorten the advertised ``ttl``, though never by more than half. SDKs refresh a token only when ``ttl``
+has elapsed, and by then the core would have expired it.
+"""
 
 
 class PendingCommand(msgspec.Struct):
-    """A request that the core has not answered yet. ``detail``: what the answer needs (Any: each has its own);
-    ``found``: publications of a history so far."""
+    """A command that the core has not answered yet.
+
+    Attributes:
+        detail: Data needed to build the reply. Its type depends on the command.
+        found: The publications collected so far for a history command.
+    """
 
     id: int
     request: object
@@ -32,7 +37,12 @@ class PendingCommand(msgspec.Struct):
 
 
 class PendingSubscription(msgspec.Struct, frozen=True):
-    """A subscription on its way. ``ttl_s``: how long its token holds; ``data``: what the server says to it."""
+    """A subscription that the core has not confirmed yet.
+
+    Attributes:
+        ttl_s: The remaining lifetime of its token.
+        data: Data from the server to include in the result.
+    """
 
     wish: Subscribe
     subscription: Subscription
@@ -42,15 +52,17 @@ class PendingSubscription(msgspec.Struct, frozen=True):
 
 
 def lifetime(left_s: float | None) -> Json:
-    """``expires`` and ``ttl`` of what ends after so many seconds; None: never."""
+    """Return the ``expires`` and ``ttl`` fields for a lifetime of ``left_s`` seconds (None if unlimited)."""
     if left_s is None:
         return {}
     return {"expires": True, "ttl": max(1, math.floor(left_s - min(REFRESH_AHEAD_S, left_s / 2)))}
 
 
 def subscribed(message: Message, joining: PendingSubscription) -> Json:
-    """The result of subscribe. What was missed follows as publications of their own, which the SDKs count from
-    ``offset`` on."""
+    """Build the result of subscribe.
+
+    Missed publications follow as separate pushes, which the SDKs count starting from ``offset``.
+    """
     reply = read(message, Subscribed)
     said = lifetime(joining.ttl_s)
     if joining.data is not None:
@@ -67,18 +79,18 @@ def subscribed(message: Message, joining: PendingSubscription) -> Json:
 
 
 def presence(message: Message) -> Json:
-    """The result of presence."""
+    """Build the result of a presence command."""
     return {"presence": {each.session: member_of(each) for each in read(message, Members).members}}
 
 
 def presence_stats(message: Message) -> Json:
-    """The result of presence_stats. Users are counted among the members that the core lists."""
+    """Build the result of presence_stats. Users are counted only among the members that the core lists."""
     members = read(message, Members)
     return {"num_clients": members.count, "num_users": len({each.user for each in members.members})}
 
 
 def history(message: Message, asked: PendingCommand) -> Json:
-    """The reply to history when its last part has come: its result, or an error."""
+    """Build the result or error of a history command, once its last part has arrived."""
     assert isinstance(asked.request, History)
     end = read(message, HistoryEnd)
     since = asked.request.since

@@ -1,4 +1,4 @@
-"""Each command as what the core is asked for; what goes wrong before is answered at once."""
+"""Translates Centrifuge commands into requests to the core, and rejects invalid ones directly."""
 
 from __future__ import annotations
 
@@ -23,13 +23,22 @@ from relay.wire.message import Message
 
 ANEW: Final = c.Subscribe()
 BEGINNING_MS: Final = 1
-"""Who recovers from no position wants all that was ever published."""
+"""The start time for a client that recovers without a position, and so wants the entire history."""
 NONE: Final[tuple[Message, ...]] = ()
 
 
 class CommandHandler:
-    """One client's. ``say`` writes a reply; ``asked``: what the core has not answered yet, by its number; ``channels``:
-    the subscriptions, by the core's names; ``ready``: as ``Machine`` has it; ``claims``: of the connection's token."""
+    """Handles one client's commands and tracks its subscriptions.
+
+    Args:
+        say: Writes a reply to the client.
+
+    Attributes:
+        asked: Commands that the core has not answered yet, by sequence number.
+        channels: Subscriptions, by relay channel name.
+        ready: The dictionary used as ``DialectProtocol.ready``.
+        claims: The claims of the connection token.
+    """
 
     def __init__(self, setting: ListenerSettings, form: Encoding, say: Callable[[Json], None]) -> None:
         self._form = form
@@ -41,16 +50,16 @@ class CommandHandler:
         self.ready: dict[str, int] = {}
         self.claims: Claims = NOTHING
         self.user: object = ""
-        """By the token, until the core has said it."""
+        """The user, taken from the token until the core confirms it."""
 
     def may(self, channel: str) -> bool:
-        """Whether the client may have to do with a channel that names its users."""
+        """Return False if ``channel`` is limited to a list of users (``name#a,b``) that excludes this client."""
         if "#" not in channel or not self._setting.listener.centrifuge.user_channels:
             return True
         return self.user != "" and self.user in channel.rpartition("#")[2].split(",")
 
     def of(self, id_: int, request: object) -> Iterable[Message]:
-        """What a command comes to. Raises ``CentrifugeProtocolError``."""
+        """Translate a command into messages for the core. Raises ``CentrifugeProtocolError``."""
         if not self.may(getattr(request, "channel", "")):
             return self.refuse(id_, codes.DENIED, "the channel is for other users (centrifuge.user_channels)")
         return _HANDLERS[type(request)](self, id_, request)
@@ -58,8 +67,12 @@ class CommandHandler:
     def join(
         self, id_: int, wish: c.Subscribe, own: ServerSideSubscription | None = None, claims: Claims = NOTHING
     ) -> Message:
-        """Subscribe; ``own``: because the server wants it. ``claims``: of the subscription's token. Raises ``BadBody``
-        or ``LimitExceeded`` for its filter."""
+        """Record a subscription and build its request. Raises ``BadBody`` or ``LimitExceeded`` for a bad filter.
+
+        Args:
+            own: The options of a server-side subscription, or None if the client requested it.
+            claims: The claims of the subscription token.
+        """
         most = self._setting.listener.centrifuge.filter_nodes_max
         wants = None if wish.tf is None else test_of(wish.tf, most)
         name = name_of(wish.channel)
@@ -70,12 +83,12 @@ class CommandHandler:
         return self._member(self._ask(id_, wish, name, joining), name, subscription, wish.token, wish)
 
     def drop(self, name: str) -> bool:
-        """The client gets no more of a channel; False when it got nothing."""
+        """Remove a subscription. Return False if there was none."""
         self.ready.pop(name, None)
         return self.channels.pop(name, None) is not None
 
     def refuse(self, id_: int, code: int, text: str = "") -> tuple[Message, ...]:
-        """Answer with an error."""
+        """Send an error reply."""
         self._say({"id": id_, "error": codes.error(code, text)})
         return NONE
 
@@ -86,7 +99,7 @@ class CommandHandler:
         if request.token:
             claims = claims_of(request.token)
             if not claims.channel:
-                return self.refuse(id_, codes.DENIED, "this is no token for a subscription")
+                return self.refuse(id_, codes.DENIED, "the token is not a subscription token: it has no channel claim")
             _check_channel(request.channel, claims)
         try:
             return (self.join(id_, request, None, claims),)
@@ -105,7 +118,7 @@ class CommandHandler:
         return (self._member(asked, name, subscription, request.token),)
 
     def _ttl_s(self, claims: Claims) -> float | None:
-        """How long what the token allows lasts."""
+        """Return the token's remaining lifetime in seconds, or None if it is unlimited."""
         return None if claims.ends is None else max(0.0, claims.ends - self._setting.wall())
 
     def _member(self, seq: int, name: str, subscription: Subscription, token: str, wish: c.Subscribe = ANEW) -> Message:
@@ -160,14 +173,14 @@ class CommandHandler:
         return (write(kinds.REFRESH, RefreshOptions(request.token), self._ask(id_, request, "", detail)),)
 
     def _ask(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:
-        """The number for a request to the core."""
+        """Record a pending command and return the sequence number for its request to the core."""
         seq = next(self._seq)
         self.asked[seq] = PendingCommand(id_, request, name, detail)
         return seq
 
 
 def _check_channel(channel: str, claims: Claims) -> None:
-    """Raises ``CentrifugeProtocolError`` for another's token."""
+    """Raise ``CentrifugeProtocolError`` if the token is for a different channel."""
     if claims.channel != channel:
         raise CentrifugeProtocolError(INVALID_TOKEN, f"the token is for the channel {claims.channel!r}")
 

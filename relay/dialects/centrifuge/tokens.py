@@ -1,5 +1,6 @@
-"""What a JSON Web Token says to the dialect: channels and infos. Nothing is verified here: the core gets the same
-token, and what is read here counts only if the core accepts it.
+"""Reads Centrifuge's claims, such as channels and client info, from a JSON Web Token.
+
+Nothing is verified here. The core receives the same token, and the claims take effect only if it accepts the token.
 """
 
 from __future__ import annotations
@@ -13,8 +14,12 @@ TOKEN_BYTES_MAX: Final = 65_536
 
 
 class ServerSideSubscription(msgspec.Struct, frozen=True):
-    """A subscription that the server wants: ``info`` is shown to others in the channel, ``data`` goes to the client;
-    both also in base64. What else there is relay has rules for."""
+    """The options of a server-side subscription. Other options are ignored in favour of relay's channel rules.
+
+    Attributes:
+        info: Shown to other subscribers. ``b64info`` is its base64 alternative.
+        data: Sent to the client. ``b64data`` is its base64 alternative.
+    """
 
     info: Any = None
     b64info: str = ""
@@ -23,9 +28,15 @@ class ServerSideSubscription(msgspec.Struct, frozen=True):
 
 
 class Claims(msgspec.Struct, frozen=True):
-    """Of a connection token: ``channels`` and the keys of ``subs`` are subscribed for the client, ``info`` (or, in
-    base64, ``b64info``) is shown to others, ``sub`` is the user. Of a subscription token: ``channel``, and ``info`` is
-    for this channel. ``expire_at``: the end of the connection or subscription where that is not ``exp``; 0: never."""
+    """The claims of a connection token or a subscription token.
+
+    Attributes:
+        channels: Channels to subscribe the client to, in addition to the keys of ``subs``.
+        info: Connection or channel info shown to other clients. ``b64info`` is its base64 alternative.
+        channel: The channel of a subscription token.
+        sub: The user.
+        expire_at: Overrides ``exp`` as the expiry of the connection or subscription. 0 means never.
+    """
 
     channels: tuple[str, ...] = ()
     subs: dict[str, ServerSideSubscription | None] = {}
@@ -38,7 +49,7 @@ class Claims(msgspec.Struct, frozen=True):
 
     @property
     def ends(self) -> float | None:
-        """When what it allows is over, as Unix time; None: never."""
+        """The Unix time at which the connection or subscription expires, or None for never."""
         return self.exp if self.expire_at is None else self.expire_at or None
 
 
@@ -47,7 +58,7 @@ _claims: Final = msgspec.json.Decoder(Claims).decode
 
 
 def claims_of(token: str) -> Claims:
-    """What it says; nothing, where it is none: the core refuses it."""
+    """Decode a token's claims. A malformed token yields empty claims, and the core will reject it."""
     parts = token.split(".")
     if len(parts) != 3 or len(token) > TOKEN_BYTES_MAX:
         return NOTHING
@@ -55,12 +66,12 @@ def claims_of(token: str) -> Claims:
         claims = _claims(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
         subs = {name: _plain(own) for name, own in claims.subs.items()}
         return msgspec.structs.replace(claims, info=_value(claims.info, claims.b64info), subs=subs)
-    except (ValueError, RecursionError):  # of base64, UTF-8 and JSON
+    except (ValueError, RecursionError):  # Invalid base64, UTF-8 or JSON.
         return NOTHING
 
 
 def _plain(own: ServerSideSubscription | None) -> ServerSideSubscription:
-    """Without base64."""
+    """Decode the base64 fields of a server-side subscription."""
     if own is None:
         return ServerSideSubscription()
     return ServerSideSubscription(info=_value(own.info, own.b64info), data=_value(own.data, own.b64data))

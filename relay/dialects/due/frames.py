@@ -1,9 +1,9 @@
-"""The frames of due's clients, and the names of their routes.
+"""The frame format of due clients, and the mapping between route numbers and relay names.
 
-    u32 size of the rest │ u8 0x80: a heartbeat │ route │ seq │ payload
-    a heartbeat has nothing more, or the server's time as i64
+    u32 size of the rest │ u8 header (0x80: heartbeat) │ route │ seq │ payload
 
-Byte order and the sizes of route and seq are configured. Route 7 is the name ``due.7``, unless the table has another.
+A heartbeat ends after the header, or carries the server's time as an i64. The byte order and the sizes of route and seq
+are configurable. Route 7 maps to the name ``due.7`` unless the route table gives it another.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from relay.wire.message import Message
 PREFIX: Final = "due."
 ROUTE: Final = "due.route"
 SEQ: Final = "due.seq"
-"""Metadata by which a message says on which route, and with which seq, it arrives."""
+"""Metadata keys that set the route and seq with which a message is delivered."""
 HEARTBEAT: Final = 0x80
 SIZE_BYTES: Final = 4
 LETTERS: Final = {0: "", 1: "b", 2: "h", 4: "i"}
@@ -28,7 +28,7 @@ FORMS_KNOWN_MAX: Final = 64
 
 
 class FrameLayout:
-    """The frames of one configuration. ``head``: size, header, route and, where there is one, seq."""
+    """The frame format of one configuration. ``head`` packs the size, header, route and optional seq."""
 
     def __init__(self, options: Due) -> None:
         order = ">" if options.byte_order == "big" else "<"
@@ -44,28 +44,28 @@ class FrameLayout:
         self._numbered = {each.name: each.route for each in options.routes}
 
     def head_of(self, route: int, seq: int, payload_bytes: int) -> bytes:
-        """What stands before a payload."""
+        """Encode the header that precedes a payload."""
         size = self.head.size - SIZE_BYTES + payload_bytes
         return self.head.pack(size, 0, route, seq) if self.has_seq else self.head.pack(size, 0, route)
 
     def is_data(self, frame: bytes) -> bool:
-        """Whether it is one whole frame with a route."""
+        """Return whether ``frame`` is exactly one complete frame and not a heartbeat."""
         if len(frame) < self.head.size or frame[SIZE_BYTES] & HEARTBEAT:
             return False
         return bool(self.size.unpack_from(frame)[0] == len(frame) - SIZE_BYTES)
 
     def heartbeat(self, now_s: float | None) -> bytes:
-        """A heartbeat, with that Unix time if there is one."""
+        """Encode a heartbeat, including the Unix time ``now_s`` unless it is None."""
         if now_s is None:
             return self.size.pack(1) + bytes((HEARTBEAT,))
         return self._timed.pack(self._timed.size - SIZE_BYTES, HEARTBEAT, int(now_s * 1e9))
 
     def meaning(self, route: int) -> tuple[int, str]:
-        """Kind and name of the messages on a route."""
+        """Return the relay message kind and name for a route."""
         return self._named.get(route) or (kinds.PULL, f"{PREFIX}{route}")
 
     def route_of(self, name: str) -> int | None:
-        """The route whose ``meaning`` has ``name``; None: there is none."""
+        """Return the route that maps to ``name``, or None if there is none."""
         route = self._numbered.get(name)
         if route is None and name.startswith(PREFIX):
             route = whole(name.removeprefix(PREFIX))
@@ -74,7 +74,7 @@ class FrameLayout:
         return route if route is not None and route in self._routes else None
 
     def place_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
-        """Route and seq on which ``message`` arrives: as its metadata say, else as given, else by its name."""
+        """Choose the route and seq for ``message`` from its metadata, then the arguments, then its name."""
         metadata = message.get(kinds.METADATA) or {}
         wanted, wanted_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))
         if wanted is not None and wanted in self._routes:
@@ -88,7 +88,7 @@ class FrameLayout:
 
 @lru_cache(FORMS_KNOWN_MAX)
 def form_of(options: Due) -> FrameLayout:
-    """One for all connections of a listener."""
+    """Return the frame layout, cached so that a listener's connections share it."""
     return FrameLayout(options)
 
 

@@ -1,4 +1,4 @@
-"""Gates and nodes as due's registry has them, and which node gets a client's frame."""
+"""The gateway and node records in due's service registry, and the routing of client frames to nodes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,13 @@ UID_MAX: Final = 2**63 - 1
 
 
 class Route(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``internal``: for other nodes only. ``authorized``: for clients with a user. ``stateful``: for the node where
-    that user is bound."""
+    """A route that a due node serves.
+
+    Attributes:
+        internal: Only other nodes may use it.
+        stateful: Frames go to the node that the user is bound to.
+        authorized: Only clients that are bound to a user may use it.
+    """
 
     number: int = msgspec.field(name="i", default=0)
     internal: bool = msgspec.field(name="n", default=False)
@@ -29,7 +34,10 @@ class Route(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Instance(msgspec.Struct, omit_defaults=True):
-    """``name`` and ``kind`` are ``gate`` or ``node``. ``alias``: what a user is bound to one node of."""
+    """A registry record of a gateway or node.
+
+    ``name`` and ``kind`` are ``gate`` or ``node``. A user is bound to at most one node per ``alias``.
+    """
 
     id: str
     endpoint: str
@@ -43,7 +51,7 @@ class Instance(msgspec.Struct, omit_defaults=True):
 
     @property
     def address(self) -> tuple[str, int]:
-        """Host and port. Raises ``ValueError``."""
+        """The endpoint's host and port. Raises ``ValueError`` if either is missing."""
         parts = urlsplit(self.endpoint)
         if not (parts.hostname and parts.port):
             raise ValueError(f"{self.endpoint!r} has no host and port")
@@ -51,7 +59,7 @@ class Instance(msgspec.Struct, omit_defaults=True):
 
 
 class RouteTable:
-    """The routes of these nodes. ``routes``: by number, as the first node that has it describes it."""
+    """Selects the node that serves a route. ``routes`` holds each route as the first node describes it."""
 
     def __init__(self, instances: Iterable[Instance] = ()) -> None:
         self.routes: dict[int, Route] = {}
@@ -63,8 +71,13 @@ class RouteTable:
                 self._serving.setdefault(route.number, []).append(instance)
 
     def choose(self, number: int, uid: int, bound: Mapping[str, str] | None) -> Instance:
-        """The node for a frame of the user ``uid``, 0 for nobody. ``bound``: the user's nodes by their alias; None:
-        nobody knows. Raises ``Denied``, ``NoProvider``."""
+        """Select the node for a client's frame. Raises ``Denied`` or ``NoProvider`` if it cannot be routed.
+
+        Args:
+            number: The route.
+            uid: The user, or 0 for an anonymous client.
+            bound: The IDs of the user's nodes by alias, or None if they are unknown.
+        """
         route, serving = self.routes[number], self._serving[number]
         if route.internal:
             raise Denied(f"route {number} is internal")
@@ -82,7 +95,7 @@ class RouteTable:
         raise NoProvider(f"user {uid} is bound to no node that has the stateful route {number}")
 
     def _next(self, number: int, serving: list[Instance]) -> Instance:
-        """In turn by weight, among those that work, else among the busy ones."""
+        """Pick a node by weighted round robin among the working ones, falling back to the busy ones."""
         able = [each for each in serving if each.state == "work"] or [each for each in serving if each.state == "busy"]
         if not able:
             raise NoProvider(f"no node with route {number} is at work")
@@ -95,12 +108,12 @@ class RouteTable:
 
 
 def endpoint_of(host: str, port: int) -> str:
-    """As an instance has it."""
+    """Format an address as a registry endpoint URL."""
     return f"drpc://{written(host, port)}?is_secure=false"
 
 
 def instance_in(value: bytes) -> Instance | None:
-    """Of a key of the registry; None for what cannot be read."""
+    """Parse a registry value. Return None if it is malformed."""
     try:
         found = msgspec.json.decode(value, type=Instance)
         return found if found.address else None
@@ -109,12 +122,12 @@ def instance_in(value: bytes) -> Instance | None:
 
 
 def instance_of(peer: DuePeer) -> Instance:
-    """One that the configuration names."""
+    """Build the record of a statically configured node."""
     routes = [Route(each, stateful=each in peer.stateful) for each in dict.fromkeys(peer.routes + peer.stateful)]
     return Instance(peer.id, f"drpc://{peer.address}", alias=peer.alias, state="work", events=EVENTS, routes=routes)
 
 
 def uid_of(user: str) -> int:
-    """What due calls a user of relay's; 0: it has no number for that one."""
+    """Return due's numeric ID for a relay user, or 0 if the user name is not a valid ID."""
     uid = whole(user) or 0
     return uid if 0 < uid <= UID_MAX else 0

@@ -1,9 +1,12 @@
-"""The frames between the gates and nodes of due, big-endian. Who wants something connects, and begins with a handshake.
+"""Encodes and decodes the frames exchanged between due's gateways and nodes.
 
-    u32 size of the rest │ u8 0x80: a heartbeat, nothing follows; 0x40: disconnect after it │ u8 route │ u64 seq │ body
+The side that makes requests opens the connection and starts with a handshake. Numbers are big-endian::
 
-A reply has the route and seq of its request, and a u16 code before its result; seq 0 wants none. ``LAYOUTS`` has the
-bodies of requests.
+    u32 size of the rest │ u8 header │ u8 route │ u64 seq │ body
+
+Header bit 0x80 marks a heartbeat, which ends there. Bit 0x40 means "disconnect afterwards". A reply repeats the route
+and seq of its request, followed by a u16 code and the result. A request with seq 0 expects no reply. ``LAYOUTS``
+describes the request bodies.
 """
 
 from __future__ import annotations
@@ -22,13 +25,13 @@ HANDSHAKE, BIND, UNBIND, GET_IP, STAT, IS_ONLINE, DISCONNECT, PUSH, MULTICAST = 
 BROADCAST, PUBLISH, SUBSCRIBE, UNSUBSCRIBE, TRIGGER, DELIVER, GET_STATE, SET_STATE = range(10, 18)
 OK, NOT_FOUND, FAILED = range(3)
 GATE, NODE = 1, 2
-"""``kind`` of a handshake."""
+"""Values of ``kind`` in a handshake."""
 CONNECTION, USER = 1, 2
-"""``kind`` of what addresses clients: whether its targets are cids or uids."""
+"""Values of ``kind`` in requests that address clients: the targets are connection IDs or user IDs."""
 CONNECTED, BOUND, DISCONNECTED = 1, 2, 3
-"""``kind`` of a trigger; due calls the second one Reconnect."""
+"""Values of ``kind`` in a trigger. due calls the second one Reconnect."""
 STATES: Final = ("shut", "work", "busy", "hang")
-"""By ``kind`` of ``SET_STATE``."""
+"""State names, indexed by the ``kind`` of ``SET_STATE``."""
 
 HEARTBEAT: Final = bytes.fromhex("00000001 80")
 HEARTBEAT_BIT: Final = 0x80
@@ -58,13 +61,19 @@ LAYOUTS: Final = {
     GET_STATE: (),
     SET_STATE: ("kind",),
 }
-"""``text`` and ``frame`` are the rest; ``short text`` has a u8 length, ``targets`` a u16 count."""
+"""The fields of each request. ``text`` and ``frame`` take the rest of the body, ``short text`` has a u8 length, and
+``targets`` has a u16 count.
+"""
 NUMBERS: Final = {"kind": BYTE, "force": BYTE, "target": ID, "uid": ID}
 
 
 class Request(msgspec.Struct, gc=False):
-    """Of its fields it has those that ``LAYOUTS`` names. ``frame``: a client's, with its size. ``last``: its receivers
-    are disconnected after it."""
+    """A request between a gateway and a node. Only the fields that ``LAYOUTS`` lists for its route are used.
+
+    Attributes:
+        frame: A client frame, including its size prefix.
+        last: Whether to disconnect the recipients after delivery.
+    """
 
     route: int
     seq: int = 0
@@ -79,8 +88,11 @@ class Request(msgspec.Struct, gc=False):
 
 
 class LinkFrameDecoder:
-    """Cuts one direction of a link into frames, and leaves out heartbeats. One that is too large is passed over, if
-    there is a ``too_large`` and it does not raise its error."""
+    """Splits a link's incoming bytes into frames, dropping heartbeats.
+
+    An oversized frame raises ``FrameTooLarge``. If ``too_large`` is given, it receives the error instead, and the frame
+    is skipped unless the callback raises.
+    """
 
     def __init__(self, frame_bytes_max: int, too_large: Callable[[FrameTooLarge], None] | None = None) -> None:
         self._frame_bytes_max = frame_bytes_max
@@ -89,7 +101,7 @@ class LinkFrameDecoder:
         self._too_large = too_large
 
     def receive(self, data: bytes) -> Iterator[bytes]:
-        """Those that ``data`` completes, each with a whole head. Raises ``RemoteProtocolError``."""
+        """Yield the frames that ``data`` completes, each with a full header. Raises ``RemoteProtocolError``."""
         waiting = self._waiting
         waiting += data
         while True:
@@ -119,7 +131,7 @@ class LinkFrameDecoder:
 
 
 def read(frame: bytes) -> Request:
-    """Of an unknown route only the head. Raises ``RemoteProtocolError``."""
+    """Decode a request, or only its header if the route is unknown. Raises ``RemoteProtocolError``."""
     _, header, route, seq = HEAD.unpack_from(frame)
     request, at = Request(route, seq, last=bool(header & DISCONNECT_BIT)), HEAD.size
     try:
@@ -133,18 +145,18 @@ def read(frame: bytes) -> Request:
 
 
 def write(request: Request) -> bytes:
-    """The opposite."""
+    """Encode a request."""
     body = b"".join([_written_part(request, part) for part in LAYOUTS[request.route]])
     return _framed(DISCONNECT_BIT if request.last else 0, request, body)
 
 
 def reply(request: Request, code: int, result: bytes = b"") -> bytes:
-    """The answer to ``request``."""
+    """Encode the reply to ``request``."""
     return _framed(0, request, CODE.pack(code) + result)
 
 
 def total(count: int) -> bytes:
-    """The result that says how many; none for none."""
+    """Encode a count as a result. Zero is encoded as an empty result."""
     return ID.pack(count) if count else b""
 
 
@@ -153,7 +165,7 @@ def _framed(header: int, request: Request, body: bytes) -> bytes:
 
 
 def _read_part(request: Request, part: str, frame: bytes, at: int) -> int:
-    """Where the next one begins."""
+    """Read one field into ``request`` and return the offset of the next."""
     if part == "uid unless 0":
         return at if at == len(frame) else _read_part(request, "uid", frame, at)
     if part in NUMBERS:

@@ -1,7 +1,7 @@
-"""One client of due.
+"""Translates between a due client's frames and the core's messages.
 
-It has no login: its session begins with the connection and speaks for nobody, until a handler binds it to a user. The
-protocol has no errors either: a frame that is refused gets no answer, and the log says why.
+The protocol has no login. The session starts with the connection and is anonymous until a handler binds it to a user.
+The protocol has no errors either, so a rejected frame gets no response and the reason is logged.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SILENT_INTERVALS_MAX: Final = 2.5
 
 
 class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
-    """See the module. A request is noted by its route and seq."""
+    """The protocol state of one due connection. Pending requests are tracked by route and seq."""
 
     name = "due"
 
@@ -31,7 +31,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         self.form = form_of(self._options)
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """The session begins."""
+        """Start an anonymous session, and the heartbeat timer if one is configured."""
         super().opened(turns)
         if self._options.heartbeat == "tick":
             turns.after(self._options.heartbeat_s, self._tick)
@@ -45,7 +45,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         return SIZE_BYTES + size
 
     def take(self, frame: bytes) -> Iterable[Message]:
-        """As ``LengthPrefixedProtocol``; one that is too short for route and seq is passed over, as due does."""
+        """Translate one frame. Like due, skip a frame that is too short to hold a route and seq."""
         form = self.form
         if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
             if self._options.heartbeat == "resp":

@@ -1,1 +1,1 @@
-"""Clients of Fabrica Net and of its gateway Janus: docs/fabrica.md."""
+"""The client protocols of Fabrica Net and its Janus gateway. See docs/fabrica.md."""

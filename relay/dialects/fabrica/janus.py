@@ -1,10 +1,10 @@
-"""One client of the gateway Janus: packs as in Fabrica, each a packet in protobuf.
+"""The client protocol of the Janus gateway: Fabrica's framing, with encrypted protobuf packets.
 
-    client  mod 1, seq 1: its X25519 key, signed; a token; its time     ─▶  hello
-    server  mod 1, seq 1: its X25519 key, signed; its time; index 1     ◀─  welcome
+    client  mod 1, seq 1: signed X25519 key, token, time       ─▶  hello
+    server  mod 1, seq 1: signed X25519 key, time, index 1     ◀─  welcome
 
-From then on each pack is sealed by the shared secret, and those of the client count up from that index. Whoever is
-refused gets no answer.
+After the handshake, every frame is encrypted and authenticated with the shared secret, and the client numbers its
+packets starting from that index. A rejected client gets no response.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from relay.wire.protobuf_fields import FlatMessage, flat
 
 SYSTEM: Final = 1
 HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
-"""The seqs of the module ``SYSTEM``."""
+"""The ``seq`` values of the ``SYSTEM`` module."""
 FIRST_INDEX: Final = 1
 SUCCEEDED: Final = 1
 KEY_BYTES: Final = 32
@@ -39,7 +39,7 @@ LOGOUTS: Final = {kinds.UNAUTHORIZED: 2, kinds.EXPIRED: 2, kinds.REPLACED: 3, ki
 
 
 class JanusProtocol(PackProtocol):
-    """See the module."""
+    """The protocol state of one Janus connection, including its handshake and cipher."""
 
     name = "janus"
 
@@ -47,7 +47,7 @@ class JanusProtocol(PackProtocol):
         super().__init__(setting, setting.listener.janus)
         self._janus = setting.listener.janus
         self._answer = b""
-        """To the handshake, once that has come."""
+        """The handshake response, or empty until the request has arrived."""
         self._welcomed = False
         self._cipher: AESGCM | None = None
         self._index = FIRST_INDEX
@@ -58,7 +58,7 @@ class JanusProtocol(PackProtocol):
         if not self._answer:
             return (self._handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
         if not self._welcomed:
-            raise RemoteProtocolError("a pack before the answer to the handshake")
+            raise RemoteProtocolError("a pack arrived before the handshake was answered")
         plain = pack if self._cipher is None else unsealed(self._cipher, pack)
         if plain is None:
             raise RemoteProtocolError("a pack is not sealed by the key of the handshake")
@@ -104,7 +104,7 @@ class JanusProtocol(PackProtocol):
         return hello(Login(token=token, client=self.name, silence_s=self._janus.idle_timeout_s))
 
     def _exchange(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
-        """Our key and its signature."""
+        """Verify the client's key and set up the cipher. Return the server's public key and its signature."""
         keys = keys_of(self._janus)
         if not keys.valid[0] <= now_s <= keys.valid[1]:
             raise RemoteProtocolError("the certificate in janus.client_key is not valid now")
@@ -113,12 +113,12 @@ class JanusProtocol(PackProtocol):
             keys.client.verify(signature, key)
             self._cipher = AESGCM(own.exchange(X25519PublicKey.from_public_bytes(key)))
         except (InvalidSignature, ValueError):
-            raise RemoteProtocolError("the client's key is none, or not signed by janus.client_key") from None
+            raise RemoteProtocolError("the client's key is invalid or not signed by janus.client_key") from None
         public = own.public_key().public_bytes_raw()
         return public, keys.server.sign(public)
 
     def _failed(self, error: Message, asked: Packet) -> None:
-        """A heartbeat that no application takes is answered here."""
+        """Report a failed call to the client. A heartbeat that no application handles is answered here instead."""
         if (asked.mod, asked.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
             asked.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
             self.write(self._sealed(asked))

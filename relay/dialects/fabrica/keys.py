@@ -1,4 +1,7 @@
-"""The keys of Janus' handshake, and what is sealed by AES-GCM: 12 bytes of nonce, the text, 16 bytes of tag."""
+"""Key loading and AES-GCM encryption for Janus.
+
+An encrypted frame consists of a 12-byte nonce, the ciphertext and a 16-byte tag.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ MISTAKES: Final = (ValueError, TypeError, UnsupportedAlgorithm)
 
 
 class Keys(msgspec.Struct, frozen=True):
-    """``valid``: from when until when the clients' certificate is, in Unix time."""
+    """The handshake keys. ``valid`` is the validity period of the client certificate, in Unix time."""
 
     client: Ed25519PublicKey
     server: Ed25519PrivateKey
@@ -31,7 +34,7 @@ class Keys(msgspec.Struct, frozen=True):
 
 @lru_cache(KEYS_KNOWN_MAX)
 def keys_of(options: Janus) -> Keys:
-    """Raises ``ConfigError``."""
+    """Load the configured keys. Raises ``ConfigError`` if one is missing or invalid."""
     if not isinstance(options.client_key, str) or not isinstance(options.server_key, str):
         raise ConfigError("client_key and server_key are needed, or `encrypted: false`")
     try:
@@ -50,12 +53,12 @@ def keys_of(options: Janus) -> Keys:
 
 
 def sealed(cipher: AESGCM, nonce: bytes, text: bytes) -> bytes:
-    """``text`` as it is sent."""
+    """Encrypt ``text`` and prefix it with the nonce."""
     return nonce + cipher.encrypt(nonce, text, None)
 
 
 def unsealed(cipher: AESGCM, data: bytes) -> bytes | None:
-    """Back; None: it was not sealed by this key."""
+    """Decrypt ``data``. Return None if it fails authentication."""
     try:
         return cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], None)
     except (InvalidTag, ValueError):

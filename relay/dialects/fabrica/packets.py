@@ -1,4 +1,4 @@
-"""The packets of Fabrica's examples (JSON) and of Janus (protobuf), and what they are in relay.
+"""Converts the packets of Fabrica's examples (JSON) and of Janus (protobuf) to and from relay messages.
 
     mod 2, seq 7  ◀─▶  the name PREFIX.2.7        data  ◀─▶  the body        all other numbers  ◀─▶  metadata
 """
@@ -22,14 +22,14 @@ NUMBERS: Final = {
     "data_version": 2, "obj": 3, "mod": 4, "seq": 5, "ver": 6, "index": 7, "conn_id": 8, "frag_id": 9,
     "frag_count": 10, "frag_index": 11,
 }  # fmt: skip
-"""The fields of Janus' ``Packet``."""
+"""The protobuf field numbers of Janus's ``Packet``."""
 IN_NAME: Final = ("mod", "seq")
 COMPRESSED_BYTES_MIN: Final = 10_240
 SIGNED: Final = range(-(2**63), 2**63)
 
 
 class Packet(msgspec.Struct, gc=False):
-    """In the order of the JSON form, which has no ``ver``."""
+    """A Fabrica or Janus packet. The fields are in the order of the JSON encoding, which has no ``ver``."""
 
     mod: int = 0
     seq: int = 0
@@ -44,7 +44,7 @@ class Packet(msgspec.Struct, gc=False):
     ver: int | msgspec.UnsetType = msgspec.UNSET
 
     def metadata(self) -> dict[str, str]:
-        """Its numbers that are not in its name, and not 0."""
+        """Return the non-zero numeric fields as metadata, except those that form the name."""
         return {key: str(value) for key in NUMBERS if key not in IN_NAME and (value := getattr(self, key))}
 
 
@@ -52,15 +52,15 @@ _json: Final = msgspec.json.Decoder(Packet).decode
 
 
 def from_json(pack: bytes) -> Packet:
-    """Raises ``RemoteProtocolError``."""
+    """Decode a JSON packet. Raises ``RemoteProtocolError`` if it is malformed."""
     try:
         return _json(pack)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a pack is no packet in JSON (fabrica.packets): {error}") from None
+        raise RemoteProtocolError(f"a pack is not a valid JSON packet (fabrica.packets): {error}") from None
 
 
 def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
-    """``bytes_max``: of what its data unpack to. Raises ``RemoteProtocolError``."""
+    """Decode a protobuf packet, decompressing at most ``bytes_max`` bytes. Raises ``RemoteProtocolError``."""
     fields = FlatMessage(pack)
     data = fields.data(DATA)
     if fields.number(COMPRESS):
@@ -72,12 +72,12 @@ def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
         if len(data) > bytes_max:
             raise FrameTooLarge(f"a packet unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})")
         if not unpacking.eof:
-            raise RemoteProtocolError("the compressed data of a packet have no end")
+            raise RemoteProtocolError("the compressed data of a packet is truncated")
     return Packet(data=data, **{key: fields.number(number) for key, number in NUMBERS.items()})
 
 
 def to_protobuf(packet: Packet) -> bytes:
-    """With large data compressed."""
+    """Encode a packet as protobuf, compressing large payloads."""
     data = packet.data or b""
     large = len(data) >= COMPRESSED_BYTES_MIN
     numbers = [(number, getattr(packet, key) or 0) for key, number in NUMBERS.items()]
@@ -85,19 +85,23 @@ def to_protobuf(packet: Packet) -> bytes:
 
 
 def name_of(prefix: str, mod: int, seq: int) -> str:
-    """Of the procedure that gets such packets."""
+    """Return the name of the procedure that handles packets with this ``mod`` and ``seq``."""
     return f"{prefix}.{mod}.{seq}"
 
 
 def place_of(prefix: str, name: str) -> tuple[int, int] | None:
-    """Back; None for any other name."""
+    """Parse a procedure name into ``mod`` and ``seq``. Return None if it has a different format."""
     first, *numbers = name.split(".")
     mod, seq = map(whole, numbers) if first == prefix and len(numbers) == 2 else (None, None)
     return None if mod is None or seq is None or mod not in SIGNED or seq not in SIGNED else (mod, seq)
 
 
 def packet_of(prefix: str, message: Message, asked: Packet | None) -> Packet | None:
-    """What a client gets of ``message``, which answers ``asked`` or nothing. None: it says no ``mod``."""
+    """Convert ``message`` to a packet. Return None if its ``mod`` cannot be determined.
+
+    Args:
+        asked: The request that the message answers, if any.
+    """
     numbers = {}
     if asked is not None:
         numbers = {"mod": asked.mod, "seq": asked.seq, "obj": asked.obj, "index": asked.index}

@@ -1,9 +1,9 @@
-"""One client of Fabrica Net.
+"""Translates between a Fabrica Net client's frames ("packs") and the core's messages.
 
-    i32 big-endian length, from 1 on │ pack
+    i32 big-endian length, at least 1 │ pack
 
-The session begins with the connection and speaks for nobody. The first pack is the application's login: a call, whose
-handler may bind the session to a user. An error ends the connection; until its answer no other pack may come.
+An anonymous session starts with the connection. The first pack is the application's login: a call whose handler may
+bind the session to a user. The client must wait for the reply before sending more, and an error closes the connection.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ PLAYER: Final = "player"
 AUTH: Final = "fabrica.auth"
 PACK: Final = "fabrica.pack"
 RAW: Final = Packet()
-"""Stands for a pack that is not looked into."""
+"""The placeholder request for a pack that is not parsed."""
 
 
 class PackProtocol(LengthPrefixedProtocol[Packet]):
-    """What Fabrica and Janus have in common. A request is noted by its packet, less the data. Subclasses give
-    ``pack_of``."""
+    """Base class for Fabrica and Janus. Subclasses implement ``pack_of``.
+
+    Pending requests are tracked by their packet, without its data.
+    """
 
     def __init__(self, setting: ListenerSettings, options: FabricaOptions | JanusOptions) -> None:
         super().__init__(setting)
@@ -65,19 +67,19 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
             self.refuse(message, Unsupported(f"clients of {self.name} answer no calls"))
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        """What the client gets of ``message``, which answers ``asked`` or nothing; b'' for nothing."""
+        """Encode ``message``, which answers the request ``asked`` if given. Return b"" to send nothing."""
         raise NotImplementedError
 
     def packet_of(self, message: Message, asked: Packet | None) -> Packet | None:
-        """As ``packets.packet_of``; the log hears of a message that cannot be one."""
+        """Convert ``message`` to a packet, or log a warning and return None if that is not possible."""
         found = packets.packet_of(self.name, message, asked)
         if found is None:
-            sentence = f"{message.name!r} is no packet; name it {self.name}.MOD.SEQ, or give the metadata mod and seq"
+            sentence = f"{message.name!r} is not a packet name; use {self.name}.MOD.SEQ, or the metadata mod and seq"
             self.setting.warn(f"{self.name} name", f"{self.name}: {sentence}")
         return found
 
     def call(self, packet: Packet) -> Message:
-        """For the core. The calls for one object have one key, by which they find one provider."""
+        """Convert a packet to a call. Calls for one object share an ordering key, so they reach one provider."""
         body, packet.data = packet.data or b"", b""
         type_ = next((each.type for each in self.options.modules if each.mod == packet.mod), PLAYER)
         fields: Fields = {kinds.ORDERING_KEY: f"{type_}:{packet.obj}", kinds.METADATA: packet.metadata()}
@@ -85,7 +87,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         return Message(kinds.PULL, name, body, kinds.CODEC_NUMBERS[self.options.codec], 0, self.ask(packet), fields)
 
     def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
-        """Send a pack, unless it is empty or would make the client close the connection."""
+        """Send a pack, unless it is empty or so large that the client would close the connection."""
         if len(pack) > self.options.pack_bytes_max:
             sentence = f"a pack of {len(pack)} bytes is not sent; clients take {self.options.pack_bytes_max}"
             self.setting.warn(f"{self.name} large", f"{self.name}: {sentence} ({self.name}.pack_bytes_max)")
@@ -94,7 +96,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
 
 
 class FabricaProtocol(PackProtocol):
-    """See the module."""
+    """The protocol state of one Fabrica connection."""
 
     name = "fabrica"
 
@@ -104,21 +106,21 @@ class FabricaProtocol(PackProtocol):
         self._admitted = False
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """The session begins."""
+        """Start an anonymous session."""
         super().opened(turns)
         return (hello(Login(client=self.name, silence_s=self.options.idle_timeout_s)),)
 
     def take(self, frame: bytes) -> Iterable[Message]:
         """As ``LengthPrefixedProtocol``."""
         if self._seq and not self._admitted:
-            raise RemoteProtocolError("a pack before the answer to the first one")
+            raise RemoteProtocolError("a pack arrived before the first one was answered")
         if not self._raw:
             return (self.call(packets.from_json(frame[LENGTH_BYTES:])),)
         name, codec = PACK if self._admitted else AUTH, kinds.CODEC_NUMBERS[self.options.codec]
         return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.ask(RAW)),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``; before its login is answered a client is told nothing else."""
+        """Write a message to the client, dropping pushes and events until its login has been answered."""
         message = shared.message
         if message.kind == kinds.ERROR:
             self.answered(message)

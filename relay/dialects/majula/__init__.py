@@ -1,13 +1,18 @@
-"""Majula: relay as one node of its network. docs/majula.md.
+"""The Majula protocols, which let relay act as a node of a Majula network. See docs/majula.md.
 
-names      topics, services and clients as relay's names
-frames     the messages of a link, in fragments; the register
-link       one connection to a neighbour
-network    the node, which all links share; its parts are ``neighbours``, ``routes`` and ``offers``
-member     another node as a client of the core
-streams    the bytes of tunnels and files
-own        the functions that every node has
-client     a client of the WebSocket API; ``listening``: one of server-sent events; ``packages``: what they say
-signaling  a node at the signaling server
-entry      the ids of both
+    names              mapping of topics, services and clients to relay names
+    frames             messages between nodes, fragmentation and registration
+    link               one connection to a peer node
+    network            the local node, shared by all links
+    neighbours         link admission and cost measurement
+    routes             link-state routing
+    advertisements     announcements of local topics and functions
+    remote_node        the session that represents another node in the core
+    streams            reliable byte streams for tunnels and files
+    builtin_functions  the functions that every node provides
+    client, sse        clients of the WebSocket and server-sent events APIs
+    packages           the messages of those APIs
+    login              validation of client IDs
+    signaling          the signaling server for NAT traversal
+    address_echo       its UDP address discovery
 """

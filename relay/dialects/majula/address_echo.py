@@ -1,4 +1,4 @@
-"""What Majula's signaling server has in the place of STUN: a datagram of JSON, answered with its sender's address."""
+"""Majula's substitute for STUN: answers a JSON datagram with the sender's public address."""
 
 from __future__ import annotations
 
@@ -8,19 +8,25 @@ import msgspec
 from msgspec import Meta
 
 QUESTION_BYTES_MAX: Final = 1024
-"""Of a datagram; Majula's server reads no more."""
+"""The maximum request size, which matches Majula's server."""
 
 
 class _Question(msgspec.Struct, forbid_unknown_fields=True):
-    """An answer is none: by a forged source two servers could be made to answer each other for ever."""
+    """An address request.
+
+    Unknown fields are forbidden so that a response is never a valid request. Otherwise, a spoofed source address could
+    make two servers answer each other forever.
+    """
 
     node_id: Annotated[str, Meta(max_length=255)]
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0
 
 
 def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
-    """The answer to a datagram from ``host`` and ``port``; None: it is no question. Of its keys the last are left out
-    until it fits into ``bytes_max``."""
+    """Build the response to a datagram from ``host`` and ``port``, or return None if it is not a valid request.
+
+    Trailing keys are dropped until the response fits in ``bytes_max``.
+    """
     if len(question) > QUESTION_BYTES_MAX:
         return None
     try:

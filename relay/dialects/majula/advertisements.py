@@ -1,4 +1,7 @@
-"""What a node floods of itself: its topics every second, its functions every ten seconds and when they change."""
+"""Announces the local node's topics and functions to the Majula network.
+
+Topics are flooded every second. Functions are flooded every ten seconds, and whenever they change.
+"""
 
 from __future__ import annotations
 
@@ -11,25 +14,25 @@ from relay.dialects.majula import frames
 from relay.dialects.majula.frames import Frame
 
 SERVICES_EVERY: Final = 10
-"""In seconds."""
+"""The interval between announcements of functions, in seconds."""
 
 
 class Topics(msgspec.Struct):
-    """``Data`` of a flood of topics."""
+    """The ``Data`` of a topic announcement."""
 
     node_id: str = ""
     topics: list[str] | None = None
 
 
 class Services(msgspec.Struct):
-    """``Data`` of a flood of functions, each with its provider; so it names one provider of a function only."""
+    """The ``Data`` of a function announcement. It can name only one provider per function."""
 
     node_id: str = ""
     functions: dict[str, str] | None = None
 
 
 class Advertisements:
-    """Those of the node ``me``."""
+    """Tracks what the node ``me`` has announced, and decides which announcements are due."""
 
     def __init__(self, me: str) -> None:
         self._me = me
@@ -38,11 +41,11 @@ class Advertisements:
         self._wait = 0
 
     def repeat(self) -> None:
-        """There is a new node, which has not heard of the functions."""
+        """Announce the functions again at the next opportunity, for a node that has just joined."""
         self._wait = 0
 
     def due(self, topics: Collection[str], services: Collection[tuple[str, str]]) -> Iterator[Frame]:
-        """The floods of this second."""
+        """Yield the announcements to flood in this second."""
         before, self._topics = self._topics, set(topics)
         yield from (Frame(frames.TOPIC_EXIT, each) for each in sorted(before - self._topics))
         yield from (Frame(frames.TOPIC_INIT, each) for each in sorted(self._topics - before))

@@ -1,4 +1,4 @@
-"""The functions that every Majula node has, of the provider ``init``. A procedure of the same name comes first."""
+"""The built-in functions of a Majula node (provider ``init``). A procedure of the same name takes precedence."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _json: Final = msgspec.json.encode
 
 
 class BuiltinContext(Protocol):
-    """What some of them ask."""
+    """The clock and random source that built-in functions use."""
 
     def wall(self) -> float:
-        """Unix time in seconds."""
+        """Return the Unix time in seconds."""
 
     def random_bytes(self, size: int) -> bytes:
-        """Unpredictable bytes."""
+        """Return ``size`` cryptographically random bytes."""
 
 
 class _Sum(msgspec.Struct):
@@ -47,7 +47,7 @@ class _Provider(msgspec.Struct):
 
 
 def parameters(params: bytes, type_: type[T]) -> T:
-    """``Params`` as ``type_``; a number may be written as a text, as in a URL. Raises ``BadBody``."""
+    """Decode ``Params`` as ``type_``, accepting numbers given as strings, as in a URL. Raises ``BadBody``."""
     try:
         return msgspec.json.decode(params, type=type_, strict=False)
     except UNREADABLE as error:
@@ -55,7 +55,7 @@ def parameters(params: bytes, type_: type[T]) -> T:
 
 
 def listed(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
-    """The result of ``allrpcs``. Raises ``BadBody``."""
+    """Build the result of ``allrpcs``. Raises ``BadBody`` for invalid parameters."""
     wanted = parameters(params, _Provider).rpc_provider
     found = {function for provider, function in services if provider == wanted}
     if wanted == INIT:
@@ -80,7 +80,7 @@ def _time(params: bytes, node: str, world: BuiltinContext) -> bytes:
 
 
 def rfc3339(unix_s: float) -> str:
-    """A time as Go reads it."""
+    """Format a Unix time in the RFC 3339 format that Go parses."""
     return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -93,4 +93,4 @@ OWN: Final[dict[str, Callable[[bytes, str, BuiltinContext], bytes]]] = {
     "time": _time,
     "whoami": lambda params, node, world: _json({"id": node}),
 }
-"""Each makes its result of the parameters and the node's id, both JSON. They raise ``BadBody``."""
+"""The functions by name. Each takes JSON parameters and the node ID, and returns JSON or raises ``BadBody``."""

@@ -1,10 +1,10 @@
-"""One client of Majula's WebSocket API: a session whose user is the client's id.
+"""Serves a client of Majula's WebSocket API, as a session whose user is the client ID.
 
     SUBSCRIBE, PUBLISH ─▶ channels       SEND ─▶ a push to a user          REGISTER_RPC ─▶ the procedure ID.FUN
     RPC ─▶ a call                        RPC_CALL_FROM_REMOTE ◀─▶ RETURN_RESULT
 
-What concerns the node itself is for ``ClientBackend``. Majula answers few packages; one of the others that is refused
-is answered by ``ERROR``, which its clients pass over as they do any method that they do not know.
+Methods that concern the node itself go to ``ClientBackend``. Most Majula methods have no response. If one of those is
+rejected, relay sends ``ERROR``, which Majula clients ignore like any unknown method.
 """
 
 from __future__ import annotations
@@ -29,32 +29,36 @@ from relay.wire.message import Fields, Message
 from relay.wire.names import to_text
 
 DEVICE: Final = "majula"
-"""Of all that have an id: a second connection with it takes the place of the first."""
+"""The device of every client that has an ID, so that a second connection with that ID replaces the first."""
 RESPONSES: Final = {
     "GET_ELECTION_STATUS": "ELECTION_STATUS_RESULT",
     **{each: f"{each}_RESPONSE" for each in ("PUT_IN_GROUP", "DELETE_FROM_GROUP", "GET_FROM_GROUP", "CONNECT_TO_NODE")},
 }
 
 Done = Callable[[object], None]
-"""Takes a result, or a ``RelayError``."""
+"""A callback that receives a result or a ``RelayError``."""
 
 
 class ClientBackend(Protocol):
-    """What is done for a client beside its session."""
+    """Executes the node-level operations that a client requests outside its session."""
 
     @property
     def config(self) -> Majula:
-        """As it is now."""
+        """The current Majula configuration."""
 
     def perform(self, method: str, args: Args, done: Done) -> None:
-        """Carry out a package, unless its method is unknown. Raises ``RelayError``."""
+        """Execute a method, ignoring unknown ones. Raises ``RelayError`` on failure."""
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
-        """Answer a call of the provider ``init``; False: that is for a procedure. ``provided``: there may be one."""
+        """Handle a call to the ``init`` provider, or return False to leave it to a registered procedure.
+
+        Args:
+            provided: Whether such a procedure might exist.
+        """
 
 
 class _Call(msgspec.Struct):
-    """An RPC that waits for its result."""
+    """A pending RPC."""
 
     package: Package
     node: str
@@ -62,7 +66,10 @@ class _Call(msgspec.Struct):
 
 
 class MajulaClientProtocol(DialectProtocol):
-    """See the module. The core bounds the calls in both directions. Raises ``Denied``."""
+    """The protocol state of one Majula WebSocket client.
+
+    The constructor raises ``Denied`` if the client is not admitted. The core limits pending calls in both directions.
+    """
 
     name = "majula.websocket"
     text = True
@@ -157,7 +164,7 @@ class MajulaClientProtocol(DialectProtocol):
     # --- to the client ----------------------------------------------------------------------------------------------
 
     def _answered(self, answer: Message) -> None:
-        """Of an answer in parts the client gets the last."""
+        """Send the result of a call. Only the last part of a streamed reply is sent."""
         if answer.flags & kinds.MORE:
             return
         call = self._calls.pop(answer.seq, None)

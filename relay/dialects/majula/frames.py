@@ -1,8 +1,11 @@
-"""What Majula's nodes send each other: one JSON object for each message, cut into fragments.
+"""Encodes and decodes the messages between Majula nodes.
 
-    u8 2: the last fragment, 4: more follow │ u24 length, big-endian │ chunk
+Each message is a JSON object, split into fragments::
 
-The first message each way is a register, ``Data`` = ``NODE|SECONDS|NONCE|`` and the HMAC-MD5 of the first three.
+    u8 type (2: last fragment, 4: more follow) │ u24 big-endian length │ chunk
+
+The first message in each direction is a registration. Its ``Data`` is ``NODE|SECONDS|NONCE|`` followed by the HMAC-MD5
+of those three fields.
 """
 
 from __future__ import annotations
@@ -20,9 +23,9 @@ HEAD_BYTES: Final = 4
 LAST: Final = 2
 MORE: Final = 4
 TTL: Final = 100
-"""Of a new message, in hops."""
+"""The hop limit of a new message."""
 NODE_CHARACTERS_MAX: Final = 60
-"""With ``majula:`` before it, a name of at most 255 bytes."""
+"""Keeps a node ID with its ``majula:`` prefix within 255 bytes."""
 
 HEARTBEAT: Final = 0
 COST_REQUEST: Final = 1
@@ -43,14 +46,14 @@ ACK: Final = 16
 CLOSE: Final = 17
 RESEND: Final = 18
 FLOODED: Final = frozenset((TOPIC_INIT, TOPIC_EXIT, TOPICS, SERVICES, 19, 20, 22))
-"""The last three are of Raft, which relay only passes on."""
+"""The message types that are flooded to all nodes. The last three belong to Raft, and relay only forwards them."""
 
 NodeId = Annotated[str, msgspec.Meta(max_length=NODE_CHARACTERS_MAX)]
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
 class Frame(msgspec.Struct, rename="pascal", gc=False):
-    """One message. ``route``: the next hop. ``entity``: the provider of a request."""
+    """A message between nodes. ``route`` is the next hop, and ``entity`` is the provider that a request is for."""
 
     type: int
     data: str = ""
@@ -72,7 +75,7 @@ UNREADABLE: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 
 def read(data: bytes) -> Frame:
-    """The message of joined fragments; as in Go, the case of keys does not count. Raises ``RemoteProtocolError``."""
+    """Decode a reassembled message. Keys are case-insensitive, as in Go. Raises ``RemoteProtocolError``."""
     try:
         try:
             return _decode(data)
@@ -84,7 +87,7 @@ def read(data: bytes) -> Frame:
 
 
 def write(frame: Frame, fragment_bytes: int) -> bytes:
-    """``frame`` in fragments of at most ``fragment_bytes``, heads included."""
+    """Encode ``frame`` as fragments of at most ``fragment_bytes`` each, including their headers."""
     data = msgspec.json.encode(frame)
     step = fragment_bytes - HEAD_BYTES
     parts = []
@@ -95,7 +98,7 @@ def write(frame: Frame, fragment_bytes: int) -> bytes:
 
 
 def inside(frame: Frame, type_: type[T]) -> T:
-    """The JSON in ``Data``. Raises ``BadBody``."""
+    """Decode the JSON in a message's ``Data``. Raises ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.decode(frame.data, type=type_)
     except UNREADABLE as error:
@@ -103,23 +106,23 @@ def inside(frame: Frame, type_: type[T]) -> T:
 
 
 def carrying(type_: int, value: object, entity: str = "", invoke_id: int = 0) -> Frame:
-    """A message whose ``Data`` is ``value`` as JSON."""
+    """Build a message whose ``Data`` is ``value`` encoded as JSON."""
     return Frame(type_, msgspec.json.encode(value).decode(), entity=entity, invoke_id=invoke_id)
 
 
 def is_node(text: str) -> bool:
-    """Whether relay can have a session for a node with this id."""
+    """Return whether ``text`` is a node ID for which relay can create a session."""
     return 0 < len(text) <= NODE_CHARACTERS_MAX and text.isprintable()
 
 
 def register(node: str, token: str, unix_s: int, nonce: int) -> Frame:
-    """The first message of a link."""
+    """Build the signed registration that opens a link."""
     signed = f"{node}|{unix_s}|{nonce}"
     return Frame(REGISTER, f"{signed}|{_signature(signed, token)}", source=node)
 
 
 def registered(frame: Frame, token: str) -> int:
-    """The Unix time at which ``frame.source`` has signed this register. Raises ``RemoteProtocolError``."""
+    """Verify a registration and return the Unix time at which it was signed. Raises ``RemoteProtocolError``."""
     parts = frame.data.split("|")
     if frame.type != REGISTER or len(parts) != 4:
         raise RemoteProtocolError("a register is expected first: Type 5 with NODE|SECONDS|NONCE|SIGNATURE")

@@ -1,12 +1,13 @@
-"""One connection to a neighbour, accepted or dialled: fragments and the register.
+"""A connection to a neighbouring Majula node, inbound or outbound: reassembly and registration.
 
-    bytes ─▶ fragments ─▶ Frame ─▶ the first: Network.check │ all others: Network.receive
+    bytes ─▶ fragments ─▶ Frame ─▶ Network.check (first message) or Network.receive (all others)
 
-The core sees a session that may do nothing: it has the limits, the outbox and the time-outs of any connection. What
-the messages mean is the matter of the one ``LinkHost`` that all links of a process share.
+To the core, a link is a session without permissions, with the limits, outbox and timeouts of any connection. Its
+messages are interpreted by the ``LinkHost``, which all links in a process share.
 
-Whoever holds a fresh register is let in by every node that has not seen it. So an accepted link gets relay's only in
-answer to a valid one. An admitted link carries the messages of many clients: one that cannot be used is dropped alone.
+Any node that has not yet seen a fresh registration accepts it, whoever presents it. On an inbound link, relay therefore
+sends its own registration only after receiving a valid one. An admitted link carries the traffic of many clients, so an
+unusable message is dropped without closing the link.
 """
 
 from __future__ import annotations
@@ -31,35 +32,40 @@ NO_TOKEN: Final = "this node takes no links of Majula: majula.token is not set"
 
 
 class LinkHost(Protocol):
-    """What the links of a process share."""
+    """The local Majula node, shared by all links in a process."""
 
     options: Majula
     identity: Any
 
     def greeting(self) -> Frame:
-        """A new register of this node."""
+        """Build a fresh registration for this node."""
 
     def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
-        """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
+        """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
 
     def joined(self, link: MajulaLinkProtocol) -> None:
-        """The core has admitted it, too."""
+        """Add a link that the core has also admitted."""
 
     def receive(self, link: MajulaLinkProtocol, frame: Frame) -> None:
-        """A message of an admitted link."""
+        """Handle a message from an admitted link."""
 
     def lost(self, link: MajulaLinkProtocol) -> None:
-        """An admitted link has ended."""
+        """Remove an admitted link that has closed."""
 
 
 class LinkOutput(DialectOutput, Protocol):
-    """What a link writes to."""
+    """The connection that a link writes to, with access to its outbox."""
 
     outbox: Any
 
 
 class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
-    """``peer``: the neighbour's id, once it has registered. ``heard``: it has accepted our register, too."""
+    """The protocol state of one link.
+
+    Attributes:
+        peer: The neighbour's ID, once it has registered.
+        heard: Whether the neighbour has accepted our registration.
+    """
 
     name = MAJULA
     line: LinkOutput
@@ -76,7 +82,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
 
     @property
     def backlog_bytes(self) -> int:
-        """What waits because the transport takes no more."""
+        """The number of bytes queued because the transport is congested."""
         outbox = self.line.outbox
         return int(outbox.queued_bytes) if outbox.paused else 0
 
@@ -86,7 +92,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         self.line.write(b"", frames.write(frame, self._network.options.fragment_bytes))
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """Who has dialled registers first."""
+        """Send our registration first if this is an outbound link."""
         if self._network is not None:
             self.identity = self._network.identity
             if self._dialled:
@@ -138,7 +144,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """Of what the core has to say only welcome and goodbye count."""
+        """Handle the core's welcome and goodbye, and ignore all other messages."""
         if shared.message.kind == kinds.WELCOME and self._network is not None:
             self._admitted = True
             self._network.joined(self)

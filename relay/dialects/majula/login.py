@@ -1,4 +1,4 @@
-"""How clients of Majula's APIs come in: under an id of their choice, which becomes their user."""
+"""Validates the IDs that clients of Majula's APIs choose for themselves. The ID becomes the session's user."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from relay.errors import BadName
 from relay.wire.names import check_name
 
 ID_BYTES_MAX: Final = 128
-"""The name of a procedure has room for an id and a function."""
+"""Leaves space for both an ID and a function in a procedure name."""
 
 Admit = Callable[[str], tuple[Any, str]]
-"""For an id: the identity of its session, or None and a token for the authenticators. Raises ``Denied``."""
+"""Admits a client ID. Returns the session's identity, or None and a token for the authenticators. Raises ``Denied``."""
 
 
 def check_id(text: str, what: str) -> None:
-    """Raises ``BadName`` unless ``text`` can be the id of a client or node."""
+    """Raise ``BadName`` unless ``text`` is a valid client or node ID."""
     try:
         check_name(text, ID_BYTES_MAX)
     except BadName as error:

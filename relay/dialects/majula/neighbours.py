@@ -1,4 +1,4 @@
-"""The admitted links of a node: who may have one, what each costs, and which one a neighbour's messages take."""
+"""Manages the links to neighbouring Majula nodes: admission, cost measurement and link selection."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ if TYPE_CHECKING:
     from relay.dialects.majula.link import MajulaLinkProtocol
 
 COST_UNMEASURED: Final = 1_000_000_000
-"""In ns, until the first answer: a link that never answers is the last choice."""
+"""The cost of a link in nanoseconds until it is measured. It makes a link that never answers the last choice."""
 PROBES_MAX: Final = 8
-"""Cost requests of a link that wait for their answers."""
+"""The maximum number of unanswered cost requests per link."""
 
 
 class DuplicateFilter:
-    """Remembers keys for at least ``keep_s`` and at most twice as long; with more than ``count_max`` of them the older
-    half is forgotten earlier."""
+    """Detects repeated keys within a time window.
+
+    A key is remembered for between ``keep_s`` and twice ``keep_s``. With more than ``count_max`` keys, the older half
+    is evicted early.
+    """
 
     def __init__(self, keep_s: float, count_max: int) -> None:
         self._keep_s = keep_s
@@ -31,7 +34,7 @@ class DuplicateFilter:
         self._old: set[int] = set()
 
     def again(self, key: object, now_s: float) -> bool:
-        """Whether ``key`` was seen before."""
+        """Record ``key`` and return whether it was seen before."""
         age_s = now_s - self._since_s
         if age_s >= self._keep_s or len(self._new) >= self._half:
             self._old = self._new if age_s < 2 * self._keep_s else set()
@@ -44,7 +47,7 @@ class DuplicateFilter:
 
 
 class _Meter:
-    """``probes``: when each cost request was sent, by its text."""
+    """The measured cost of a link. ``probes`` maps the text of each pending cost request to its send time."""
 
     def __init__(self) -> None:
         self.probes: dict[str, float] = {}
@@ -52,8 +55,11 @@ class _Meter:
 
 
 class Neighbours:
-    """A neighbour may have several links, as when both sides dial. Its messages take the newest: an older one may be
-    dead without having been noticed."""
+    """The admitted links of the local node.
+
+    A neighbour may have several links, for example when both sides connect. Messages use the newest, because an older
+    one may have failed unnoticed.
+    """
 
     def __init__(self, options: Majula) -> None:
         self._options = options
@@ -65,7 +71,7 @@ class Neighbours:
         return iter(list(self._meters))
 
     def check(self, link: MajulaLinkProtocol, register: Frame, unix_s: float, now_s: float) -> None:
-        """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
+        """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
         options = self._options
         skew_s = abs(frames.registered(register, str(options.token)) - unix_s)
         if register.source == options.node:
@@ -83,12 +89,12 @@ class Neighbours:
             raise RemoteProtocolError("this register was used before; each needs a new nonce")
 
     def add(self, link: MajulaLinkProtocol) -> None:
-        """It is admitted."""
+        """Add an admitted link."""
         self._meters[link] = _Meter()
         self.newest[link.peer] = link
 
     def remove(self, link: MajulaLinkProtocol) -> None:
-        """It has ended."""
+        """Remove a closed link."""
         del self._meters[link]
         self.newest = {each.peer: each for each in self._meters}
 
@@ -98,25 +104,25 @@ class Neighbours:
         link.write(frame)
 
     def flood(self, frame: Frame, came_by: str) -> None:
-        """Send it to all neighbours that may not have it."""
+        """Send ``frame`` to all neighbours except its source and the one it came from."""
         frame.ttl = 1
         for node, link in list(self.newest.items()):
             if node not in (came_by, frame.source):
                 self.write(link, frame)
 
     def costs(self) -> dict[str, int]:
-        """By neighbour, in ns."""
+        """Return the cost of the link to each neighbour, in nanoseconds."""
         return {node: self._meters[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
 
     def probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
-        """A cost request with ``text`` goes out."""
+        """Record that a cost request with ``text`` is being sent."""
         probes = self._meters[link].probes
         probes[text] = now_s
         if len(probes) > PROBES_MAX:
             del probes[next(iter(probes))]
 
     def measure(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
-        """An answer came; the mean with the cost before keeps one slow answer from changing routes."""
+        """Update a link's cost from a response. Averaging keeps one slow response from changing routes."""
         meter = self._meters[link]
         sent_s = meter.probes.pop(text, None)
         if sent_s is not None:

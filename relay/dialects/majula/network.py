@@ -1,11 +1,11 @@
-"""relay as one node of a Majula network, without I/O.
+"""Implements relay's node in a Majula network: routing, flooding and local delivery, without I/O.
 
-    Link ─▶ receive ─┬─ heartbeat, cost ─▶ Neighbours, Routes
-                     ├─ a flood ─▶ the other links, and the Member of its source
+    link ─▶ receive ─┬─ heartbeat, cost ─▶ Neighbours, Routes
+                     ├─ flooded ─▶ the other links, and the source's RemoteNodeProtocol
                      ├─ for another node ─▶ the next hop
-                     └─ for this node ─▶ Streams, or the Member of its source ─▶ the core
+                     └─ for this node ─▶ Streams, or the source's RemoteNodeProtocol ─▶ the core
 
-Nothing waits for a route: without one a call fails at once, and any other message is dropped.
+Messages never wait for a route. Without one, a call fails immediately and any other message is dropped.
 """
 
 from __future__ import annotations
@@ -32,33 +32,39 @@ if TYPE_CHECKING:
     from relay.dialects.majula.link import MajulaLinkProtocol
 
 COPIES_S: Final = 5.0
-"""A copy of a message comes within this time."""
+"""Duplicates of a message are assumed to arrive within this time."""
 DIRECT: Final = frozenset((frames.HEARTBEAT, frames.COST_REQUEST, frames.COST_ACK, frames.HELLO, frames.REGISTER))
 
 
 class NetworkHost(Protocol):
-    """The relay that is this node."""
+    """The services that ``Network`` needs from the relay node that runs it."""
 
     setting: ListenerSettings
 
     def now(self) -> float:
-        """Seconds of a steady clock."""
+        """Return the monotonic time in seconds."""
 
     def serve(self, member: RemoteNodeProtocol) -> None:
-        """Give ``member`` a connection to the core."""
+        """Connect ``member`` to the core."""
 
     def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
-        """``node`` calls a function that opens or closes a stream; ``answer`` gets the result."""
+        """Handle a call from ``node`` that opens or closes a stream, and pass the result to ``answer``."""
 
     def topics(self) -> Collection[str]:
-        """Those that relay wants."""
+        """Return the topics that relay subscribes to."""
 
     def services(self) -> Collection[tuple[str, str]]:
-        """Providers and functions of relay's own."""
+        """Return the (provider, function) pairs that relay offers."""
 
 
 class Network:
-    """``identity``: of the links' sessions. ``members``: by node. ``invoke_ids``: for this node's calls."""
+    """The local Majula node.
+
+    Attributes:
+        identity: The identity of the links' sessions.
+        members: The session that represents each remote node, by node ID.
+        invoke_ids: Generates the IDs of this node's calls.
+    """
 
     def __init__(self, options: Majula, home: NetworkHost, identity: Any) -> None:
         self.options = options
@@ -69,7 +75,7 @@ class Network:
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
         self.seen = DuplicateFilter(COPIES_S, options.seen_max)
         self.streams = Streams(self, home.setting.random_bytes)
-        # Other nodes remember numbers beyond our restart: counting from the time keeps them new.
+        # Other nodes remember our numbers across a restart. Starting from the current time avoids reusing them.
         start = int(home.setting.wall() * 1e6)
         self.invoke_ids = count(start)
         self._numbers = count(start)
@@ -77,8 +83,10 @@ class Network:
         self._offers = Advertisements(options.node)
 
     def send(self, node: str, frame: Frame) -> bool:
-        """Send a message of this node's; False: there is no way. Until a route is known, it goes back the way that the
-        node's last message came."""
+        """Send a message from this node. Return False if ``node`` is unreachable.
+
+        Until a route is known, the message goes to the neighbour that delivered that node's last message.
+        """
         member = self.members.get(node)
         link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.came_by if member else ""))
         if link is not None:
@@ -87,12 +95,12 @@ class Network:
         return link is not None
 
     def has_room(self, node: str) -> bool:
-        """Whether the link towards ``node`` takes more of a stream."""
+        """Return whether the link towards ``node`` can accept more stream data."""
         link = self.neighbours.newest.get(self.routes.hops.get(node, ""))
         return link is None or link.backlog_bytes < self.options.stream_window_bytes
 
     def tick(self) -> None:
-        """A second has passed. A member whose session the core has ended begins anew."""
+        """Do the work that is due every second. Node sessions that the core has closed are recreated."""
         self.members = {node: each for node, each in self.members.items() if not each.ended}
         self._find()
         self._meet()
@@ -104,17 +112,17 @@ class Network:
     # --- for links --------------------------------------------------------------------------------------------------
 
     def greeting(self) -> Frame:
-        """A new register of this node."""
+        """Build a fresh registration for this node."""
         setting = self.home.setting
         nonce = int.from_bytes(setting.random_bytes(8)) >> 1
         return frames.register(self.options.node, str(self.options.token), int(setting.wall()), nonce)
 
     def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
-        """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
+        """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
         self.neighbours.check(link, register, self.home.setting.wall(), self.home.now())
 
     def joined(self, link: MajulaLinkProtocol) -> None:
-        """It is admitted."""
+        """Add an admitted link, and send a heartbeat and announcements."""
         self.neighbours.add(link)
         self._find()
         self._beat([link])
@@ -122,12 +130,12 @@ class Network:
         self._announce()
 
     def lost(self, link: MajulaLinkProtocol) -> None:
-        """It has ended."""
+        """Remove a closed link and recompute the routes."""
         self.neighbours.remove(link)
         self._find()
 
     def receive(self, link: MajulaLinkProtocol, frame: Frame) -> None:
-        """A message of an admitted link. ``LastSender`` counts for nothing: the link says who that is."""
+        """Handle a message from an admitted link. ``LastSender`` is ignored: the link identifies the sender."""
         now_s = self.home.now()
         try:
             if frame.type in DIRECT:
@@ -165,7 +173,7 @@ class Network:
                 self._offers.repeat()
 
     def _arrived(self, link: MajulaLinkProtocol, frame: Frame) -> None:
-        """A bundle's other receivers get one message for each next hop."""
+        """Deliver a message addressed to this node. Forward a bundle to its other recipients, once per next hop."""
         me = self.options.node
         by_hop: dict[str, list[str]] = {}
         for node in dict.fromkeys(frame.bundle_to or ()):
@@ -179,7 +187,7 @@ class Network:
             self._deliver(link, frame)
 
     def _forward(self, frame: Frame) -> None:
-        """A stream's data are asked for again when they are missing: dropping them saves a slow link from its end."""
+        """Forward a message. Stream data is dropped before it can overflow a slow link; it will be re-requested."""
         link = self.neighbours.newest.get(self.routes.hops.get(frame.to, ""))
         frame.ttl = min(frame.ttl, frames.TTL) - 1
         if link is None or frame.ttl <= 0:
@@ -206,7 +214,10 @@ class Network:
         return member
 
     def _find(self) -> None:
-        """Renew the routes. A node's member ends with its route; one that never had any, when the node falls silent."""
+        """Recompute the routes, and close the sessions of nodes that lost theirs.
+
+        The session of a node that never had a route is closed once the node has been idle for too long.
+        """
         now_s, routes = self.home.now(), self.routes
         routes.own = self.neighbours.costs()
         routes.find(now_s)
@@ -218,7 +229,10 @@ class Network:
                 member.routed = True
 
     def _meet(self) -> None:
-        """Each node with a route gets a member. Apart from ``_find``, which the core calls in the middle of things."""
+        """Create a session for each reachable node.
+
+        This is separate from ``_find``, which the core may call in the middle of another operation.
+        """
         for node in self.routes.hops:
             member = self._member(node)
             if member is not None:
@@ -245,5 +259,5 @@ class Network:
 
 
 def _key(frame: Frame) -> tuple[object, ...]:
-    """What copies of a message have in common. The content counts, too: a restarted node counts from 0 again."""
+    """Return the key for duplicate detection. It includes the content, because a restarted node counts from 0."""
     return frame.source, frame.version_seq, frame.type, frame.to, frame.invoke_id, frame.data, *(frame.bundle_to or ())

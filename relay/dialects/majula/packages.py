@@ -1,8 +1,10 @@
-"""The packages of Majula's client API, and what they are for the core.
+"""Converts the messages ("packages") of Majula's client API to and from the core's messages.
 
-    {"method": s, "topic": s, "fun": s, "args": {}, "invokeid": n, "result": any}       what is empty is left out
+Empty fields are omitted::
 
-``here`` is relay's own id among Majula's nodes: what names another node goes to that node's user.
+    {"method": s, "topic": s, "fun": s, "args": {}, "invokeid": n, "result": any}
+
+The ``here`` argument is relay's own Majula node ID. A package for another node is sent to that node's user.
 """
 
 from __future__ import annotations
@@ -22,13 +24,15 @@ from relay.wire.message import Fields, Message
 
 T = TypeVar("T")
 Args = dict[str, Any]
-"""Any: JSON."""
+"""A JSON object."""
 DEPTH_MAX: Final = 100
-"""Of JSON. What could just be read could not be written again inside of a package, at the cost of its receiver."""
+"""The maximum JSON nesting depth. A value that is barely shallow enough to decode could fail to encode inside a
+package, and that failure would hit the recipient.
+"""
 
 
 class Package(msgspec.Struct, omit_defaults=True):
-    """One message in either direction. ``detail`` is relay's: why a call has failed."""
+    """A message in either direction. ``detail`` is a relay extension that explains why a call failed."""
 
     method: str
     topic: str = ""
@@ -40,14 +44,14 @@ class Package(msgspec.Struct, omit_defaults=True):
 
 
 class EncodedMessage(SharedEncoding):
-    """A message on its way out. ``made``: what all get of an event, by the method."""
+    """An outgoing message. ``made`` caches the encoded event for each method."""
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
         self.made: dict[str, bytes] = {}
 
     def published(self, method: str) -> bytes:
-        """The package of an event; without ``args`` unless its body is an object."""
+        """Encode the event as a package. ``args`` is omitted unless the body is a JSON object."""
         if method not in self.made:
             topic = names.topic_of(self.message.name) or self.message.name
             self.made[method] = encoded(Package(method, topic, args=object_in(self.message.body) or None))
@@ -55,12 +59,12 @@ class EncodedMessage(SharedEncoding):
 
 
 def encoded(package: Package) -> bytes:
-    """In one line."""
+    """Encode a package as a single line of JSON."""
     return msgspec.json.encode(package)
 
 
 def shallow(value: T) -> T:
-    """``value``, which is JSON. Raises ``msgspec.DecodeError`` if it has more than ``DEPTH_MAX`` levels."""
+    """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``DEPTH_MAX``."""
     level: list[object] = [value]
     for _ in range(DEPTH_MAX + 1):
         inner = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
@@ -71,7 +75,7 @@ def shallow(value: T) -> T:
 
 
 def object_in(text: bytes | str) -> Args | None:
-    """The JSON object that ``text`` is, if it is one."""
+    """Parse a JSON object. Return None if ``text`` is anything else."""
     try:
         return shallow(msgspec.json.decode(text, type=Args))
     except UNREADABLE:
@@ -79,7 +83,7 @@ def object_in(text: bytes | str) -> Args | None:
 
 
 def value_of(message: Message) -> object:
-    """A body as a part of JSON: its value, else its text, else its bytes, which become base64."""
+    """Convert a body to a JSON value, falling back to text and then to bytes, which are encoded as base64."""
     try:
         if message.codec in (kinds.JSON, kinds.WAMP):
             return shallow(msgspec.json.decode(message.body))
@@ -89,14 +93,17 @@ def value_of(message: Message) -> object:
 
 
 def private(push: Message, here: str) -> bytes:
-    """The package of a push."""
+    """Encode a push as a PRIVATE_MESSAGE package."""
     user = push.get(kinds.FROM_USER, "") if push.sender is None else push.sender.user
     args = {"source_node": names.node_of(user) or here, "message": value_of(push)}
     return encoded(Package("PRIVATE_MESSAGE", args=args))
 
 
 def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
-    """The values of ``keys``. Raises ``BadBody`` unless each is a text that is not empty; ``missing``: its words."""
+    """Return the values of ``keys``, which must be non-empty strings.
+
+    Otherwise raise ``BadBody``, with ``missing`` as its message if given.
+    """
     found = [args.get(key) for key in keys]
     if not all(isinstance(each, str) and each for each in found):
         raise errors.BadBody(missing or f"missing {', '.join(keys)}")
@@ -104,14 +111,14 @@ def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
 
 
 def sent(here: str, node: str, client: str, content: object, seq: int) -> Message:
-    """The push of a private message. Raises ``BadName``."""
+    """Build the push for a private message. Raises ``BadName`` for an invalid client ID."""
     check_id(client, "target_client")
     name, user = (names.PRIVATE, client) if node == here else (names.push_of(client), names.user_of(node))
     return Message(kinds.PUSH, name, msgspec.json.encode(content), kinds.JSON, 0, seq, {kinds.USER: user})
 
 
 def called(here: str, node: str, provider: str, function: str, args: Args, wait_s: float, seq: int) -> Message:
-    """The pull of an RPC."""
+    """Build the call for an RPC."""
     fields: Fields = {kinds.DEADLINE_MS: int(wait_s * 1000)}
     if node != here:
         fields[kinds.USER] = names.user_of(node)
@@ -120,10 +127,10 @@ def called(here: str, node: str, provider: str, function: str, args: Args, wait_
 
 
 def error_in(result: object) -> str | None:
-    """Why a call has failed, where its result says so."""
+    """Return the error that an RPC result reports, or None."""
     return str(result["error"]) if isinstance(result, dict) and "error" in result else None
 
 
 def failure(node: str, provider: str) -> str:
-    """Majula's words for any RPC that has failed."""
+    """Return the generic error text that Majula uses for a failed RPC."""
     return f"RPC to {provider} on {node} failed"

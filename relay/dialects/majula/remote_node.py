@@ -1,17 +1,15 @@
-"""One Majula node as a client of the core, however many hops away it is.
+"""Represents a remote Majula node, however many hops away, as a client of the core.
 
-=======================  ===============================================================================
-from the node            for the core
-=======================  ===============================================================================
-floods of its topics     subscribe, unsubscribe
-floods of its functions  register, unregister; but for those that every node has
-TopicPublish             publish
-RpcRequest               a call
-RpcResponse              the answer to a call that it got as RpcRequest
-P2PMessage               a push to the user
-=======================  ===============================================================================
+    From the node           To the core
+    topic announcements     subscribe, unsubscribe
+    function announcements  register, unregister (except for built-in functions)
+    TopicPublish            publish
+    RpcRequest              a call
+    RpcResponse             the reply to a call that the node received as an RpcRequest
+    P2PMessage              a push to the user
 
-An event that came from a Majula node goes to none: that node has sent it to all its subscribers itself.
+An event from a Majula node is never forwarded to other Majula nodes, because the publishing node has already sent it to
+all its subscribers.
 """
 
 from __future__ import annotations
@@ -42,25 +40,25 @@ if TYPE_CHECKING:
 
 NULL: Final = msgspec.Raw(b"null")
 EVERY_NODES: Final = (names.INIT, "raft")
-"""Providers whose functions are about the node that is asked: they are called by its user only."""
+"""Providers whose functions concern one specific node. They can be called only by addressing that node's user."""
 OPENING: Final = "_"
-"""So the functions of ``init`` begin that have a node dial an address or open a file."""
+"""The prefix of the ``init`` functions that make a node connect to an address or open a file."""
 NOT_FOUND: Final = "function not found or no callback registered"
 NO_PROVIDER: Final = errors.number_of(errors.NoProvider())
 ENVELOPE_BYTES: Final = 1024
-"""Of a message beside its ``Data``, with room for the ids that each hop changes."""
+"""The size allowed for a message's fields other than ``Data``, including the IDs that each hop rewrites."""
 OFFER: Final = msgspec.json.encode(RegisterOptions(policy="round_robin"))
 
 
 class Request(msgspec.Struct, rename="pascal"):
-    """``Data`` of an RpcRequest."""
+    """The ``Data`` of an RpcRequest."""
 
     fun: str
     params: msgspec.Raw = NULL
 
 
 class Response(msgspec.Struct, rename="pascal"):
-    """``Data`` of an RpcResponse."""
+    """The ``Data`` of an RpcResponse."""
 
     fun: str = ""
     result: msgspec.Raw = NULL
@@ -68,20 +66,20 @@ class Response(msgspec.Struct, rename="pascal"):
 
 
 class P2PMessage(msgspec.Struct):
-    """``Data`` of a P2PMessage."""
+    """The ``Data`` of a P2PMessage."""
 
     target_client: str
     payload: msgspec.Raw = NULL
 
 
 class _Failed(msgspec.Struct):
-    """A result that says that the call has failed."""
+    """A result that reports a failed call."""
 
     error: Any = None
 
 
 class PendingRpc(msgspec.Struct):
-    """A node's call. ``params`` are kept only where a function of ``OWN`` may have to answer."""
+    """A pending call from a node. ``params`` is kept only if a built-in function may have to answer it."""
 
     invoke_id: int
     function: str
@@ -89,8 +87,13 @@ class PendingRpc(msgspec.Struct):
 
 
 class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
-    """For the network: ``came_by``, the neighbour that brought the node's last message, at ``heard_s``; ``routed``: it
-    has had a route."""
+    """The session of one remote node.
+
+    Attributes:
+        came_by: The neighbour that delivered the node's last message.
+        heard_s: When that message arrived.
+        routed: Whether the node has ever had a route.
+    """
 
     name = MAJULA
 
@@ -106,20 +109,20 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self._channels: set[str] = set()
         self._procedures: set[str] = set()
         self._calls: dict[int, int] = {}
-        """By InvokeId, the core's numbers of the calls that the node has not answered; ``_invoked``: the other way."""
+        """Maps the InvokeId of each unanswered call to the core's sequence number. ``_invoked`` is the inverse."""
         self._invoked: dict[int, int] = {}
 
     def connect(self, identity: Any, say: Callable[[Message], None]) -> None:
-        """``say`` hands a message to the core at once."""
+        """Attach to the core. ``say`` passes a message to the core synchronously."""
         self.identity, self._say = identity, say
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """The network watches over the node's life, not the core."""
+        """Start the session without an idle timeout, because ``Network`` tracks whether the node is alive."""
         super().opened(turns)
         return (hello(Login(client="majula node", silence_s=0)),)
 
     def leave(self) -> None:
-        """The node cannot be reached any more."""
+        """End the session because the node is unreachable."""
         if not self.ended:
             self.ended = True
             self.turns.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="the Majula network")))
@@ -129,7 +132,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self.ended = True
 
     def hear(self, frame: Frame) -> None:
-        """A message of the node. Raises ``BadBody``."""
+        """Handle a message from the node. Raises ``BadBody`` if it is malformed."""
         match frame.type:
             case frames.PUBLISH:
                 topic, _, payload = frame.data.partition("|")
@@ -216,7 +219,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         params = b"{}" if request.params == NULL else bytes(request.params)
         own = frame.entity == names.INIT
         asked = PendingRpc(frame.invoke_id, request.fun, params if own and request.fun in OWN else None)
-        # A sender's repetition has a new VersionSeq. After its restart, the same id is another member's.
+        # A retransmission has a new VersionSeq. ``self`` is in the key because a restarted node reuses IDs.
         if network.seen.again((self, frame.invoke_id, frame.entity, frame.data), network.home.now()):
             self.respond(asked, error=f"duplicate invokeId: {frame.invoke_id}")
         elif own and request.fun == ALL_FUNCTIONS:
@@ -252,7 +255,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     # --- to the node ------------------------------------------------------------------------------------------------
 
     def _answered(self, message: Message) -> None:
-        """Of an answer in parts the node gets the last."""
+        """Respond to the node's call. Only the last part of a streamed reply is sent."""
         asked = self.answered(message)
         if asked is None:
             if message.kind == kinds.ERROR:
@@ -284,7 +287,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     def _call(self, message: Message) -> None:
         service = names.service_of(message.name)
         if service is None:
-            raise errors.BadName(f"{message.name} is no function of Majula")
+            raise errors.BadName(f"{message.name} is not a valid Majula function name")
         if service[0] == names.INIT and service[1].startswith(OPENING):
             raise errors.Denied(f"{message.name} opens tunnels or files; only majula.forwards may call it")
         params = json_of(message).strip()
@@ -298,8 +301,10 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             self._calls[invoke_id], self._invoked[message.seq] = message.seq, invoke_id
 
     def _send(self, frame: Frame) -> bool:
-        """As ``Network.send``. Escaped, a body may be seven times as large: then it would overflow the link that all
-        clients share. Raises ``BadBody``."""
+        """Send a message like ``Network.send``, but raise ``BadBody`` if it is too large.
+
+        Escaping can make a body seven times larger, which could overflow the link that all clients share.
+        """
         limit = self.setting.limits.frame_bytes_max
         if len(msgspec.json.encode(frame.data)) + ENVELOPE_BYTES > limit:
             raise errors.BadBody(f"as a message of Majula it has more than {limit} bytes (limits.frame_bytes_max)")
@@ -307,7 +312,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
 
 def json_of(message: Message) -> bytes:
-    """A body as a JSON value: text is a string, bytes are a string of base64, as Go has them. Raises ``BadBody``."""
+    """Encode a body as JSON, with text as a string and bytes as base64, as Go does. Raises ``BadBody``."""
     if not message.body and message.codec != kinds.TEXT:
         return b"null"
     if message.codec == kinds.JSON:
@@ -318,7 +323,7 @@ def json_of(message: Message) -> bytes:
 
 
 def _failure_in(result: bytes) -> str:
-    """A result with the key ``error`` is a failure in Majula."""
+    """Return the error in a result, or "". Majula treats a result with an ``error`` key as a failure."""
     try:
         error = msgspec.json.decode(result, type=_Failed).error if result.startswith(b"{") else None
         return "" if error is None else str(error)

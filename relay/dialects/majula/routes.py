@@ -1,14 +1,14 @@
-"""The links that a node knows of, and the cheapest way to each other node.
+"""Link-state routing for a Majula network: tracks known links and finds the cheapest path to each node.
 
-Each node counts up the version of its own links, and heartbeats carry all that a node knows. The rules:
+Each node keeps incrementing the version of its own links, and its heartbeats list all the links that it knows.
 
-- A link lives while its version rises. A copy of the same version proves nothing: Majula's nodes repeat the links of a
-  dead node to each other for ever.
-- A dead link is remembered as long as somebody repeats it, so that it is not learned anew.
-- Of a neighbour's links only its own word counts: one that it leaves out is gone at once, and a lower version is a
-  restart.
-- After a distant node's restart its old, higher versions hide the new ones for a while. So a link is also used while
-  its opposite direction lives.
+- A link is alive while its version keeps rising. Seeing the same version again proves nothing, because Majula nodes
+  repeat a dead node's links to each other forever.
+- A dead link is remembered for as long as any node repeats it, so that it is not learned again.
+- Only a neighbour itself is trusted about its links. A link that it omits is removed immediately, and a lower version
+  means that it restarted.
+- After a distant node restarts, its old, higher versions hide the new ones for a while. A link is therefore also used
+  while its reverse direction is alive.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ import msgspec
 from relay.dialects.majula.frames import Int64, is_node
 
 COST_MIN: Final = 1
-"""In ns. Without a cost of nothing or less, each hop brings a message nearer."""
+"""The minimum link cost in nanoseconds. Positive costs ensure that every hop brings a message closer."""
 CHANNEL_CHARACTERS_MAX: Final = 255
 
 
 class Edge(msgspec.Struct, gc=False):
-    """One direction of a link, as in a heartbeat. ``cost``: its round trip in ns."""
+    """One direction of a link, as listed in a heartbeat. ``cost`` is its round-trip time in nanoseconds."""
 
     source: str = ""
     target: str = ""
@@ -41,7 +41,7 @@ LinkSet = dict[str, dict[str, Edge] | None]
 
 
 class _Known(msgspec.Struct, gc=False):
-    """``news_s``: when its version rose; ``seen_s``: when it was last named."""
+    """A known link. ``news_s`` is when its version last rose, and ``seen_s`` is when a heartbeat last listed it."""
 
     edge: Edge
     news_s: float
@@ -50,19 +50,22 @@ class _Known(msgspec.Struct, gc=False):
 
 
 class Routes:
-    """Of the node ``me``. ``own``: the cost of the link to each neighbour. Times are seconds of a steady clock."""
+    """The routing table of the node ``me``.
+
+    ``own`` maps each neighbour to the cost of its link. Times are seconds on a monotonic clock.
+    """
 
     def __init__(self, me: str, timeout_s: float, links_max: int) -> None:
         self.own: dict[str, int] = {}
         self.hops: dict[str, str] = {}
-        """By reachable node, the nearest first: the neighbour that leads there. ``find`` renews it."""
+        """Maps each reachable node, nearest first, to the next hop. Updated by ``find``."""
         self._me = me
         self._timeout_s = timeout_s
         self._links_max = links_max
         self._known: dict[tuple[str, str], _Known] = {}
 
     def hear(self, neighbour: str, links: LinkSet, now_s: float) -> bool:
-        """Take a heartbeat. False: some of its links found no room."""
+        """Merge a neighbour's heartbeat. Return False if some links were ignored because the table is full."""
         room = True
         for source, edges in links.items():
             if source == self._me or (source != neighbour and source in self.own):
@@ -88,7 +91,7 @@ class Routes:
         return room
 
     def find(self, now_s: float) -> None:
-        """Renew ``hops``, by Dijkstra's algorithm."""
+        """Recompute ``hops`` with Dijkstra's algorithm."""
         self._known = {key: each for key, each in self._known.items() if now_s - each.seen_s <= self._timeout_s}
         ways: dict[str, list[Edge]] = {}
         for (source, target), known in self._known.items():
@@ -107,7 +110,7 @@ class Routes:
         self.hops = hops
 
     def told(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
-        """The links that live, for a heartbeat; own ones have ``version``. ``time``: now, as in RFC 3339."""
+        """Return the live links for a heartbeat. Local links get ``version``; ``time`` is now, in RFC 3339."""
         edges = [Edge(self._me, node, cost, version, f"{self._me}-1") for node, cost in self.own.items()]
         edges += [each.edge for each in self._known.values() if self._lives(each, now_s)]
         links: dict[str, dict[str, Edge]] = {}

@@ -1,13 +1,13 @@
-"""A node of Majula at the signaling server: its requests for a connection are calls of ``docs/nat.md``, "Signaling".
+"""Majula's signaling server, which maps connection requests to the calls in ``docs/nat.md``, "Signaling".
 
-    the node that asks                        the core                        the node that is asked
-    register ───────────────────────────────▶ hello: its id is the user
+    requesting node                           the core                        target node
+    register ───────────────────────────────▶ hello: its ID is the user
     request_kcp_connection ─▶ $direct.call ─▶ $direct.ring ─────────────────▶ request_kcp_connection
     kcp_connection_response ◀─ push ◀──────── accepted, then $direct.signal ◀─ kcp_connection_response
                                               $direct.end
 
-So an answer reaches the node that has asked and no other, and ``from`` is the id that was registered, whatever a node
-writes there. The part over UDP is ``relay.dialects.majula.address_echo``.
+As a result, a response reaches only the node that sent the request, and ``from`` is always the registered ID, whatever
+a node puts there. The UDP part is in ``relay.dialects.majula.address_echo``.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from relay.wire.message import Message
 from relay.wire.signaling import CallAccepted, CallInvite
 
 NAME: Final = SIGNALING
-"""Of the dialect, and the device of its sessions: a node's id may also be that of a client."""
+"""The dialect's name. It is also the sessions' device, because a node may have the same ID as a client."""
 WAY: Final = "majula"
 SERVER: Final = "server"
 RESPONSE: Final = "kcp_connection_response"
@@ -40,7 +40,7 @@ REQUEST: Final = "request_kcp_connection"
 NOT_FOUND: Final = "target node not found"
 HEARTBEAT: Final = 1
 REGISTERED: Final = 2
-"""The seqs of the pings by which these are answered in their turn."""
+"""The sequence numbers of the pings that keep heartbeat and register responses in order with other output."""
 
 Text = Annotated[str, Meta(max_length=255)]
 
@@ -57,7 +57,7 @@ class _Register(msgspec.Struct):
 
 
 class _Info(msgspec.Struct):
-    """What a ring says beside who calls."""
+    """The data that a call invitation carries in addition to the caller."""
 
     invoke_id: Text | int
 
@@ -76,7 +76,7 @@ class _Response(_Info):
 
 @attrs.define
 class _Asked:
-    """A request that has no response yet. ``call``: since it was accepted, at ``accepted_s``."""
+    """A pending connection request. ``call`` and ``accepted_s`` are set when the target accepts it."""
 
     seq: int
     call: str = ""
@@ -84,11 +84,15 @@ class _Asked:
 
 
 Key = tuple[str, str | int]
-"""The other node, and an ``invoke_id``."""
+"""The other node's ID and an ``invoke_id``."""
 
 
 class Signaling(DialectProtocol):
-    """See the module. ``seen(realm, id, name)`` hears of each sign of life. The core bounds requests and rings."""
+    """The protocol state of one node's connection to the signaling server.
+
+    ``seen(realm, id, name)`` is called whenever the node proves to be alive. The core limits the number of pending
+    requests and invitations.
+    """
 
     name = NAME
     text = True
@@ -103,7 +107,7 @@ class Signaling(DialectProtocol):
         self._seq = 0
         self._asked: dict[Key, _Asked] = {}
         self._rung: dict[int, tuple[Key, str]] = {}
-        """By the seq of each ring: who asks, and the call."""
+        """Maps the seq of each invitation to the requester's key and the call ID."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """As ``DialectProtocol``."""
@@ -183,14 +187,14 @@ class Signaling(DialectProtocol):
     def _request(self, said: _Request) -> Iterable[Message]:
         key = said.to_node_id, said.invoke_id
         if key in self._asked:
-            return NOTHING  # the one response is for both
+            return NOTHING  # A duplicate: one response answers both requests.
         body = {"user": said.to_node_id, "device": NAME, "ways": [WAY], "info": _Info(said.invoke_id)}
         pull = self._pull("$direct.call", msgspec.json.encode(body), kinds.JSON)
         self._asked[key] = _Asked(pull.seq)
         return (pull,)
 
     def _respond(self, said: _Response, to: str) -> Iterable[Message]:
-        """Who has asked is looked at only where several use one ``invoke_id``."""
+        """Answer an invitation. The requester's ID is checked only if several share the ``invoke_id``."""
         found = [(seq, key[0], call) for seq, (key, call) in self._rung.items() if key[1] == said.invoke_id]
         if len(found) > 1:
             found = [each for each in found if each[1] in (said.from_node_id, said.to_node_id, to)]
@@ -234,10 +238,13 @@ class Signaling(DialectProtocol):
             asked.call, asked.accepted_s = read(answer, CallInvite).call, self.setting.wall()
             self._watch()
         elif answer.body.startswith(b"{"):
-            self._end(read(answer, CallInvite).call)  # its response has come before it was accepted
+            self._end(read(answer, CallInvite).call)  # The response arrived before the acceptance.
 
     def _signalled(self, push: Message) -> None:
-        """Only the core sends names that begin with $, and only for a call that this session is in."""
+        """Handle a signal or the end of a call.
+
+        Only the core can send names that start with $, and only for calls that this session takes part in.
+        """
         assert self._me is not None
         call, _, text = push.body.partition(b" ")
         if push.name == "$direct.end":
@@ -247,7 +254,7 @@ class Signaling(DialectProtocol):
             try:
                 said = msgspec.json.decode(text, type=_Response)
             except UNREADABLE:
-                return  # a signal of another way
+                return  # The signal is for a different transport.
             said.from_node_id, said.to_node_id = self._me.node_id, push.sender.user
             asked = self._asked.pop((push.sender.user, said.invoke_id), None)
             if asked is not None:
@@ -255,7 +262,7 @@ class Signaling(DialectProtocol):
                 self._end(asked.call)
 
     def _watch(self) -> None:
-        """A client of relay's may accept a call and then say nothing."""
+        """Time out accepted requests, because a relay client may accept a call and then never respond."""
         wait_s = self.setting.timing.handshake_timeout_s
 
         def look() -> None:
@@ -288,5 +295,5 @@ class Signaling(DialectProtocol):
 
 
 def moment(unix_s: float) -> datetime:
-    """What JSON has as RFC 3339."""
+    """Convert a Unix time to a datetime, which JSON encodes as RFC 3339."""
     return datetime.fromtimestamp(unix_s, UTC)

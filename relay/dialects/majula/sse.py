@@ -1,4 +1,4 @@
-"""Clients of ``/majula/sub`` and ``/majula/h``: packages as server-sent events."""
+"""Streams Majula packages as server-sent events to clients of ``/majula/sub`` and ``/majula/h``."""
 
 from __future__ import annotations
 
@@ -18,12 +18,20 @@ from relay.wire.handshake import Login
 from relay.wire.message import Message
 
 SILENCE_S: Final = 25.0
-"""The core pings an idle response every three fifths of it: Majula's 15 s."""
+"""The core pings an idle response every three fifths of this time, which gives Majula's 15 seconds."""
 
 
 class MajulaSseProtocol(HttpStreamProtocol):
-    """With ``topic`` it hears that, and is nobody; else it is ``client``, and hears what is sent to it. The response
-    begins with ``start`` when the core has agreed; else it is what ``refusal`` makes. Raises ``Denied``."""
+    """A server-sent events stream of one topic, or of one client's private messages.
+
+    The constructor raises ``Denied`` if the client is not admitted.
+
+    Args:
+        client: The client whose private messages to stream, if there is no ``topic``.
+        topic: The topic to subscribe to anonymously.
+        start: The start of the response, written once the core accepts the request.
+        refusal: Builds the error response if the core rejects it.
+    """
 
     name = "majula.events"
     encode = EncodedMessage
@@ -43,7 +51,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
         self._error: errors.RelayError | None = None
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """What the request asks for, once."""
+        """Yield the hello and the subscription for the request. Called once."""
         device = DEVICE if self._client else ""
         yield hello(Login(user=self._client, device=device, token=self._token, client=DEVICE, silence_s=SILENCE_S))
         if self._topic:
@@ -66,7 +74,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
             self.line.leave()
 
     def last(self, reason: int, text: str) -> bytes:
-        """An HTTP error, where there was nothing to hear."""
+        """Return an HTTP error response if the stream never started."""
         return self._refusal(self.refused or self._error or errors.Unavailable(text)) if self._start else b""
 
     def _begin(self) -> None:

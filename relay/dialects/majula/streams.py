@@ -1,14 +1,17 @@
-"""The byte streams of Majula's tunnels and files, without I/O. A stream has a stub at each of its two nodes.
+"""Reliable byte streams for Majula's tunnels and file transfers, without I/O.
 
-    End ──write──▶ Stub ── FRPData seq ──▶      kept until it is acknowledged; the oldest and the newest go again
-    End ◀──data─── Stub ── FRPAck ──▶           each second without progress
+A stream has a ``Stub`` on each of its two nodes::
 
-Only what an ``StreamEndpoint`` has taken is acknowledged. Majula's sender has thousands of messages under way whatever
-the receiver does, so what does not fit the window is dropped, and asked for again (FRPResendRequest) when there is
-room.
+    StreamEndpoint ──write──▶ Stub ── FRPData seq ──▶
+    StreamEndpoint ◀──data─── Stub ── FRPAck ──▶
 
-FRPClose is a stub's id. Majula sends the sender's, but looks for the receiver's: so relay sends the receiver's, and
-understands both. Its own ids are random, so the two cannot be confused.
+Sent data is buffered until it is acknowledged. After each second without progress, the oldest and newest segments are
+retransmitted. Received data is acknowledged only once the endpoint has consumed it. Majula's sender keeps thousands of
+messages in flight regardless of the receiver, so data that exceeds the window is dropped and requested again later
+(FRPResendRequest).
+
+FRPClose carries a stub ID. Majula sends the sender's ID but looks up the receiver's, so relay sends the receiver's and
+accepts both. relay's IDs are random, so the two cannot be confused.
 """
 
 from __future__ import annotations
@@ -33,28 +36,28 @@ CHUNK_BYTES: Final = 32_768
 AHEAD_MAX: Final = 7024
 """Majula's window, in messages."""
 ASKED_MAX: Final = 100
-"""Missing messages that are asked for at a time, as in Majula."""
+"""The maximum number of missing messages to request at a time, as in Majula."""
 KEPT_BYTES: Final = 128
-"""What a message that is kept costs beside its data."""
+"""The memory overhead of a buffered message, in addition to its data."""
 
 StubId = Annotated[str, msgspec.Meta(max_length=255)]
 
 
 class StreamEndpoint(Protocol):
-    """Where a stream's bytes come from and go to."""
+    """The local source and destination of a stream's bytes."""
 
     def data(self, data: bytes) -> None:
-        """The next bytes."""
+        """Consume the next bytes."""
 
     def writable(self, yes: bool) -> None:
-        """The stub takes more, or not."""
+        """Resume or pause writing, depending on whether the stub can accept more."""
 
     def closed(self, why: str) -> None:
-        """The stream is over; ``why`` is '' when all has come. Not called after ``Stub.close``."""
+        """Handle the end of the stream. ``why`` is "" if it is complete. Not called after ``Stub.close``."""
 
 
 class StreamSegment(msgspec.Struct):
-    """``Data`` of FRPData, FRPAck and FRPResendRequest; ``stub_id`` is the receiver's."""
+    """The ``Data`` of FRPData, FRPAck and FRPResendRequest. ``stub_id`` identifies the receiver's stub."""
 
     stub_id: StubId
     seq: Int64 = 0
@@ -70,8 +73,12 @@ class _Opened(msgspec.Struct):
 
 
 class Stub:
-    """relay's side of one stream. ``peer``: the other stub's id, '' until it is known. ``quiet_s``: since the other
-    node was last heard of, or began to owe an acknowledgement."""
+    """relay's end of one stream.
+
+    Attributes:
+        peer: The ID of the remote stub, or "" until it is known.
+        quiet_s: Seconds since the remote node last responded, or since it began to owe an acknowledgement.
+    """
 
     def __init__(self, network: Network, id_: str, node: str, peer: str, end: StreamEndpoint) -> None:
         self.id = id_
@@ -92,25 +99,25 @@ class Stub:
         self._received = self._highest = 0
         self._asked: set[int] = set()
         self._fitting = 1
-        """How many messages like the last one the window holds: so many are asked for."""
+        """How many messages of the most recent size fit in the window. Limits retransmission requests."""
         self._paused = self._peer_closed = False
 
-    # --- for the End ------------------------------------------------------------------------------------------------
+    # --- for the endpoint -------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send."""
+        """Queue ``data`` for sending."""
         if not self._over and not self._peer_closed:
             self._waiting += (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
             self.pump()
 
     def close(self) -> None:
-        """End when all is acknowledged; what still comes is dropped."""
+        """Close the stream once all sent data is acknowledged. Further incoming data is discarded."""
         self._end, self._paused = None, False
         self._hand_over()
         self.pump()
 
     def reset(self, why: str, tell: bool = True) -> None:
-        """End now. ``tell``: the other node."""
+        """Close the stream immediately, and notify the remote node if ``tell`` is set."""
         if self._over:
             return
         self._over = True
@@ -122,18 +129,18 @@ class Stub:
             end.closed(why)
 
     def pause(self) -> None:
-        """The ``StreamEndpoint`` takes no more."""
+        """Stop delivering data to the endpoint."""
         self._paused = True
 
     def resume(self) -> None:
-        """It does again."""
+        """Resume delivering data to the endpoint."""
         self._paused = False
         self._hand_over()
 
     # --- for Streams ------------------------------------------------------------------------------------------------
 
     def take(self, type_: int, piece: StreamSegment) -> None:
-        """A message for this stub."""
+        """Handle data, an acknowledgement or a retransmission request."""
         self.quiet_s = 0
         if type_ == frames.DATA:
             self._keep(piece.seq, piece.data or b"")
@@ -146,13 +153,13 @@ class Stub:
                 self._stuck = False
 
     def peer_closed(self) -> None:
-        """What it has sent is handed over first."""
+        """Handle a close from the remote stub, after delivering the data that it sent."""
         self._peer_closed = True
         self._waiting.clear()
         self._hand_over()
 
     def pump(self) -> None:
-        """Send what the window and the link have room for."""
+        """Send as much queued data as the window and the link allow."""
         if self._over:
             return
         while self._waiting and self.peer and self._unacked_bytes < self._window and self._network.has_room(self.node):
@@ -170,7 +177,7 @@ class Stub:
             self._end.writable(not self._full)
 
     def tick(self) -> None:
-        """A second has passed."""
+        """Check timeouts and retransmit. Called every second."""
         options = self._network.options
         self.quiet_s += 1
         self._asked.clear()
@@ -179,7 +186,7 @@ class Stub:
         elif self.quiet_s > options.idle_timeout_s and (self._owed() or self.node not in self._network.members):
             self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
         elif self.quiet_s > options.stream_idle_s:
-            self.reset("nothing has passed for too long (majula.stream_idle_s)")
+            self.reset("the stream was idle for too long (majula.stream_idle_s)")
         else:
             if self._stuck and self._unacked:
                 for seq in sorted({next(iter(self._unacked)), self._sent}):
@@ -191,7 +198,7 @@ class Stub:
     # --- inside -----------------------------------------------------------------------------------------------------
 
     def _owed(self) -> bool:
-        """Whether the other node has to send something."""
+        """Return whether the remote node owes us data or an acknowledgement."""
         return bool(self._unacked and not self._peer_closed) or (self._highest > self._received and not self._paused)
 
     def _keep(self, seq: int, data: bytes) -> None:
@@ -206,7 +213,7 @@ class Stub:
             self._ahead_bytes -= len(self._ahead.pop(max(self._ahead))) + KEPT_BYTES
 
     def _hand_over(self, again: bool = False) -> None:
-        """``again``: acknowledge also without news, as a sign of life."""
+        """Deliver in-order data to the endpoint. With ``again``, acknowledge even without progress."""
         before = self._received
         while not self._paused and not self._over and self._received + 1 in self._ahead:
             self._received += 1
@@ -238,7 +245,11 @@ class Stub:
 
 
 class Streams:
-    """All stubs of a node. ``lingering``: connections whose stream is over, but not their last bytes; they count."""
+    """All streams of the local node.
+
+    Attributes:
+        lingering: The number of connections still flushing after their stream closed. They count against the limit.
+    """
 
     def __init__(self, network: Network, random_bytes: Callable[[int], bytes]) -> None:
         self.stubs: dict[str, Stub] = {}
@@ -246,13 +257,13 @@ class Streams:
         self._network = network
         self._random_bytes = random_bytes
         self._asking: dict[tuple[str, int], Stub] = {}
-        """By node and InvokeId, those that wait for the other stub's id."""
+        """Stubs that are waiting for the remote stub's ID, by node and InvokeId."""
 
     def accept(self, node: str, peer: str, end: StreamEndpoint) -> Stub:
-        """A stub for one that ``node`` has made. Raises ``Full``.
+        """Create the local stub for a stream that ``node`` opened. Raises ``Full`` at the stream limit.
 
-        Majula gives all connections of a listener the same id, and hands their bytes to the newest: so an older stream
-        with that id ends here.
+        Majula gives all connections of a listener the same ID and delivers their data to the newest, so an older stream
+        with that ID is closed.
         """
         older = self.find(node, peer)
         if older is not None:
@@ -265,7 +276,7 @@ class Streams:
         return stub
 
     def connect(self, node: str, function: str, params: Mapping[str, str], end: StreamEndpoint) -> Stub:
-        """A stub whose other side ``node`` makes by ``function``; it may be written to at once. Raises ``Full``."""
+        """Open a stream by calling ``function`` on ``node``. The stub is writable at once. Raises ``Full``."""
         stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
         self._asking[node, invoke_id] = stub
         request = Request(function, msgspec.Raw(msgspec.json.encode({**params, "stub_id": stub.id})))
@@ -274,12 +285,12 @@ class Streams:
         return stub
 
     def find(self, node: str, id_: str) -> Stub | None:
-        """The stub of a stream with ``node`` that has this id on either side."""
+        """Find the stream with ``node`` whose local or remote stub has this ID."""
         found = (each for each in self.stubs.values() if each.node == node and id_ in (each.id, each.peer))
         return next(found, None) if id_ else None
 
     def receive(self, frame: Frame) -> bool:
-        """False: the message is not about a stream. Raises ``BadBody``."""
+        """Handle a message, or return False if it does not concern a stream. Raises ``BadBody``."""
         if frame.type in (frames.DATA, frames.ACK, frames.RESEND):
             piece = frames.inside(frame, StreamSegment)
             stub = self.stubs.get(piece.stub_id)
@@ -298,12 +309,12 @@ class Streams:
         return True
 
     def tick(self) -> None:
-        """A second has passed."""
+        """Run the timers of all stubs. Called every second."""
         for stub in list(self.stubs.values()):
             stub.tick()
 
     def forget(self, stub: Stub) -> None:
-        """It is over."""
+        """Remove a closed stub."""
         del self.stubs[stub.id]
         self._asking = {key: each for key, each in self._asking.items() if each is not stub}
 
@@ -318,6 +329,6 @@ class Streams:
             stub.reset(f"{stub.node} refuses: {response.error or opened.error!r}")
 
     def _pump(self) -> None:
-        """A link may have room again, for any of them."""
+        """Let all stubs send, because a link may have capacity again."""
         for stub in list(self.stubs.values()):
             stub.pump()

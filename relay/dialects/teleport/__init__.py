@@ -1,1 +1,1 @@
-"""Peers of Teleport 3 to 5 and erpc 6 and 7: docs/teleport.md."""
+"""The RPC protocol of Teleport 3 to 5 and its successor, erpc 6 and 7. See docs/teleport.md."""

@@ -1,20 +1,18 @@
-"""The frames of Teleport and erpc, in each version. Numbers are big-endian.
+"""Encodes and decodes the frames of each Teleport and erpc version.
 
-    u32 size of it all │ mark │ u8 count, ids of the pipe │ through the pipe: seq, u8 type, route, status, meta, u8
-    codec, body
+Numbers are big-endian::
 
-=========  ======  =====================  ==============  ================================  =============
-version    mark    seq                    route's length  status                            meta's length
-=========  ======  =====================  ==============  ================================  =============
-3          ``f``   8 bytes                u32             as JSON in meta                   u32
-3-late     ``f``   u32 length, decimal    u32             likewise                          u32
-4          ``r``   u16 length, decimal    u16             likewise                          u16
-5          none    u8 length, base 36     u8              likewise                          u16
-6 and 7    none    likewise               u8              u16 length, a query string        u16
-=========  ======  =====================  ==============  ================================  =============
+    u32 total size │ mark │ u8 count, filter IDs │ filtered: seq, u8 type, route, status, meta, u8 codec, body
 
-The pipe's filters are applied from the last id to the first: ``g`` is gzip, which version 3 does not end, and ``m``
-appends an MD5.
+    version    mark    seq                    route length    status                      meta length
+    3          ``f``   8 bytes                u32             JSON in meta                u32
+    3-late     ``f``   u32 length, decimal    u32             JSON in meta                u32
+    4          ``r``   u16 length, decimal    u16             JSON in meta                u16
+    5          none    u8 length, base 36     u8              JSON in meta                u16
+    6 and 7    none    u8 length, base 36     u8              u16 length, query string    u16
+
+The list of filters is called the pipe, and is applied from the last ID to the first. ``g`` is gzip, whose stream
+version 3 leaves unterminated, and ``m`` appends an MD5 checksum.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ PAIRS_MAX: Final = 256
 REPLY_ERROR: Final = "X-Reply-Error"
 OK: Final = b"code=0"
 PLAIN: Final = b"\0\6code=0\0\0"
-"""Status and meta of a frame of versions 6 and 7 that has neither, with their lengths."""
+"""The length-prefixed status and meta of a version 6 or 7 frame that has no error and no metadata."""
 SIZE: Final = Struct(">I")
 _PLAIN_START: Final = Struct(">IxB")
 _PLAIN_REPLY: Final = tuple(b"%c\0%b%c" % (REPLY, PLAIN, codec) for codec in range(256))
@@ -55,8 +53,14 @@ DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 
 
 class Version(msgspec.Struct, frozen=True):
-    """A line of the table, with the sizes of lengths in bytes; a ``seq`` of 0 has none. ``cause``: what the third part
-    of a status is called in meta; '': the status has a field."""
+    """The frame layout of one protocol version.
+
+    Attributes:
+        seq: The size of seq's length prefix in bytes, or 0 if it has none.
+        route: The size of the route's length prefix.
+        meta: The size of the metadata's length prefix.
+        cause: The key for an error's cause within the metadata, or "" if the status has its own field.
+    """
 
     mark: bytes
     seq: int
@@ -65,7 +69,7 @@ class Version(msgspec.Struct, frozen=True):
     cause: str
 
     def seq_of(self, number: int) -> bytes:
-        """A number from 1 on, as this version writes a seq."""
+        """Encode a positive number as a seq in this version's format."""
         if self.seq != 1:
             return b"%d" % number if self.seq else number.to_bytes(8)
         found = bytearray()
@@ -84,7 +88,7 @@ VERSIONS: Final[dict[int | str, Version]] = {3: V3, "3-late": V3_LATE, 4: V4, 5:
 
 
 class Status(msgspec.Struct, frozen=True):
-    """An error."""
+    """An error status."""
 
     code: int
     message: str = ""
@@ -92,7 +96,7 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class _Error(msgspec.Struct):
-    """A status as meta has it."""
+    """An error status as it is encoded in the metadata."""
 
     code: int = 0
     message: str = ""
@@ -101,7 +105,7 @@ class _Error(msgspec.Struct):
 
 
 class Frame(msgspec.Struct, gc=False):
-    """``seq``: as it is written, since it is only ever repeated. ``status``: None where all is well."""
+    """A decoded frame. ``seq`` stays encoded because it is only echoed. ``status`` is None on success."""
 
     type: int
     seq: bytes
@@ -114,7 +118,7 @@ class Frame(msgspec.Struct, gc=False):
 
 
 def version_of(data: bytes, bytes_max: int) -> Version:
-    """Of a peer whose first frame is ``data``. Raises ``RemoteProtocolError``."""
+    """Detect a peer's protocol version from its first frame. Raises ``RemoteProtocolError``."""
     mark = data[SIZE_BYTES : SIZE_BYTES + 1]
     if mark == V4.mark:
         return V4
@@ -127,7 +131,7 @@ def version_of(data: bytes, bytes_max: int) -> Version:
 
 
 def read(version: Version, data: bytes, bytes_max: int) -> Frame:
-    """``data`` is one frame with its size; ``bytes_max``: of what it unpacks to. Raises ``RemoteProtocolError``."""
+    """Decode one size-prefixed frame, decompressing at most ``bytes_max`` bytes. Raises ``RemoteProtocolError``."""
     pipe, data = _unpiped(version, data, bytes_max)
     seq, start = _sized(data, 0, version.seq) if version.seq else (data[:8], 8)
     route, at = _sized(data, start + 1, version.route)
@@ -146,7 +150,7 @@ def read(version: Version, data: bytes, bytes_max: int) -> Frame:
 
 
 def read_plain(data: bytes) -> Frame | None:
-    """As ``read`` with ``V6`` but quicker, for a frame without pipe, status and meta; None for others."""
+    """Quickly decode a ``V6`` frame that has no filters, status or metadata. Return None for any other frame."""
     try:
         start = 6 + data[5]
         end = start + 2 + data[start + 1]
@@ -154,17 +158,17 @@ def read_plain(data: bytes) -> Frame | None:
             return None
         return Frame(data[start], data[6:start], data[start + 2 : end].decode(), data[end + 10], data[end + 11 :])
     except (IndexError, UnicodeDecodeError):
-        return None  # ``read`` says what is wrong
+        return None  # ``read`` will report the error.
 
 
 def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
-    """What ``write`` with ``V6`` puts before the body of such a reply; ``seq``: that of a frame which was read."""
+    """Encode the header of a ``V6`` reply without filters, status or metadata. ``seq`` comes from the request."""
     rest = seq + _PLAIN_REPLY[codec]
     return _PLAIN_START.pack(6 + len(rest) + body_bytes, len(seq)) + rest
 
 
 def write(version: Version, frame: Frame) -> bytes:
-    """Raises ``LimitExceeded`` for a part that is too long for its length."""
+    """Encode a frame. Raises ``LimitExceeded`` if a field is too long for its length prefix."""
     meta, status = frame.meta, frame.status
     said = b""
     if not version.cause:
@@ -185,11 +189,11 @@ def write(version: Version, frame: Frame) -> bytes:
 
 
 def pairs_of(query: bytes) -> dict[str, str]:
-    """Of a query string. Raises ``RemoteProtocolError``."""
+    """Parse a query string. Raises ``RemoteProtocolError`` if it is invalid."""
     try:
         return dict(parse_qsl(query.decode(), keep_blank_values=True, errors="replace", max_num_fields=PAIRS_MAX))
     except ValueError:
-        raise RemoteProtocolError(f"metadata are no query string in UTF-8 of at most {PAIRS_MAX} pairs") from None
+        raise RemoteProtocolError(f"metadata must be a UTF-8 query string of at most {PAIRS_MAX} pairs") from None
 
 
 def _query(pairs: dict[str, str]) -> bytes:
@@ -200,7 +204,7 @@ def _status_of(pairs: dict[str, str]) -> Status | None:
     try:
         code = int(pairs.get("code", "0"))
     except ValueError:
-        raise RemoteProtocolError("the code of a status is no number") from None
+        raise RemoteProtocolError("the status code is not a number") from None
     return Status(code, pairs.get("msg", ""), pairs.get("cause", "")) if code else None
 
 
@@ -208,16 +212,16 @@ def _status_in(text: str) -> Status | None:
     try:
         error = msgspec.json.decode(text, type=_Error)
     except (msgspec.DecodeError, RecursionError):
-        raise RemoteProtocolError(f"{REPLY_ERROR} is no error in JSON") from None
+        raise RemoteProtocolError(f"{REPLY_ERROR} is not a valid JSON error") from None
     return Status(error.code, error.message, error.detail or error.reason) if error.code else None
 
 
 def _sized(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:
-    """What stands behind the length there, and where it ends."""
+    """Read the length-prefixed field at ``at``, and return it with its end offset."""
     start = at + length_bytes
     end = start + int.from_bytes(data[at:start])
     if end > len(data):
-        raise RemoteProtocolError("a part of a frame ends behind it; is teleport.version that of the peer?")
+        raise RemoteProtocolError("a field extends past the end of the frame; does teleport.version match the peer?")
     return data[start:end], end
 
 
@@ -228,7 +232,7 @@ def _behind_length(data: bytes, length_bytes: int, what: str) -> bytes:
 
 
 def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes]:
-    """The ids of the pipe, and what went into it."""
+    """Undo a frame's filters, and return their IDs and the unfiltered content."""
     if not data.startswith(version.mark, SIZE_BYTES):
         raise RemoteProtocolError("a frame of another version of Teleport than teleport.version")
     pipe, at = _sized(data, SIZE_BYTES + len(version.mark), 1)
