@@ -255,7 +255,7 @@ class DialectProtocol:
         The result completes a sentence whose subject is the client. Called only for calls that have further parts or
         metadata.
         """
-        return "takes a call as a whole" if message.flags & kinds.MORE else ""
+        return "takes no streamed calls" if message.flags & kinds.MORE else ""
 
     def last_words(self) -> Iterable[tuple[float, Message]]:
         """Return the will messages to publish when the connection is lost, closed or replaced.

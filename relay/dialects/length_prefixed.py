@@ -66,12 +66,10 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         raise NotImplementedError
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """As ``DialectProtocol``."""
         self.turns = turns
         return NOTHING
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """As ``DialectProtocol``."""
         if self._waiting:
             self._waiting += data
             if len(self._waiting) < self._needed:

@@ -1,4 +1,4 @@
-"""What the payloads of other protocols are for relay's clients: JSON, text or bytes."""
+"""Classifies the payloads of third-party protocols as JSON, text or binary."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from relay.wire import kinds
 
 
 class _Known:
-    """The newest body that was read as a part of a JSON text: mostly it is written again at once."""
+    """The most recent body known to be valid JSON. It is usually sent right away, and need not be validated again."""
 
     __slots__ = ("body",)
 
@@ -23,7 +23,7 @@ KNOWN: Final = _Known()
 
 
 def checked(body: bytes) -> bytes:
-    """``body``, which goes into a frame as it is. Raises ``BadBody`` when it is no JSON in UTF-8."""
+    """Return ``body`` for embedding in a JSON frame. Raises ``BadBody`` unless it is valid UTF-8 JSON."""
     if body is KNOWN.body:
         return body
     try:
@@ -36,7 +36,7 @@ def checked(body: bytes) -> bytes:
 
 
 def is_json(body: bytes) -> bool:
-    """Whether ``checked`` takes it."""
+    """Return whether ``body`` is valid UTF-8 JSON."""
     try:
         checked(body)
     except BadBody:
@@ -45,7 +45,7 @@ def is_json(body: bytes) -> bool:
 
 
 def text_or_raw(body: bytes) -> int:
-    """The codec of ``body``: text where it is UTF-8, else raw."""
+    """Return the text codec if ``body`` is valid UTF-8, and the raw codec otherwise."""
     if not body.isascii():
         try:
             body.decode()

@@ -1,13 +1,17 @@
-"""HTTP/1.1: one server for everything that relay serves over it, from ``/healthz`` to tunnels.
+"""The HTTP/1.1 server behind all of relay's HTTP endpoints, from ``/healthz`` to tunnels.
 
-::
+A handler is an ``async (request) -> response`` function that knows nothing about the transport.
 
-    bytes ─▶ connection ─▶ head     one request head: httptools, and the checks that it leaves to us
-                 │    └──▶ framing  where the body ends: a length, or chunks
-                 │          └─▶ body   what came and was not taken yet
-                 ├─▶ site           which function answers a path: routes, with limits of their own
-                 └─▶ sending        the answer, asked for only while the socket takes more
-
-``message`` has what functions see (``Request``, ``Response``, ``Refused``), ``events`` makes an answer of server-sent
-events, ``files`` serves files kept in memory. A function is ``async (request) -> response``; it knows no transport.
+    message           ``Request``, ``Response`` and ``HttpError``, the types that handlers use
+    site              routing by path and method, with per-route limits
+    connection        the connection protocol and its factory
+    exchange          the life cycle of one request and its response
+    head              parsing and validation of the request line and headers
+    framing, body     delimiting and buffering request bodies
+    response_writer   writing responses with backpressure
+    sse               server-sent events
+    static_memory     serving files from memory
+    static_directory  serving files from a directory
+    client_address    finding the client's address behind proxies
+    origin            Origin checks for WebSockets
 """

@@ -1,4 +1,4 @@
-"""The body of one request on its way from the connection to the function that takes it."""
+"""Buffers an HTTP request body between the connection and the handler that reads it."""
 
 from __future__ import annotations
 
@@ -13,24 +13,30 @@ from relay.http.head import CHUNKED
 from relay.http.message import HttpError
 
 HELD_BYTES_MAX: Final = 65_536
-"""The connection reads no further while more than this waits to be taken."""
+"""The connection stops reading while more than this is buffered."""
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class BodySource(Protocol):
-    """The connection that a body comes from."""
+    """The connection that a body arrives on."""
 
     def write(self, data: bytes) -> object:
-        """Send ``data`` to who sends the body."""
+        """Send ``data`` to the client."""
 
     def pace(self) -> None:
-        """Something was taken: read on, if that had stopped."""
+        """Resume reading if it was paused, now that buffered data has been consumed."""
 
 
 class RequestBody:
-    """``whole``: all of it has come; ``held``: bytes that wait to be taken; ``failure``: why the rest does not come;
-    ``expected``: the client sends nothing until it is told to continue."""
+    """The body of one request, which the connection feeds and the handler reads.
+
+    Attributes:
+        whole: Whether the entire body has arrived.
+        held: The number of buffered bytes.
+        failure: The error that prevents the rest from being read.
+        expected: Whether the client is waiting for "100 Continue" before it sends the body.
+    """
 
     __slots__ = (
         "_bytes_max", "_connection", "_framing", "_pieces", "_total", "_waiting", "expected", "failure", "held",
@@ -54,7 +60,7 @@ class RequestBody:
     # --- for the connection -----------------------------------------------------------------------------------------
 
     def feed(self, data: bytes) -> bytes:
-        """Take in what came; returns what comes after the body. ``wake`` tells the function."""
+        """Buffer received bytes and return any that follow the body. Call ``wake`` to notify the handler."""
         try:
             piece, rest = self._framing.take(data)
         except BadFraming as error:
@@ -71,45 +77,45 @@ class RequestBody:
         return rest
 
     def skippable(self) -> bool:
-        """Whether the rest is worth waiting for, only to keep the connection."""
+        """Return whether it is worth discarding the rest of the body in order to reuse the connection."""
         return self.failure is None and not self.expected and self._bytes_max <= HELD_BYTES_MAX
 
     def skip(self, data: bytes) -> bytes:
-        """As ``feed``, for a body that nobody will take."""
+        """Like ``feed``, but discard the body."""
         data = self.feed(data)
         self._pieces.clear()
         self.held = 0
         return data
 
     def fail(self, failure: HttpError) -> None:
-        """No more will come."""
+        """Abort the body, so that reading it raises ``failure``."""
         self.failure = failure
         self.wake()
 
     def wake(self) -> None:
-        """Let the function go on, if it waits."""
+        """Resume the handler if it is waiting for data."""
         waiting, self._waiting = self._waiting, None
         if waiting is not None:
             waiting.callback(None)
 
-    # --- for the function -------------------------------------------------------------------------------------------
+    # --- for the handler --------------------------------------------------------------------------------------------
 
     def at_once(self) -> bytes | None:
-        """All of it, if it came with the head."""
+        """Return the body if it has already arrived in one piece, or else None."""
         if not self.whole or len(self._pieces) != 1:
             return None
         self.held = 0
         return self._pieces.pop()
 
     async def read(self) -> bytes:
-        """All of it. Raises ``HttpError``."""
+        """Read the entire body. Raises ``HttpError`` if it is too large, malformed or too slow."""
         found = self.at_once()
         if found is not None:
             return found
         return b"".join([piece async for piece in self.pieces()])
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """What came, as it comes. Raises ``HttpError``."""
+        """Yield the body in pieces as they arrive. Raises ``HttpError`` like ``read``."""
         while True:
             if self.failure is not None:
                 raise self.failure

@@ -1,19 +1,19 @@
-"""Where a client is: on this machine or not, and behind proxies that are trusted, its address.
+"""Determines an HTTP client's address behind trusted proxies, and whether the client is local.
 
-A client is **on this machine** when all of it says so; anonymous sessions, ``/metrics`` and whatever else is for this
-machine only ask ``ClientAddressResolver``:
+Anonymous sessions, ``/metrics`` and other local-only features rely on ``ClientAddressResolver``. A client is local only
+if all of these conditions hold:
 
-    the connection   comes from a loopback address or over a Unix socket, without a PROXY header of another client
-    Host             is ``localhost`` or a loopback address, so that no site's own name leads here (DNS rebinding)
-    proxies          have left none of the headers in ``PROXY_HEADERS``
-    Origin           is absent, or that of the node's own page, or of a page on this machine that the listener allows
+- The connection is from a loopback address or a Unix socket, and no PROXY header names another client.
+- Host is ``localhost`` or a loopback address, which prevents DNS rebinding.
+- None of the ``PROXY_HEADERS`` is present.
+- Origin is absent, is the node's own, or is a local origin that the listener allows.
 
-A proxy on this machine that sends neither the client's Host nor one of those headers (nginx does unless it is told)
-cannot be seen from here: ``docs/proxies.md`` has the configuration that such a proxy needs.
+A local proxy that passes on neither the client's Host nor one of those headers, like nginx by default, cannot be
+detected. ``docs/proxies.md`` shows how to configure such a proxy.
 
-**The address** of a client is its connection's, unless that is a trusted proxy's (``Proxies``). Then the header that
-the proxies write is read from its end, where the nearest one has written, up to the first address that is no trusted
-proxy's. What stands before it is the client's own word, and not looked at.
+A client's address is that of its connection, unless the connection comes from a trusted proxy (``Proxies``). In that
+case, the forwarding header is read from right to left, up to the first address that is not a trusted proxy. Anything
+further left was supplied by the client, and is ignored.
 """
 
 from __future__ import annotations
@@ -29,30 +29,30 @@ from relay.http.origin import allows, names_this_machine, same_host
 from relay.util.addresses import NetworkFilter, is_loopback
 
 Headers = Sequence[tuple[bytes, bytes]]
-"""Names, in lower case, and values of a request's headers, in their order."""
+"""A request's headers in order, as pairs of a lower-case name and a value."""
 
 PROXY_HEADERS: Final = frozenset((
     b"via", b"forwarded", b"x-real-ip", b"x-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for",
     b"x-original-host", b"x-envoy-external-address", b"x-proxyuser-ip", b"true-client-ip", b"cf-connecting-ip",
     b"fastly-client-ip", b"cdn-loop",
 ))  # fmt: skip
-"""Headers that only proxies write; so are all that begin with ``X_FORWARDED``."""
+"""Headers that only proxies add, in addition to those that start with ``X_FORWARDED``."""
 X_FORWARDED: Final = b"x-forwarded"
 
 UNIX_SOCKET: Final = "127.0.0.1"
-"""What a Unix socket's peer counts as in the networks of trusted proxies."""
+"""The address used for a Unix socket peer when matching trusted proxy networks."""
 
 
 @attrs.frozen
 class ClientAddress:
-    """``address`` is '' for a program that came over a Unix socket. ``local``: on this machine."""
+    """A client's IP address ("" for a Unix socket), and whether the client is on the local host."""
 
     address: str
     local: bool
 
 
 class ClientAddressResolver:
-    """Finds the clients of one listener. ``pages``: its allowed origins, as in ``websocket.origins``."""
+    """Resolves the client addresses of one listener. ``pages`` is its allowed origins (``websocket.origins``)."""
 
     def __init__(self, proxies: Proxies, pages: Iterable[str] = ()) -> None:
         self._trusted = NetworkFilter(allow=proxies.trusted) if proxies.trusted else None
@@ -61,19 +61,22 @@ class ClientAddressResolver:
         self._pages = tuple(pages)
 
     def client(self, address: str, headers: Headers, local: bool = True) -> ClientAddress:
-        """Who sent a request with ``headers`` over a connection from ``address`` ('' for a Unix socket).
+        """Identify the sender of a request.
 
-        ``local`` False: it is known to be on another machine, whatever its address; a PROXY header said so.
+        Args:
+            address: The connection's peer address, or "" for a Unix socket.
+            headers: The request headers.
+            local: False if a PROXY header showed that the client is remote, whatever its address.
         """
         local = local and on_this_machine(address, headers, self._pages)
         return ClientAddress(self._behind(address, headers) if self.trusts(address) else address, local)
 
     def trusts(self, address: str) -> bool:
-        """Whether ``address`` is that of a proxy whose word for its clients is taken."""
+        """Return whether ``address`` belongs to a trusted proxy."""
         return self._trusted is not None and self._trusted.admits(address or UNIX_SOCKET)
 
     def _behind(self, address: str, headers: Headers) -> str:
-        """The client for whom the trusted proxy at ``address`` speaks; itself, when it does not say."""
+        """Return the client address that the trusted proxy reports, or the proxy's own if it reports none."""
         said = b",".join(value for name, value in headers if name == self._header)
         read = _forwarded if self._header == b"forwarded" else _address
         for word in reversed(said.split(b",")[-self._hops_max :]):
@@ -87,16 +90,19 @@ class ClientAddressResolver:
 
 
 def on_this_machine(address: str, headers: Headers | None, pages: Iterable[str] = ()) -> bool:
-    """Whether a client is on this machine, as the module says.
+    """Return whether a client is local, according to the conditions in the module docstring.
 
-    ``headers`` None: the connection does not speak HTTP, its address is all that is known. ``pages``: allowed origins.
+    Args:
+        address: The connection's peer address.
+        headers: The request headers, or None for a non-HTTP connection, which is judged by its address alone.
+        pages: The allowed origins.
     """
     if not is_loopback(address):
         return False
     if headers is None:
         return True
     names = [name for name, _ in headers]
-    # Looked for in all names at once: this is asked for every request. No name has a space.
+    # This runs for every request, so search all names at once. Header names never contain spaces.
     if not PROXY_HEADERS.isdisjoint(names) or b" " + X_FORWARDED in b" " + b" ".join(names):
         return False
     if names.count(b"host") != 1:
@@ -110,14 +116,14 @@ def on_this_machine(address: str, headers: Headers | None, pages: Iterable[str] 
 
 
 def _is_own(origin: str, host: str, pages: Iterable[str]) -> bool:
-    """Whether ``origin`` is the node's own page, or one on this machine that is allowed to connect."""
+    """Return whether ``origin`` is the node's own, or a local origin that is allowed to connect."""
     if same_host(origin, host):
         return True
     return names_this_machine(origin.partition("://")[2]) and allows(pages, origin, host)
 
 
 def _address(word: str) -> str | None:
-    """The address in ``192.0.2.7``, ``192.0.2.7:4711``, ``2001:db8::1`` or ``[2001:db8::1]:4711``; None for others."""
+    """Extract the IP from ``192.0.2.7``, ``192.0.2.7:4711``, ``2001:db8::1`` or ``[2001:db8::1]:4711``, or None."""
     text = word.strip(" \t")
     if text.startswith("["):
         text = text[1:].partition("]")[0]
@@ -135,10 +141,10 @@ def _address(word: str) -> str | None:
 
 
 def _forwarded(element: str) -> str | None:
-    """The address in one element of a ``Forwarded`` header (RFC 7239 section 4): ``for="[2001:db8::1]:4711";proto=…``.
+    """Extract the IP from a ``Forwarded`` element (RFC 7239 section 4), such as ``for="[2001:db8::1]:4711"``.
 
-    A comma inside of quotes parts elements here, too: no address has one, and so nothing that a client wrote before it
-    reaches into the element of a proxy.
+    The caller splits elements at every comma, even inside quotes. Addresses contain no commas, and this keeps a quote
+    opened by the client from extending into a proxy's element.
     """
     found = [value for name, _, value in (pair.partition("=") for pair in element.split(";")) if _is_for(name)]
     return _address(found[0].strip(" \t").strip('"')) if len(found) == 1 else None

@@ -1,15 +1,16 @@
-"""One connection that speaks HTTP/1.1, and the factory that makes them.
+"""The HTTP/1.1 server connection and its factory.
 
-Requests are served one after the other, in order: what a client sends ahead waits, and when it is much the connection
-is read no further. So nothing is kept for answers whose turn it is not yet, and no request can overtake another.
+Requests are served one at a time, in order. Pipelined requests are buffered, and reading pauses when the buffer is
+full. Responses therefore never need to be queued or reordered::
 
-    between ──head──▶ Exchange ──it is over──▶ between        the answer said "close", or a head that is none:
-       │ idle_s                                                 ending ──▶ closed
-       ▼ closed
+    idle ──headers──▶ HttpExchange ──finished──▶ idle
+      │ idle_s             │ "Connection: close", or an invalid request
+      ▼                    ▼
+    closed ◀──────────── ending
 
-A client that is refused may still be sending: then our half is closed first, and what comes is read and forgotten for a
-while, because closing a socket with unread input makes the kernel answer with a reset, which takes the refusal away
-from who has not read it yet.
+A rejected client may still be sending. In that case the server closes only its own half, and discards input for a while
+(a lingering close). Closing a socket with unread input would make the kernel send a reset, and the client could lose
+the error response.
 """
 
 from __future__ import annotations
@@ -36,49 +37,53 @@ log = Logger(namespace="relay.protocols.http")
 
 HEAD_END: Final = b"\r\n\r\n"
 AHEAD_BYTES_MAX: Final = 65_536
-"""What a client may send ahead of the answer that it waits for, before it is read no further."""
+"""Reading pauses when more than this many bytes of pipelined requests are buffered."""
 TURN_REQUESTS_MAX: Final = 16
-"""After this many requests that came together others have their turn."""
+"""Yield to the reactor after serving this many pipelined requests."""
 LINGER_BYTES_MAX: Final = 1_048_576
-"""What is read and forgotten of a client that was refused; one that goes on sending is cut off."""
+"""The amount of input to discard from a rejected client before aborting its connection."""
 
 
 class HttpOptions(msgspec.Struct, frozen=True):
-    """For all connections of a listener. ``idle_s``: for a client that sends no request, or takes nothing."""
+    """A listener's HTTP options. ``idle_s`` is the timeout for a client that sends no request or stops reading."""
 
     head_bytes_max: int = 16_384
     idle_s: float = 30.0
 
 
 class RequestProcessor(Protocol):
-    """What serves one request, as ``HttpExchange`` does."""
+    """Serves one request. ``HttpExchange`` is the usual implementation."""
 
     body: RequestBody | None
 
     def start(self) -> None:
-        """Begin; ``HttpConnection.finished`` or ``hand_over`` is the end."""
+        """Start processing. It ends with a call to ``HttpConnection.finished`` or ``hand_over``."""
 
     def lost(self) -> None:
-        """The client is gone."""
+        """Handle the loss of the connection."""
 
     def patience_s(self) -> float | None:
-        """How long what is waited for now may take; None: as long as it likes."""
+        """Return the timeout for the current phase, or None for no timeout."""
 
     def expire(self) -> bool:
-        """That time is over; False: there is nothing left but to cut the client off."""
+        """Handle a timeout. Return False to abort the connection."""
 
     def progressed(self) -> None:
-        """Something of the body has come."""
+        """Handle the arrival of more of the body."""
 
     def unblocked(self) -> None:
-        """The client takes more again."""
+        """Handle the transport becoming writable again."""
 
 
 @implementer(IProtocolFactory)
 class HttpFactory:
-    """Connections that ``site`` answers. ``options`` may be replaced at any time; ``wheel`` has all deadlines.
+    """Creates HTTP connections that serve ``site``.
 
-    ``clock`` is the reactor; ``refused()`` is called for what is no request.
+    Args:
+        clock: The reactor.
+        wheel: The timer wheel for all timeouts.
+        options: The listener's options. The attribute may be replaced at any time.
+        refused: Called for each malformed request.
     """
 
     noisy = False
@@ -97,36 +102,40 @@ class HttpFactory:
         self.options = options or HttpOptions()
         self.refused = refused or _nothing
         self.closing = False
-        """Every answer from now on is the last of its connection."""
+        """Whether to close each connection after its next response."""
 
     def later(self, function: Callable[[], None]) -> None:
-        """Call ``function`` in another turn of the reactor."""
+        """Call ``function`` in a later reactor iteration."""
         self.clock.callLater(0, function)
 
     def connection(self, client: HttpPeer, lost: Callable[[], None]) -> HttpConnection:
-        """The protocol of one connection; ``lost()`` is called at its end."""
+        """Create the protocol for a connection. ``lost`` is called when it closes."""
         return HttpConnection(self, client, lost)
 
     def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
-        """What serves the request ``head``."""
+        """Create the processor for a request."""
         return HttpExchange(connection, head)
 
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol:
-        """The protocol of a connection from ``addr``."""
+        """Create the protocol for a connection from ``addr``."""
         return self.connection(HttpPeer(addr, getattr(addr, "host", "")), _nothing)
 
     def doStart(self) -> None:
-        """A port listens."""
+        """Do nothing when a port starts listening."""
 
     def doStop(self) -> None:
-        """A port does not listen any more."""
+        """Do nothing when a port stops listening."""
 
 
 @implementer(IProtocol)
 class HttpConnection(TimerEntry):
-    """See the module. Its one deadline is set by ``watch``, for whatever is waited for; ``exchange`` is under way."""
+    """Parses and serves the requests on one HTTP/1.1 connection.
+
+    ``exchange`` is the request in progress. The connection has a single timer, which ``watch`` sets for the current
+    phase.
+    """
 
     __slots__ = (
         "_data", "_ending", "_forgotten", "_lost", "_running", "_skipped", "_transport", "client", "exchange",
@@ -139,7 +148,7 @@ class HttpConnection(TimerEntry):
         self.client = client
         self.exchange: RequestProcessor | None = None
         self.known: HeadCache | None = None
-        """Of the last request."""
+        """Values cached from the previous request's headers."""
         self.reading = True
         self.write: Callable[[bytes], object] = _nowhere
         self.outlet = ResponseWriter(factory.later, self._turned)
@@ -155,11 +164,11 @@ class HttpConnection(TimerEntry):
 
     @property
     def gone(self) -> bool:
-        """Whether there is nobody to write to."""
+        """Whether the connection has been lost or handed over."""
         return self._transport is None
 
     def finished(self, keep: bool) -> None:
-        """The answer is written; ``keep``: another request may follow."""
+        """Finish the current request once its response is written. With ``keep``, wait for another."""
         exchange, self.exchange = self.exchange, None
         if self._ending:
             return
@@ -179,7 +188,7 @@ class HttpConnection(TimerEntry):
             self._next()
 
     def watch(self) -> None:
-        """Set the deadline for what is waited for from now on."""
+        """Restart the timer for the current phase."""
         patience_s: float | None = self.factory.options.idle_s
         if self.exchange is not None and not self.outlet.blocked:
             patience_s = self.exchange.patience_s()
@@ -189,7 +198,7 @@ class HttpConnection(TimerEntry):
             self.factory.wheel.add(self, patience_s)
 
     def pace(self) -> None:
-        """Read on, or not, by what waits here."""
+        """Pause or resume reading, depending on how much input is buffered."""
         body = None if self.exchange is None else self.exchange.body
         wanted = len(self._data) <= AHEAD_BYTES_MAX and (body is None or body.held <= HELD_BYTES_MAX)
         if wanted != self.reading and self._transport is not None:
@@ -200,13 +209,13 @@ class HttpConnection(TimerEntry):
                 self._transport.pauseProducing()
 
     def abort(self) -> None:
-        """Cut the client off."""
+        """Abort the connection immediately."""
         self._ending = True
         if self._transport is not None:
             self._transport.abortConnection()
 
     def hand_over(self, tunnel: Tunnel) -> None:
-        """Give the connection away, with what was read of it already."""
+        """Transfer the transport to ``tunnel``, along with any input that was already read."""
         transport, self._transport = self._transport, None
         data, self._data = self._data, b""
         self.exchange = None
@@ -220,7 +229,7 @@ class HttpConnection(TimerEntry):
     # --- requests ---------------------------------------------------------------------------------------------------
 
     def _next(self) -> None:
-        """Serve what is in ``_data``, as long as each request is answered at once."""
+        """Serve buffered requests for as long as each completes synchronously."""
         if self._running:
             return
         self._running = True
@@ -233,12 +242,12 @@ class HttpConnection(TimerEntry):
                 left -= 1
                 if not self._begin():
                     break
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+        except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
             self._broken()
         self._running = False
 
     def _begin(self) -> bool:
-        """Serve the next request; False when its head is not complete, or was refused."""
+        """Start the next request. Return False if its headers are incomplete or invalid."""
         data = self._data.lstrip(b"\r\n")  # old clients end a body with an empty line (RFC 9112 section 2.2)
         end = data.find(HEAD_END)
         limit = self.factory.options.head_bytes_max
@@ -249,7 +258,7 @@ class HttpConnection(TimerEntry):
                     status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
                     raise HttpError(status, f"the request head is larger than {limit} bytes (http.request_bytes_max)")
                 if b"\n\n" in data or b"\n\r\n" in data:
-                    raise HttpError(HTTPStatus.BAD_REQUEST, "the lines of a request end with CR LF")
+                    raise HttpError(HTTPStatus.BAD_REQUEST, "request lines must end with CR LF")
                 return False
             end += len(HEAD_END)
             head = read(data[:end])
@@ -265,7 +274,7 @@ class HttpConnection(TimerEntry):
         return True
 
     def _skip(self, body: RequestBody, data: bytes) -> bytes:
-        """Read over the rest of a body that was answered without it."""
+        """Discard the rest of a body whose request has already been answered."""
         data = body.skip(data)
         if body.failure is not None:
             self._end(True)
@@ -274,7 +283,7 @@ class HttpConnection(TimerEntry):
         return data
 
     def _refuse(self, refused: HttpError) -> None:
-        """Answer what is no request, and hear nothing more."""
+        """Respond to a malformed request and close the connection."""
         self.factory.refused()
         response = plain(refused)
         assert isinstance(response.body, bytes)
@@ -283,13 +292,13 @@ class HttpConnection(TimerEntry):
         self._end(False)
 
     def _end(self, unread: bool) -> None:
-        """Close; ``unread``: the client may be sending."""
+        """Close the connection. With ``unread``, the client may still be sending, so use a lingering close."""
         self._ending = True
         self._data = b""
         transport = self._transport
         transport.unregisterProducer()
         if not self.reading:
-            transport.resumeProducing()  # the client's end is noticed only while reading
+            transport.resumeProducing()  # A disconnect is detected only while reading.
         self.factory.wheel.add(self, self.factory.options.idle_s)
         lose_half = None if self.client.secure else getattr(transport, "loseWriteConnection", None)
         if unread and lose_half is not None:
@@ -298,11 +307,11 @@ class HttpConnection(TimerEntry):
             transport.loseConnection()
 
     def _broken(self) -> None:
-        log.failure("an HTTP connection from {host!r} met an error", host=self.client.host)
+        log.failure("unexpected error on an HTTP connection from {host!r}", host=self.client.host)
         self.abort()
 
     def _turned(self) -> None:
-        """The client takes no more for now, or does again."""
+        """Handle the transport becoming blocked or writable."""
         if self._ending:
             return
         self.watch()
@@ -314,7 +323,7 @@ class HttpConnection(TimerEntry):
             self._next()
 
     def expire(self) -> None:
-        """What was waited for did not come in time."""
+        """Handle a timeout."""
         exchange = self.exchange
         if self._ending or (self.outlet.blocked and exchange is not None):
             self.abort()
@@ -339,7 +348,7 @@ class HttpConnection(TimerEntry):
         self.watch()
 
     def dataReceived(self, data: bytes) -> None:
-        """A body to its function, requests in their turn; nothing after the last answer."""
+        """Feed the current request body or buffer further requests. Input is discarded while closing."""
         exchange = self.exchange
         body = None if exchange is None else exchange.body
         if self._ending or (body is not None and body.failure is not None):
@@ -361,11 +370,11 @@ class HttpConnection(TimerEntry):
                 self._next()
             if len(self._data) > AHEAD_BYTES_MAX:
                 self.pace()
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+        except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
             self._broken()
 
     def connectionLost(self, reason: Failure) -> None:
-        """Tell the function, and let go of everything."""
+        """Cancel the current request and release all resources."""
         self._ending = True
         self._transport = None
         self._data = b""
@@ -380,8 +389,8 @@ class HttpConnection(TimerEntry):
 
 
 def _nothing() -> None:
-    """Nobody counts."""
+    """Do nothing. This is the default callback."""
 
 
 def _nowhere(data: bytes) -> None:
-    """There is no transport yet, or any more."""
+    """Discard a write while there is no transport."""

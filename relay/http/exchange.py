@@ -1,8 +1,8 @@
-"""One request and its answer: the function is run, its answer written.
+"""Runs the handler for one HTTP request and writes its response.
 
-    asked ──the function returns──▶ answering ──all is written──▶ over
-      │ body_s, answer_s                │ the client takes nothing, or the body breaks off
-      ▼ 408, 503                        ▼ cut off: so the client knows that something is missing
+    handling ──the handler returns──▶ responding ──all is written──▶ finished
+      │ body_s, answer_s                │ the client stops reading, or the body fails
+      ▼ 408, 503                        ▼ aborted, so the client can tell that the response is incomplete
 """
 
 from __future__ import annotations
@@ -31,7 +31,12 @@ SLOW: Final = HttpError(HTTPStatus.REQUEST_TIMEOUT, "the body took too long")
 
 
 class HttpExchange:
-    """``body`` is None without one; ``answering``: the head of the answer is written."""
+    """One request and its response.
+
+    Attributes:
+        body: The request body, or None if there is none.
+        answering: Whether the response headers have been written.
+    """
 
     __slots__ = ("_beat", "_connection", "_head", "_late", "_request", "_route", "_work", "answering", "body")
 
@@ -52,26 +57,26 @@ class HttpExchange:
             self.body = request.body = RequestBody(head.length, route.limits.body_bytes_max, head.expects, connection)
 
     def start(self) -> None:
-        """Run the function."""
+        """Run the handler."""
         body = self.body
         if body is not None and body.failure is not None:
             self._refuse(body.failure)
             return
         try:
             result = run(self._route.handler(self._request))
-        except Exception:  # noqa: BLE001 - a function's mistake is answered and logged
+        except Exception:  # noqa: BLE001 - a handler's exception is logged and becomes an error response
             self._failed(Failure())
             return
         if isinstance(result, Deferred):
             self._work = result
             self._connection.watch()
-            # They may run at once.
+            # The callbacks may run synchronously.
             result.addCallbacks(self._answer, self._failed)
         else:
             self._answer(result)
 
     def lost(self) -> None:
-        """The client is gone."""
+        """Cancel the work in progress, because the connection was lost."""
         work, self._work = self._work, None
         if work is not None:
             work.cancel()
@@ -79,7 +84,7 @@ class HttpExchange:
     # --- time -------------------------------------------------------------------------------------------------------
 
     def patience_s(self) -> float | None:
-        """How long what is waited for now may take; None: as long as it likes."""
+        """Return the timeout for the current phase, or None for no timeout."""
         limits = self._route.limits
         if self.answering:
             return None if self._beat is None else self._beat[0]
@@ -90,7 +95,7 @@ class HttpExchange:
         return self._connection.factory.options.idle_s if limits.body_s is None else limits.body_s
 
     def expire(self) -> bool:
-        """That time is over; False: there is nothing left but to cut the client off."""
+        """Handle a timeout, or send a keep-alive. Return False to abort the connection."""
         body, work = self.body, self._work
         if self.answering:
             assert self._beat is not None
@@ -105,26 +110,26 @@ class HttpExchange:
         return True
 
     def progressed(self) -> None:
-        """Something of the body has come."""
+        """Update the timer after more of the body has arrived."""
         body = self.body
         assert body is not None
         if body.whole or body.failure is not None or self._route.limits.body_s is None:
             self._connection.watch()
 
     def unblocked(self) -> None:
-        """The outlet itself goes on with a body."""
+        """Do nothing, because the ``ResponseWriter`` resumes a streaming body by itself."""
 
-    # --- the answer -------------------------------------------------------------------------------------------------
+    # --- the response -----------------------------------------------------------------------------------------------
 
     def _failed(self, failure: Failure) -> None:
-        """The function raised something."""
+        """Send an error response for an exception from the handler."""
         if self._connection.gone:
-            return  # so it was cancelled
+            return  # The handler was cancelled.
         error = failure.value
         if self._late:
             error = LATE
         elif not isinstance(error, HttpError):
-            log.failure("the answer to {method} {path!r}", failure, method=self._head.method, path=self._head.path)
+            log.failure("failed to answer {method} {path!r}", failure, method=self._head.method, path=self._head.path)
             error = FAILED
         self._refuse(error)
 
@@ -132,7 +137,7 @@ class HttpExchange:
         self._answer(self._route.refusal(refused))
 
     def _answer(self, response: Response) -> None:
-        """Write ``response``, or begin to."""
+        """Write ``response``, or start streaming it."""
         connection = self._connection
         if connection.gone:
             abandon(response)
@@ -144,7 +149,7 @@ class HttpExchange:
         bodiless = without_body(response.status)
         length = len(content) if isinstance(content, bytes) and response.length is None else response.length
         chunked = length is None and not head.old
-        # Without length and chunks the end of the connection is the end of the body.
+        # Without a length or chunked encoding, closing the connection marks the end of the body.
         keep = head.keep and not self._late and not connection.factory.closing and (chunked or length is not None)
         keep = keep and (body is None or body.whole or body.skippable())
         framing = b"" if length is None or bodiless else b"Content-Length: %d\r\n" % length
@@ -182,7 +187,7 @@ class HttpExchange:
             if connection.gone:
                 return
             if not failure.check(CancelledError):
-                log.failure("the body of the answer to {path!r} broke off", failure, path=self._head.path)
+                log.failure("failed to stream the response to {path!r}", failure, path=self._head.path)
             connection.abort()
 
         self._work = work = Deferred.fromCoroutine(connection.outlet.send(connection.write, source, length, chunked))
@@ -190,7 +195,7 @@ class HttpExchange:
         work.addCallbacks(lambda _: connection.finished(keep), broken)
 
     def _hand_over(self, response: Response) -> None:
-        """Write the head, where there is one, and give the connection away."""
+        """Write the response headers, if any, and transfer the connection to the tunnel."""
         assert response.tunnel is not None
         if response.status != TAKEN_OVER:
             self._connection.write(head_of(response.status, response.headers, b""))

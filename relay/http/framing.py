@@ -1,6 +1,6 @@
-"""Where a body ends: after a length, or after its last chunk (RFC 9112 sections 6 and 7).
+"""Delimits HTTP bodies by Content-Length or chunked encoding (RFC 9112 sections 6 and 7).
 
-Pure: bytes in, bytes of the body out. Both sides use it, the server for requests and the proxy for responses.
+This module performs no I/O. The server uses it for requests, and the reverse proxy for responses.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ import re
 from typing import Final, Protocol
 
 LINE_BYTES_MAX: Final = 256
-"""The line before a chunk: 16 digits, and extensions that nobody here reads."""
+"""The maximum length of a chunk-size line, including extensions, which are ignored."""
 EXTENSION_BYTES_MAX: Final = 16_384
-"""Extensions and trailers of one body, all together."""
+"""The maximum total size of one body's chunk extensions and trailers."""
 
 _SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t -~\x80-\xff]*)?")
 _PLAIN: Final = re.compile(rb"([0-9A-Fa-f]{1,15})\r\n")
@@ -19,20 +19,20 @@ _TRAILER: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+:[\t -~\x80-\xff]*", re.ASCII
 
 
 class BadFraming(Exception):
-    """What came is not a body in this framing; the sentence says why."""
+    """The body's framing is malformed."""
 
 
 class Framing(Protocol):
-    """``done`` after the last byte of the body."""
+    """An incremental body decoder. ``done`` becomes True after the last byte of the body."""
 
     done: bool
 
     def take(self, data: bytes) -> tuple[bytes, bytes]:
-        """What ``data`` has of the body, and what comes after the body. Raises ``BadFraming``."""
+        """Split ``data`` into body bytes and the bytes that follow the body. Raises ``BadFraming``."""
 
 
 class ContentLengthFraming:
-    """A body of ``left`` bytes."""
+    """Decodes a body of known length. ``left`` is the number of bytes remaining."""
 
     __slots__ = ("done", "left")
 
@@ -41,7 +41,6 @@ class ContentLengthFraming:
         self.done = left == 0
 
     def take(self, data: bytes) -> tuple[bytes, bytes]:
-        """As ``Framing``."""
         left = self.left
         size = len(data)
         if size < left:
@@ -53,7 +52,7 @@ class ContentLengthFraming:
 
 
 class ChunkedFraming:
-    """A body in chunks. Extensions and trailers are read over: a trailer must not pass for a header."""
+    """Decodes a chunked body. Extensions and trailers are discarded, so a trailer cannot pose as a header."""
 
     __slots__ = ("_kept", "_left", "_other", "_state", "done")
 
@@ -65,14 +64,13 @@ class ChunkedFraming:
         self._other = 0
 
     def take(self, data: bytes) -> tuple[bytes, bytes]:
-        """As ``Framing``."""
         if self._kept:
             data = self._kept + data
             self._kept = b""
         pieces: list[bytes] = []
         at = 0
         if self._state == self._size and not self._left:
-            # Fast path: whole chunks without extensions; bodies of tiny ones would hold the node up otherwise.
+            # Fast path: complete chunks without extensions. Many tiny chunks would otherwise stall the node.
             size = len(data)
             match = _PLAIN.match(data)
             while match is not None:
@@ -101,11 +99,11 @@ class ChunkedFraming:
         return b"".join(pieces), data[at:]
 
     def _wait(self, line: bytes) -> None:
-        """A line that is not complete."""
+        """Validate and buffer an incomplete line."""
         if len(line) > (EXTENSION_BYTES_MAX if self._state == self._trailer else LINE_BYTES_MAX):
             raise BadFraming("a line between chunks is too long")
         if b"\n" in line or line[:-1].find(b"\r") >= 0:
-            raise BadFraming("lines between chunks end with CR LF")
+            raise BadFraming("lines between chunks must end with CR LF")
         self._kept = line
 
     def _count(self, size: int) -> None:

@@ -1,16 +1,17 @@
-"""The head of one request, read and checked as a whole.
+"""Parses and validates the head of an HTTP request: its request line and headers.
 
-httptools (llhttp) refuses a bare LF, folded lines, control characters, two lengths, a length beside chunks and numbers
-that are none. It leaves the following to us:
+httptools (llhttp) rejects bare LFs, folded lines, control characters, duplicate lengths, a length combined with chunked
+encoding, and invalid numbers. This module handles the rest:
 
-- the version: 1.0 and 1.1 are spoken;
-- ``Host``: one in 1.1, at most one in 1.0, a name or an address; the one of an absolute-form target counts instead;
-- ``Transfer-Encoding``: exactly ``chunked``, in 1.1 (RFC 9112 section 6.1);
-- the form of the target: ``*`` is for OPTIONS, ``host:port`` for CONNECT, no fragment;
-- white space behind values.
+- The version must be 1.0 or 1.1.
+- ``Host`` must be a name or address, and occur exactly once (at most once in 1.0). The host of an absolute-form target
+  overrides it.
+- ``Transfer-Encoding`` must be exactly ``chunked``, and requires 1.1 (RFC 9112 section 6.1).
+- The target ``*`` is only for OPTIONS, ``host:port`` is only for CONNECT, and fragments are not allowed.
+- Trailing whitespace is stripped from header values.
 
-Every head has a parser of its own (0.8 us), which never sees a body: so nothing of one request can be read as a part of
-another (``Upgrade`` with a body, which ends the request for llhttp), and trailers are never taken for headers.
+Each head gets a new parser (0.8 us), which never sees a body. Part of one request therefore cannot be read as part of
+another (llhttp ends a request at ``Upgrade`` even if it has a body), and trailers cannot be mistaken for headers.
 """
 
 from __future__ import annotations
@@ -26,19 +27,25 @@ from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserU
 from relay.http.message import Headers, HttpError
 
 CHUNKED: Final = -1
-"""The ``length`` of a body in chunks."""
+"""The ``length`` of a chunked body."""
 
 _AUTHORITY: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+(?:%25[\w.~-]+)?\]|[\w.~%-]*)(?::\d{0,5})?", re.ASCII)
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)([^#]*)", re.IGNORECASE)
 REMEMBERED_BYTES_MAX: Final = 1024
-"""Clients send the same short head again and again: reading it costs as much as all the rest of HTTP."""
+"""Heads up to this size are cached. Clients often repeat them, and parsing costs as much as the rest of HTTP."""
 
 _SPECIAL: Final = frozenset((b"host", b"content-length", b"transfer-encoding", b"connection", b"expect"))
 
 
 class ParsedHead(msgspec.Struct):
-    """A request head, which several requests may share. ``keep``: the connection may be used again; ``expects``: the
-    client waits for "100 Continue"."""
+    """A parsed request line and headers. Instances are cached, so several requests may share one.
+
+    Attributes:
+        length: The body length, or ``CHUNKED``.
+        old: Whether the request is HTTP/1.0.
+        keep: Whether the connection may be reused.
+        expects: Whether the client is waiting for "100 Continue".
+    """
 
     method: str
     target: str
@@ -52,7 +59,7 @@ class ParsedHead(msgspec.Struct):
 
 
 class _Collector:
-    """What httptools calls."""
+    """Receives the parser callbacks from httptools."""
 
     __slots__ = ("complete", "headers", "target")
 
@@ -72,7 +79,7 @@ class _Collector:
 
 
 def read(data: bytes) -> ParsedHead:
-    """The head ``data``, from the method to the first empty line. Raises ``HttpError``."""
+    """Parse a request head, from the method to the blank line. Raises ``HttpError`` if it is invalid."""
     return _remembered(data) if len(data) <= REMEMBERED_BYTES_MAX else _read(data)
 
 
@@ -82,7 +89,7 @@ def _read(data: bytes) -> ParsedHead:
     try:
         parser.feed_data(data)
     except HttpParserUpgrade:
-        pass  # the head is complete; what it upgrades to is ours to decide
+        pass  # The head is complete, and the handler decides whether to upgrade.
     except HttpParserInvalidMethodError:
         raise HttpError(HTTPStatus.NOT_IMPLEMENTED, "unknown request method") from None
     except HttpParserError as error:
@@ -143,7 +150,10 @@ def _is_authority(text: bytes) -> bool:
 
 
 def _other_form(method: str, target: bytes, headers: Headers) -> bytes:
-    """The target in origin-form where it is not (RFC 9112 section 3.2); the host of an absolute one counts."""
+    """Validate a target that is not in origin-form (RFC 9112 section 3.2).
+
+    An absolute URL is converted to origin-form, and its host replaces the Host header.
+    """
     if method == "CONNECT":
         if not _is_authority(target) or b":" not in target:
             raise _bad("CONNECT needs a target of the form host:port")

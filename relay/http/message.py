@@ -1,4 +1,4 @@
-"""What a function that answers requests sees: the request, the response, and how to refuse."""
+"""The request, response and error types that HTTP handlers use."""
 
 from __future__ import annotations
 
@@ -19,19 +19,23 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Headers = list[tuple[bytes, bytes]]
-"""Names and values in order. Those of a request have names in lower case, and values without white space around."""
+"""Header names and values, in order. In a request, names are lower case and values are stripped of whitespace."""
 
 TEXT: Final = (b"Content-Type", b"text/plain; charset=utf-8")
 JSON: Final = (b"Content-Type", b"application/json")
 NO_STORE: Final = (b"Cache-Control", b"no-store")
 
 TAKEN_OVER: Final = 0
-"""The status of a response with a ``tunnel`` that writes the answer itself."""
+"""A pseudo-status for a response whose ``tunnel`` writes the status line and headers itself."""
 
 
 class RouteLimits(msgspec.Struct, frozen=True):
-    """Limits of one path. ``body_s`` is for the whole body; None: as long as bytes keep coming. ``answer_s`` is from
-    the end of the request to the head of the answer; None: as long as it takes."""
+    """The size and time limits of a route.
+
+    Attributes:
+        body_s: The time allowed for the whole request body, or None to wait as long as bytes keep arriving.
+        answer_s: The time allowed from the end of the request to the response headers, or None for no limit.
+    """
 
     body_bytes_max: int = 65_536
     body_s: float | None = 10.0
@@ -39,8 +43,12 @@ class RouteLimits(msgspec.Struct, frozen=True):
 
 
 class HttpPeer(msgspec.Struct, frozen=True):
-    """Who is on the other side of a connection. ``host`` is '' for a Unix socket; ``certificate`` is the common name of
-    a client certificate that was checked."""
+    """The remote end of an HTTP connection.
+
+    Attributes:
+        host: The IP address, or "" for a Unix socket.
+        certificate: The common name of the verified client certificate, if any.
+    """
 
     address: IAddress | None = None
     host: str = ""
@@ -49,12 +57,12 @@ class HttpPeer(msgspec.Struct, frozen=True):
     certificate: str = ""
 
     def caller(self, headers: Headers) -> client_address.ClientAddress:
-        """Who sends a request with ``headers`` over this connection."""
+        """Identify the sender of a request with ``headers`` on this connection."""
         return client_address.ClientAddress(self.host, client_address.on_this_machine(self.host, headers))
 
 
 class HttpError(Exception):
-    """A request is answered with an error: an HTTP status and a sentence for the person who sent it."""
+    """Raised to answer a request with an error status and a human-readable message, ``sentence``."""
 
     def __init__(self, status: int, sentence: str, headers: Headers | None = None) -> None:
         super().__init__(sentence)
@@ -64,15 +72,17 @@ class HttpError(Exception):
 
 
 Tunnel = Callable[[Any, bytes, Callable[[], None]], None]
-"""Takes a connection over: ``(transport, bytes read already, lost)``; ``lost()`` is to be called when it has ended."""
+"""Takes over a connection. It receives the transport, the bytes already read, and a callback to call on close."""
 
 
 class Response(msgspec.Struct):
-    """An answer.
+    """An HTTP response.
 
-    ``body`` may be an iterator, which is asked for more only while the client takes it, and closed at the end; with
-    ``length`` it is that many bytes long, else it is sent in chunks. ``beat``: meanwhile these bytes are sent every so
-    many seconds. ``tunnel`` takes the connection over, after a status of 101 or 2xx, or with ``TAKEN_OVER``.
+    Attributes:
+        body: Bytes, or an async generator that is advanced only as fast as the client reads, and closed at the end.
+        length: The length of a streamed body. If None, the body is sent with chunked encoding.
+        beat: An interval in seconds, and the keep-alive bytes to send at that interval while streaming.
+        tunnel: Takes over the connection after a status of 101, 2xx or ``TAKEN_OVER``.
     """
 
     body: bytes | AsyncGenerator[bytes, None] = b""
@@ -84,8 +94,13 @@ class Response(msgspec.Struct):
 
 
 class HeadCache:
-    """What is found out once for all requests of a connection that have the same head, with these ``headers``, as long
-    as ``options`` are the listener's. ``who``: for what finds out who asks, with the state by which it did."""
+    """Caches values derived from a request head, for later requests on the connection that have the same head.
+
+    The cache is valid while ``headers`` and the listener's ``options`` stay the same.
+
+    Attributes:
+        who: The cached authentication result, together with the state that it was derived from.
+    """
 
     __slots__ = ("caller", "headers", "media_type", "options", "rest", "route", "who")
 
@@ -100,10 +115,15 @@ class HeadCache:
 
 
 class Request:
-    """One request. ``path`` is as it was sent, ``rest`` what a route's ``*`` stands for, decoded.
+    """An HTTP request.
 
-    ``async for piece in request`` gives the body as it comes; the client is read no further while nobody takes it.
-    ``body`` and ``known`` are for the connection.
+    ``async for piece in request`` streams the body. The connection stops reading while the body is not being consumed.
+
+    Attributes:
+        path: The path as it was sent, without percent-decoding.
+        rest: The decoded part of the path that matched the route's ``*``.
+        body: For use by the connection.
+        known: The connection's ``HeadCache``.
     """
 
     __slots__ = ("body", "client", "headers", "known", "method", "path", "query", "rest", "target")
@@ -121,7 +141,7 @@ class Request:
 
     @property
     def caller(self) -> client_address.ClientAddress:
-        """Who asks: an address, also behind proxies that are trusted, and whether that is on this machine."""
+        """The client's address, resolved through trusted proxies, and whether the client is local."""
         known = self.known
         if known.caller is None:
             known.caller = self.client.caller(self.headers)
@@ -129,37 +149,37 @@ class Request:
 
     @property
     def media_type(self) -> bytes:
-        """The content type of the body without its parameters, in small letters."""
+        """The body's content type in lower case, without parameters."""
         known = self.known
         if known.media_type is None:
             known.media_type = (self.get(b"content-type") or b"").partition(b";")[0].strip().lower()
         return known.media_type
 
     def get(self, name: bytes) -> bytes | None:
-        """The value of the first header ``name`` (in lower case)."""
+        """Return the first value of the header ``name``, which must be in lower case, or None."""
         for each, value in self.headers:
             if each == name:
                 return value
         return None
 
     def all(self, name: bytes) -> bytes:
-        """The values of all headers ``name`` as one list (RFC 9110 section 5.3); b'' without any."""
+        """Return all values of the header ``name`` joined by commas (RFC 9110 section 5.3), or b"" if it is absent."""
         return b", ".join([value for each, value in self.headers if each == name])
 
     def __aiter__(self) -> AsyncGenerator[bytes, None]:
         return _nothing() if self.body is None else self.body.pieces()
 
     def at_once(self) -> bytes | None:
-        """The whole body, if there is no need to wait for it; else ``read`` gives it."""
+        """Return the whole body if it is available without waiting. If this returns None, use ``read``."""
         return b"" if self.body is None else self.body.at_once()
 
     async def read(self) -> bytes:
-        """The whole body. Raises ``HttpError`` when it is too large, cannot be read or takes too long."""
+        """Read the whole body. Raises ``HttpError`` if it is too large, malformed or too slow."""
         body = self.body
         return b"" if body is None else await body.read()
 
     async def value(self, kind: type[T]) -> T:
-        """The body, as JSON. Raises ``HttpError`` with the place of the mistake."""
+        """Decode the body as JSON of type ``kind``. Raises an ``HttpError`` that locates any invalid value."""
         data = await self.read()
         try:
             return msgspec.json.decode(data, type=kind)

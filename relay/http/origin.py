@@ -1,9 +1,8 @@
-"""Whether a page from another site may open a WebSocket here, told by the Origin header (RFC 6454, RFC 6455 10.2).
+"""Checks the Origin header to decide whether a web page may open a WebSocket (RFC 6454, RFC 6455 section 10.2).
 
-A browser names the origin of the page; other clients send none and are let in. Without a list only pages of the same
-host are: host and port of the origin are those of the Host header. Scheme and proxies do not disturb that, because a
-port that is the default of the origin's scheme is left out on both sides. A list adds pages of other sites: the node's
-own page can always connect.
+Browsers send the page's origin. Other clients send none, and are allowed. By default, the origin's host and port must
+match the Host header. The scheme's default port is ignored on both sides, so the check also works through proxies. An
+allowlist adds other origins, and the node's own pages can always connect.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
 @lru_cache(maxsize=256)
 def pattern_of(wildcard: str) -> re.Pattern[str]:
-    """A pattern in which ``*`` stands for any characters, without regard to case."""
+    """Compile a case-insensitive pattern in which ``*`` matches any characters."""
     return re.compile(".*".join(map(re.escape, wildcard.split("*"))), re.IGNORECASE | re.DOTALL)
 
 
 def same_host(origin: str, host: str) -> bool:
-    """Whether ``origin`` (``scheme://host[:port]``) is a page of ``host`` (a Host header)."""
+    """Return whether ``origin`` (``scheme://host[:port]``) matches the Host header ``host``."""
     scheme, found, authority = origin.lower().partition("://")
     if not found or not authority:
         return False
@@ -34,10 +33,10 @@ def same_host(origin: str, host: str) -> bool:
 
 @lru_cache(maxsize=256)
 def names_this_machine(host: str) -> bool:
-    """Whether a Host header names this machine in a way that no foreign site can: ``localhost`` or a loopback address.
+    """Return whether a Host header is ``localhost`` or a loopback address, which no other site can claim.
 
-    A page of any site may have its own name resolve to 127.0.0.1 (DNS rebinding); then Origin and Host agree, but both
-    are that site's. 0.0.0.0 and :: lead here, too, on most systems.
+    Any site can make its own name resolve to 127.0.0.1 (DNS rebinding). Origin and Host then agree, but both carry that
+    site's name. 0.0.0.0 and :: count as local, because they reach the local host on most systems.
     """
     name = host.lower().strip()
     name = name[1:].partition("]")[0] if name.startswith("[") else name.partition(":")[0]
@@ -51,7 +50,7 @@ def names_this_machine(host: str) -> bool:
 
 
 def allows(origins: Iterable[str], origin: str, host: str) -> bool:
-    """Whether a connection with this Origin header ('' for none) to this Host may be opened."""
+    """Return whether a request with this Origin header ("" if absent) may connect to ``host``."""
     if not origin or same_host(origin, host):
         return True
     return any(pattern_of(each).fullmatch(origin) for each in origins)

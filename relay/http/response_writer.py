@@ -1,7 +1,6 @@
-"""An answer on its way out: its head as bytes, and a body that is asked for only while the client takes it.
+"""Encodes HTTP response headers, and streams response bodies with backpressure.
 
-    iterator ─▶ write ─▶ transport          pauseProducing: the client does not take more ─▶ the iterator is not asked
-                                            resumeProducing ─▶ it goes on
+The body generator is suspended when the transport calls ``pauseProducing``, and continues on ``resumeProducing``.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from relay.http.message import Headers, Response
 log = Logger(namespace="relay.protocols.http")
 
 PIECE_BYTES_MAX: Final = 65_536
-"""Larger bodies are written in pieces of this size, so that a client that takes them slowly is seen to take them."""
+"""Larger bodies are written in pieces of this size, so that a slow client's progress can be observed."""
 TURN_BYTES_MAX: Final = 1_048_576
-"""After this many bytes others have their turn, however fast the client reads."""
+"""Yield to the reactor after writing this many bytes, however fast the client reads."""
 
 REASONS: Final = {int(each): each.phrase.encode() for each in HTTPStatus}
 LAST_CHUNK: Final = b"0\r\n\r\n"
@@ -37,14 +36,14 @@ _OURS: Final = frozenset((b"content-length", b"transfer-encoding", b"connection"
 
 
 class _Date:
-    """The ``Date`` line, made once a second."""
+    """Caches the ``Date`` header line for one second."""
 
     second = 0
     line = b""
 
 
 def date_line() -> bytes:
-    """The ``Date`` header of now."""
+    """Return the ``Date`` header line for the current time."""
     now = int(time.time())
     if now != _Date.second:
         _Date.second, _Date.line = now, b"Date: %b\r\n" % formatdate(now, usegmt=True).encode()
@@ -52,9 +51,14 @@ def date_line() -> bytes:
 
 
 def head_of(status: int, headers: Headers, framing: bytes, connection: bytes = b"") -> bytes:
-    """A response's head. ``framing``: the line about its length; ``connection``: what happens to the connection.
+    """Encode a status line and headers.
 
-    Raises ``ValueError`` for a header that would be more than a line, or is this module's.
+    Args:
+        framing: The Content-Length or Transfer-Encoding line, if any.
+        connection: The value of the Connection header, if any.
+
+    Raises:
+        ValueError: A header contains a line break, or is one that this module writes itself.
     """
     first, rest = _lines(status, tuple(headers), connection)
     return b"".join((first, date_line(), rest, framing, b"\r\n"))
@@ -62,7 +66,7 @@ def head_of(status: int, headers: Headers, framing: bytes, connection: bytes = b
 
 @lru_cache(maxsize=256)
 def _lines(status: int, headers: tuple[tuple[bytes, bytes], ...], connection: bytes) -> tuple[bytes, bytes]:
-    """What stands before and behind the date. Most answers have the same headers as one before."""
+    """Encode the lines before and after the Date header. Cached, because most responses repeat earlier headers."""
     lines = []
     for name, value in headers:
         lower = name.lower()
@@ -74,24 +78,27 @@ def _lines(status: int, headers: tuple[tuple[bytes, bytes], ...], connection: by
     if connection:
         lines.append(b"Connection: %b\r\n" % connection)
     rest = b"".join(lines)
-    # One search for all headers: each line has one end.
+    # Check all headers for injected line breaks at once: each line must have exactly one ending.
     if rest.count(b"\n") != len(lines) or rest.count(b"\r") != len(lines) or b"\0" in rest:
         raise ValueError("a header with a line break")
     return b"HTTP/1.1 %d %b\r\nServer: relay\r\n" % (status, REASONS.get(status, b"Unknown")), rest
 
 
 def without_body(status: int) -> bool:
-    """Whether responses of this status have no body and no length (RFC 9110 sections 15.2, 15.3.5, 15.4.5)."""
+    """Return whether a status forbids a body and a length (RFC 9110 sections 15.2, 15.3.5 and 15.4.5)."""
     return status < 200 or status == 204 or status == 304
 
 
 class WrongLength(Exception):
-    """A function's iterator gave another number of bytes than it said."""
+    """A response body produced more or fewer bytes than its declared length."""
 
 
 @implementer(IPushProducer)
 class ResponseWriter:
-    """The way out of one connection. ``blocked``: the client does not take more; ``turned()`` hears of each change."""
+    """Streams response bodies to one connection, respecting backpressure.
+
+    ``blocked`` is True while the transport's buffer is full. The ``turned`` callback is called whenever that changes.
+    """
 
     __slots__ = ("_later", "_turned", "_waiting", "blocked")
 
@@ -102,13 +109,13 @@ class ResponseWriter:
         self.blocked = False
 
     def forget(self) -> None:
-        """The connection is gone."""
+        """Stop calling back, because the connection is closed."""
         self._turned = _nobody
 
     async def send(
         self, write: Callable[[bytes], object], source: AsyncGenerator[bytes, None], length: int | None, chunked: bool
     ) -> None:
-        """``write`` all that ``source`` gives. Raises what it raises, and ``WrongLength``."""
+        """Write everything that ``source`` yields. Propagates its exceptions, and raises ``WrongLength``."""
         left = length
         turn = TURN_BYTES_MAX
         async with aclosing(source) as pieces:
@@ -127,7 +134,7 @@ class ResponseWriter:
                         turn = TURN_BYTES_MAX
                         await self._wait()
         if left:
-            raise WrongLength(f"{left} bytes less than announced")
+            raise WrongLength(f"{left} bytes fewer than announced")
         if chunked:
             write(LAST_CHUNK)
 
@@ -148,36 +155,36 @@ class ResponseWriter:
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        """The client does not take more for now."""
+        """Suspend the body, because the transport's buffer is full."""
         self.blocked = True
         self._turned()
 
     def resumeProducing(self) -> None:
-        """It does."""
+        """Resume the body, because the transport is writable again."""
         self.blocked = False
         self._turned()
         self._go_on()
 
     def stopProducing(self) -> None:
-        """The connection is lost; who serves it is told, too."""
+        """Do nothing. The connection handles its own loss."""
 
 
 def chunk(data: bytes) -> bytes:
-    """One chunk of a body."""
+    """Encode one chunk of a chunked body."""
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 def _nobody() -> None:
-    """There is no connection any more."""
+    """Do nothing. Replaces the callback once the connection is closed."""
 
 
 async def in_pieces(body: bytes) -> AsyncGenerator[bytes, None]:
-    """A large body, as an iterator."""
+    """Wrap a large body in a generator, so that it is written with backpressure."""
     yield body
 
 
 def abandon(response: Response) -> None:
-    """Close the body of a response that nobody will get."""
+    """Close the body of a response that will not be sent."""
     body = response.body
     if not isinstance(body, bytes):
         Deferred.fromCoroutine(_close(body)).addErrback(_log_close)
@@ -188,4 +195,4 @@ async def _close(body: AsyncGenerator[bytes, None]) -> None:
 
 
 def _log_close(failure: Failure) -> None:
-    log.failure("the body of an answer that nobody took met an error while it was closed", failure=failure)
+    log.failure("failed to close the body of an unsent response", failure=failure)

@@ -1,8 +1,8 @@
-"""Which function answers a request: routes by path and method.
+"""Routes HTTP requests to handlers by path and method.
 
-A path is one word, or ends with ``/*``: then it takes everything below, and the function finds that, decoded, in
-``request.rest``. The longest path that fits counts. A path that is served by GET answers HEAD, too; OPTIONS tells the
-methods, which is also what load balancers ask for to see whether a server lives.
+A route's path is either exact or ends with ``/*``. The latter matches everything below it, and the handler finds the
+decoded remainder in ``request.rest``. The longest matching path wins. GET routes also serve HEAD. OPTIONS lists the
+allowed methods, and load balancers use it as a health check.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from relay.http.message import TEXT, Handler, HttpError, Request, Response, Rout
 
 
 def plain(refused: HttpError) -> Response:
-    """An error as a line of text."""
+    """Render an error as a plain-text response."""
     return Response(refused.sentence.encode() + b"\n", refused.status, [TEXT, *refused.headers])
 
 
 class Route(msgspec.Struct, frozen=True):
-    """One function and where it answers; ``method`` '' for all. ``refusal`` makes the answer of a ``HttpError``."""
+    """A handler with its method ("" for any) and path. ``refusal`` renders an ``HttpError`` as a response."""
 
     method: str
     path: str
@@ -33,17 +33,17 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class RouteFinder(Protocol):
-    """What a connection asks for routes: a ``Site``, or something in front of it."""
+    """Finds the route for a request. Implemented by ``Site`` and by wrappers around it."""
 
     def find(self, request: Request) -> Route:
-        """The route of ``request``, whose ``rest`` is set; one that refuses when there is none."""
+        """Return the matching route and set ``request.rest``. If none matches, return a route that rejects it."""
 
 
 Methods = dict[str, Route]
 
 
 class Site:
-    """The routes of one listener; more may be added."""
+    """The routing table of one listener."""
 
     def __init__(self, routes: Iterable[Route] = ()) -> None:
         self._exact: dict[str, Methods] = {}
@@ -52,7 +52,7 @@ class Site:
             self.add(route)
 
     def add(self, route: Route) -> None:
-        """Serve ``route``, too; one of the same method and path is replaced."""
+        """Add a route, replacing any that has the same method and path."""
         if not route.path.endswith("/*"):
             self._exact.setdefault(route.path, {})[route.method] = route
             return
@@ -65,7 +65,7 @@ class Site:
         self._below.sort(key=lambda each: len(each[0]), reverse=True)
 
     def find(self, request: Request) -> Route:
-        """The route of ``request``, whose ``rest`` is set; one that refuses when there is none."""
+        """Return the matching route and set ``request.rest``. If none matches, return a route that rejects it."""
         methods = self._exact.get(request.path) or self._search(request)
         if methods is None:
             return NOTHING
@@ -86,12 +86,12 @@ class Site:
                 return methods
         if path == "*":
             return ANY
-        # Written otherwise: %68ealthz, healthz/
+        # Try the normalized path, for spellings such as %68ealthz or healthz/.
         return self._exact.get(unquote_to_bytes(path).decode("latin-1").rstrip("/") or "/")
 
 
 def refusing(status: int, sentence: str) -> Route:
-    """A route that refuses every request."""
+    """Build a route that rejects every request."""
     async def refuse(request: Request) -> Response:
         raise HttpError(status, sentence)
 
@@ -101,11 +101,11 @@ def refusing(status: int, sentence: str) -> Route:
 NOTHING = refusing(HTTPStatus.NOT_FOUND, "there is no page at this path")
 BAD_PATH = {"": refusing(HTTPStatus.BAD_REQUEST, "the path is not UTF-8")}
 ANY: Methods = {}
-"""What ``OPTIONS *`` asks about: the server."""
+"""The methods for ``OPTIONS *``, which refers to the server as a whole."""
 
 
 def _other_method(methods: Methods) -> Route:
-    """What answers a method that the path has no function for."""
+    """Build the route for a method that has no handler: it answers OPTIONS, and rejects the rest with 405."""
     allowed = {"OPTIONS", *methods} | ({"HEAD"} if "GET" in methods else set())
     allow = [(b"Allow", ", ".join(sorted(allowed)).encode())]
 

@@ -1,7 +1,6 @@
-"""Server-sent events: an answer that goes on (https://html.spec.whatwg.org/multipage/server-sent-events.html).
+"""Server-sent events responses (https://html.spec.whatwg.org/multipage/server-sent-events.html).
 
-A line that is a comment is sent every so many seconds, so that proxies do not take the connection for dead and the
-node notices who is gone.
+A comment line is sent periodically, so that proxies keep the connection open and the node detects lost clients.
 """
 
 from __future__ import annotations
@@ -20,8 +19,12 @@ _LINES: Final = re.compile(r"\r\n|\r|\n")
 
 
 class ServerSentEvent(msgspec.Struct, frozen=True):
-    """One event. ``id`` is what a browser that lost the connection names in ``Last-Event-ID``; ``name`` '' is a
-    "message"."""
+    """A server-sent event.
+
+    Attributes:
+        id: The value that a reconnecting browser sends as ``Last-Event-ID``.
+        name: The event type. Browsers treat "" as "message".
+    """
 
     data: str
     id: str = ""
@@ -30,9 +33,9 @@ class ServerSentEvent(msgspec.Struct, frozen=True):
 
 
 def encode(event: ServerSentEvent) -> bytes:
-    """The lines of an event. Raises ``ValueError`` when id or name have more than one line."""
+    """Encode an event. Raises ``ValueError`` if its ID or name contains a line break."""
     if _LINES.search(event.id + event.name) or "\0" in event.id:
-        raise ValueError("id and name of an event have one line")
+        raise ValueError("an event's id and name must each be a single line")
     lines = []
     if event.name:
         lines.append(f"event: {event.name}")
@@ -45,13 +48,13 @@ def encode(event: ServerSentEvent) -> bytes:
 
 
 def events(source: AsyncGenerator[ServerSentEvent, None], beat_s: float = 15.0) -> Response:
-    """An answer of what ``source`` gives, for as long as the client listens; ``source`` is closed at its end."""
+    """Build a response that streams ``source`` until it ends or the client disconnects, and then closes it."""
     headers = [(b"Content-Type", b"text/event-stream"), NO_STORE, (b"X-Accel-Buffering", b"no")]
     return Response(_encoded(source), headers=headers, beat=(beat_s, BEAT))
 
 
 async def _encoded(source: AsyncGenerator[ServerSentEvent, None]) -> AsyncGenerator[bytes, None]:
     async with aclosing(source) as found:
-        yield BEAT  # the head leaves at once: browsers fire "open" with the first bytes
+        yield BEAT  # Send something at once: browsers fire "open" only when the first bytes arrive.
         async for event in found:
             yield encode(event)

@@ -1,7 +1,7 @@
-"""The files of a directory, as they are on the disk at the moment of the request.
+"""Serves static files from a directory, reading them from disk on each request.
 
-Nothing is served whose name, or that of a directory on the way, begins with a dot, nor what a symbolic link leads to
-outside of the directory. A directory stands for its ``index.html``, and is never listed.
+Paths with a component that starts with a dot are not served, and neither are symbolic links that lead outside the
+directory. A request for a directory returns its ``index.html``, never a listing.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from relay.http.static_memory import has
 
 INDEX: Final = "index.html"
 TYPES: Final = {".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm"}
-"""Browsers insist on these, and the tables of systems differ."""
+"""Content types that browsers are strict about, and on which system MIME tables disagree."""
 
 
 def routes(folder: str) -> list[Route]:
-    """For all paths that no other route has; and for ``/``, if there is a page for it."""
+    """Return a catch-all route for the directory, and a route for ``/`` if it has an index page."""
     async def serve(request: Request) -> Response:
         return _answer(Path(folder), request)
 
@@ -48,7 +48,7 @@ def _answer(folder: Path, request: Request) -> Response:
             raise FileNotFoundError
         file.open("rb").close()
         status = file.stat()
-    except (OSError, ValueError, RuntimeError):  # the others: a NUL in the name, a loop of links
+    except (OSError, ValueError, RuntimeError):  # Also a NUL in the name, or a symlink loop.
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no page at this path") from None
     tag = b'"%x-%x"' % (status.st_mtime_ns, status.st_size)
     headers: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), (b"X-Content-Type-Options", b"nosniff")]

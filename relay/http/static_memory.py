@@ -1,4 +1,4 @@
-"""Files kept in memory, and ``ETag``: who has a file already is told so (RFC 9110 section 13)."""
+"""Serves static files from memory, with ``ETag`` revalidation (RFC 9110 section 13)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from relay.http.message import Handler, Headers, Request, Response
 
 
 def has(request: Request, tag: bytes) -> bool:
-    """Whether the client has the version ``tag``, quoted as in ``ETag``; weak and strong tags count alike."""
+    """Return whether If-None-Match matches the quoted entity ``tag``, using weak comparison."""
     known = request.all(b"if-none-match")
     if not known:
         return False
@@ -18,7 +18,7 @@ def has(request: Request, tag: bytes) -> bool:
 
 
 def file(content: bytes, content_type: str, headers: Headers) -> Handler:
-    """A function that serves ``content``. Browsers ask each time whether it has changed."""
+    """Return a handler that serves ``content``. Browsers must revalidate it on every use."""
     tag = b'"%b"' % sha256(content).hexdigest()[:20].encode()
     common: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), *headers]
     whole: Headers = [(b"Content-Type", content_type.encode()), *common]

@@ -1,10 +1,11 @@
-"""HTTP/2 for gRPC: one connection with many calls, each of which is like a connection of its own.
+"""The HTTP/2 server for gRPC. A connection multiplexes many calls, each of which acts as a Twisted transport.
 
-::
+    connection    the connection protocol and its limits
+    call          one stream, with flow control, a deadline and trailers
+    flow_control  scheduling of output within the client's windows
+    methods       unary and streaming method handlers
+    status        gRPC status codes and trailers
+    h2_tuning     limits and optimizations for the h2 library
 
-    bytes ─▶ connection ─▶ call        one stream: a transport with flow control, a deadline and trailers
-              h2, limits     └─▶ methods   what answers: one message by one, by many, or a whole session
-                                  └─▶ status    codes and sentences of gRPC's errors
-
-``relay.protocols.grpc`` opens it on listeners, ``relay.admin.grpc`` has the methods.
+``relay.protocols.grpc`` attaches it to listeners, and ``relay.admin.grpc`` defines the methods.
 """

@@ -1,11 +1,13 @@
-"""One call: a stream of an HTTP/2 connection, which is a transport to whatever answers it.
+"""A gRPC call: one HTTP/2 stream, presented to its handler as a Twisted transport.
 
-    receiver ──write──▶ waiting ──(as the client's windows allow)──▶ DATA frames          finish ─▶ trailers, behind it
-                          │ more than ``bufferSize``: the producer pauses
-    receiver ◀──dataReceived── DATA frames        pauseProducing: what comes is held, with its place in the window
+    receiver ──write──▶ waiting ──(as the client's windows allow)──▶ DATA frames, then trailers
+    receiver ◀──dataReceived── DATA frames
 
-A ``receiver`` is an ``IProtocol``: ``connectionLost`` tells that the call is over, whoever ended it, unless it was the
-receiver itself by ``finish``. ``readConnectionLost`` tells that the client has sent everything.
+The registered producer is paused while more than ``bufferSize`` bytes are waiting. After ``pauseProducing``, incoming
+data is buffered and its window space is not returned to the client.
+
+The ``receiver`` is an ``IProtocol``. It gets ``readConnectionLost`` when the client has sent everything, and
+``connectionLost`` when the call ends, unless it ended the call itself with ``finish``.
 """
 
 from __future__ import annotations
@@ -34,17 +36,17 @@ LATE: Final = "no answer within the deadline of the call"
 
 
 def timeout_s(text: bytes) -> float:
-    """The header ``grpc-timeout`` in seconds. Raises ``status.Ended``."""
+    """Parse a ``grpc-timeout`` header into seconds. Raises ``status.GrpcError`` if it is invalid."""
     match = _TIMEOUT.fullmatch(text)
     if match is None:
         raise status.GrpcError(
-            status.INVALID_ARGUMENT, "grpc-timeout is up to eight digits and one of H, M, S, m, u, n"
+            status.INVALID_ARGUMENT, "grpc-timeout must be up to eight digits and one of H, M, S, m, u, n"
         )
     return int(match[1]) * _UNITS[match[2]]
 
 
 class GrpcCall(TimerEntry):
-    """See the module. Its deadline is the client's, or that of a receiver that waits for the request."""
+    """The transport of one gRPC call. Its timer enforces the client's deadline and the receiver's read timeout."""
 
     __slots__ = (
         "_connection", "_held", "_paused", "_producer", "_producer_paused", "begun", "bufferSize", "ended", "ending",
@@ -60,34 +62,35 @@ class GrpcCall(TimerEntry):
         self.waiting = bytearray()
         self.begun = False
         self.moved = True
-        """Whether the client took something since the last look at it."""
+        """Whether the client has accepted any data since the last periodic check."""
         self.lasting = False
-        """It goes on for as long as the client likes, whatever it takes: its receiver watches over that, and is told by
-        ``heard`` that the client lives."""
+        """Whether the call is a long-lived session, exempt from the stall check and the limit on request data. Its
+        receiver enforces its own limits, and its ``heard`` method is called when the client answers a ping.
+        """
         self.ending: Trailers | None = None
         self.over = False
         self.ended = False
-        """The client has sent everything."""
+        """Whether the client has finished sending."""
         self.unread = 0
-        """Bytes that came and whose place in the window was not given back."""
+        """The number of received bytes whose window space has not been returned."""
         self.bufferSize = BUFFER_BYTES
         self.timeout_s: float | None = None
-        """How long the client waits for the answer."""
+        """The client's deadline, from ``grpc-timeout``."""
         self._held: list[bytes] = []
         self._paused = False
         self._producer: Any = None
         self._producer_paused = False
 
-    # --- for who answers ------------------------------------------------------------------------------------------
+    # --- for the receiver -----------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send ``data`` when the client takes it."""
+        """Send ``data`` as flow control allows."""
         if not self.over and self.ending is None:
             self.waiting += data
             self._connection.pump(self)
 
     def last(self, data: bytes) -> None:
-        """Send ``data`` and end the call well; the receiver hears no more of it."""
+        """Send ``data`` and end the call with OK. The receiver is not notified again."""
         if not self.over and self.ending is None:
             self.receiver = None
             self.waiting += data
@@ -95,7 +98,7 @@ class GrpcCall(TimerEntry):
             self._connection.pump(self)
 
     def finish(self, code: int = status.OK, sentence: str = "", more: Trailers | None = None) -> None:
-        """End the call behind what waits; the receiver hears no more of it."""
+        """End the call with a status, after any buffered data. The receiver is not notified again."""
         if self.over or self.ending is not None:
             return
         self.receiver = None
@@ -103,22 +106,22 @@ class GrpcCall(TimerEntry):
         self._connection.pump(self)
 
     def loseConnection(self) -> None:
-        """End it well; ``connectionLost`` follows when everything is sent."""
+        """End the call with OK. ``connectionLost`` follows once everything has been sent."""
         if not self.over and self.ending is None:
             self.ending = WELL
             self._connection.pump(self)
 
     def abortConnection(self) -> None:
-        """End it now."""
+        """Cancel the call immediately."""
         if not self.over:
             self._connection.reset(self, ErrorCodes.CANCEL)
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """``producer`` pauses while the client takes no more."""
+        """Register a producer to pause while the client is not keeping up."""
         self._producer = producer
 
     def within(self, seconds: float | None) -> None:
-        """End the call when ``seconds`` have passed, or what the client waits; None: that alone."""
+        """Set the timer to ``seconds`` or the client's timeout, whichever is shorter. None uses only the latter."""
         limits = [each for each in (seconds, self.timeout_s) if each is not None]
         if limits:
             self._connection.wheel.add(self, min(limits))
@@ -126,15 +129,15 @@ class GrpcCall(TimerEntry):
             self.cancel()
 
     def unregisterProducer(self) -> None:
-        """Nobody pauses any more."""
+        """Remove the registered producer."""
         self._producer = None
 
     def pauseProducing(self) -> None:
-        """Hold what comes."""
+        """Buffer incoming data instead of delivering it."""
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """Hand it on."""
+        """Deliver the buffered data, and resume normal delivery."""
         self._paused = False
         held, self._held = self._held, []
         for number, data in enumerate(held):
@@ -148,7 +151,7 @@ class GrpcCall(TimerEntry):
     # --- for the connection ---------------------------------------------------------------------------------------
 
     def received(self, data: bytes, taken: int) -> None:
-        """Some of the request; it took ``taken`` bytes of the window."""
+        """Handle request data that used ``taken`` bytes of the flow-control window."""
         self.unread += taken
         if self._paused:
             self._held.append(data)
@@ -162,13 +165,13 @@ class GrpcCall(TimerEntry):
             self._connection.read(self)
 
     def complete(self) -> None:
-        """The client has sent everything."""
+        """Handle the end of the request."""
         self.ended = True
         if not self._held and self.receiver is not None:
             self.receiver.readConnectionLost()
 
     def turned(self) -> None:
-        """More, or less, waits: tell the producer."""
+        """Pause or resume the producer after the amount of buffered output has changed."""
         producer = self._producer
         if producer is None:
             return
@@ -181,7 +184,7 @@ class GrpcCall(TimerEntry):
             producer.resumeProducing()
 
     def lost(self, clean: bool = False) -> None:
-        """It is over: tell the receiver. ``clean``: the client wanted it so."""
+        """Release the call and notify the receiver. ``clean`` distinguishes a deliberate close from a failure."""
         self.over = True
         self.cancel()
         self.waiting.clear()
@@ -192,7 +195,7 @@ class GrpcCall(TimerEntry):
             receiver.connectionLost(Failure(ConnectionDone() if clean else ConnectionLost()))
 
     def expire(self) -> None:
-        """The deadline has passed."""
+        """End the call with DEADLINE_EXCEEDED."""
         receiver = self.receiver
         self.finish(status.DEADLINE_EXCEEDED, LATE)
         if receiver is not None:

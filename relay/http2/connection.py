@@ -1,11 +1,11 @@
-"""One connection that speaks HTTP/2, by ``h2``: its calls, their flow control, and what keeps a client within bounds.
+"""The HTTP/2 server connection, built on ``h2``: dispatches gRPC calls and enforces flow control and limits.
 
-    dataReceived ─▶ h2 ─▶ events ─▶ Call ─▶ receiver        one write at the end, for all that was answered meanwhile
-    Call.write ─▶ pump ─▶ h2, as far as the windows allow, and not while the transport takes no more
+    dataReceived ─▶ h2 ─▶ events ─▶ GrpcCall ─▶ receiver        all resulting output is sent in one write
+    GrpcCall.write ─▶ pump ─▶ h2                                as far as the windows and the transport allow
 
-Limits that h2 does not have are here: frames that only make work (pings, settings, window updates, requests that are
-reset) are counted, and too many without an answer or data between them end the connection; while the transport takes no
-more, nothing is read, so that answers to such frames cannot pile up.
+It adds limits that h2 lacks. Frames that only cause work (pings, settings, window updates and reset requests) are
+counted, and too many without a response or data in between close the connection. Reading pauses while the transport is
+blocked, so that responses to such frames cannot accumulate.
 """
 
 from __future__ import annotations
@@ -37,21 +37,27 @@ log = Logger(namespace="relay.protocols.http2")
 
 PIECE_BYTES: Final = 16_384
 LOOK_S: Final = 10.0
-"""How often a connection looks after its calls."""
+"""The interval of the periodic check for idle connections and stalled calls."""
 GRPC: Final = b"application/grpc"
 TIMEOUT: Final = b"grpc-timeout"
 PING: Final = b"sessions"
 BODIES_BYTES_MAX: Final = 8_388_608
-"""Of the requests on a connection that are under way, beyond the first window of each. They are kept until they are
-whole, before anybody knows who asks: without this a client could have each of its calls keep the largest of them."""
+"""The limit on a connection's incomplete requests, beyond the first window of each. Requests are buffered before
+authentication, so without it a client could hold a maximum-size request in every call.
+"""
 
 Answering = Callable[[GrpcCall], Any]
-"""The receiver of a call (an ``IProtocol``). Raises ``status.Ended``. Any: zope interfaces are not mypy's."""
+"""Returns the ``IProtocol`` for a call, or raises ``status.GrpcError``. Any, because mypy lacks zope interfaces."""
 
 
 @implementer(IProtocol)
 class Http2Connection(TimerEntry):
-    """See the module. ``answering`` gives what answers a call, ``lost()`` is called at the end."""
+    """Serves the gRPC calls on one HTTP/2 connection.
+
+    Args:
+        answering: Returns the receiver for each new call.
+        lost: Called when the connection closes.
+    """
 
     __slots__ = (
         "_answering", "_bodies", "_busy", "_calls", "_client", "_closing", "_flow", "_freed", "_h2", "_idle_looks",
@@ -71,7 +77,7 @@ class Http2Connection(TimerEntry):
         self._calls: dict[int, GrpcCall] = {}
         self._unread = 0
         self._bodies: dict[GrpcCall, int] = {}
-        """What was let in of each request beyond its first window, the oldest first."""
+        """The window granted to each request beyond its initial one, oldest first."""
         self._freed = False
         self._busy = self._closing = self._leaving = False
         self._idle_looks = 0
@@ -83,13 +89,13 @@ class Http2Connection(TimerEntry):
     # --- for calls ------------------------------------------------------------------------------------------------
 
     def pump(self, call: GrpcCall) -> None:
-        """Send what the client takes of ``call``, and its end when that was all."""
+        """Send as much of the call's output as flow control allows, and its trailers once that is done."""
         if not self._closing:
             self._flow.send(call)
             self._flush()
 
     def read(self, call: GrpcCall) -> None:
-        """What came for ``call`` was taken: the client may send as much again, when there is room for that."""
+        """Return consumed window space to the client, if the limit on buffered requests allows."""
         taken = call.unread
         if taken <= WINDOW_BYTES // 2 or call.ended or call.over or self._closing:
             return
@@ -107,7 +113,7 @@ class Http2Connection(TimerEntry):
         self._flush()
 
     def leave(self) -> None:
-        """Take no new calls, and close behind the last one."""
+        """Stop accepting calls, and close the connection after the last one ends."""
         if self._closing or self._leaving:
             return
         if not self._calls:
@@ -115,14 +121,14 @@ class Http2Connection(TimerEntry):
             return
         self._leaving = True
         self._flush()
-        # Not by h2, which would say nothing more after it.
+        # Bypass h2, which would refuse to send anything after a GOAWAY.
         assert self._transport is not None
         self._transport.write(GoAwayFrame(0, self._h2.highest_inbound_stream_id).serialize())
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
     def _over(self, call: GrpcCall) -> None:
-        """Everything is said; a client that is still sending need not go on."""
+        """Finish a call whose response is complete. If the client is still sending, tell it to stop."""
         if not call.ended:
             self._h2.reset_stream(call.number, ErrorCodes.NO_ERROR)
         self._forget(call)
@@ -133,10 +139,10 @@ class Http2Connection(TimerEntry):
         self._flow.waiting.pop(call, None)
         self._freed |= self._bodies.pop(call, None) is not None
         if self._leaving and not self._calls:
-            self.wheel.after(0.0, self._close)  # behind its trailers
+            self.wheel.after(0.0, self._close)  # After the call's trailers have been written.
 
     def _flush(self) -> None:
-        """Write what h2 has made; while bytes of the client are looked at, that is done once behind them."""
+        """Write h2's pending output. While input is being processed, this is deferred until the end."""
         if self._busy or self._transport is None:
             return
         if self._freed and not self._closing:
@@ -148,21 +154,21 @@ class Http2Connection(TimerEntry):
             self._transport.write(data)
 
     def _close(self, code: int = ErrorCodes.NO_ERROR, sentence: str = "") -> None:
-        """Say goodbye, and why."""
+        """Send GOAWAY with a reason, and close the connection."""
         if self._transport is None or self._closing:
             return
         self._closing = True
         self._busy = False
-        with suppress(ProtocolError):  # h2 has said it already
+        with suppress(ProtocolError):  # h2 may have sent GOAWAY already.
             self._h2.close_connection(code, sentence.encode() or None)
         self._flush()
         self._transport.unregisterProducer()
         self._transport.loseConnection()
 
-    # --- what comes -----------------------------------------------------------------------------------------------
+    # --- incoming events ------------------------------------------------------------------------------------------
 
     def _take(self, found: list[events.Event]) -> None:
-        """Handle events. h2 knows all of them already: nothing can be sent to a call that a later one resets."""
+        """Handle a batch of events, resets first: h2 has applied them all, so a reset stream is already closed."""
         ended: set[int] = set()
         for event in found:
             if type(event) is events.StreamReset:
@@ -217,7 +223,7 @@ class Http2Connection(TimerEntry):
             call.received(event.data, taken)
 
     def _opened(self, event: events.WindowUpdated | events.RemoteSettingsChanged) -> None:
-        """The client takes more of one call, or of all."""
+        """Resume sending after the window of one call, or of the connection, has grown."""
         self._flow.idle_frames += 1
         number = getattr(event, "stream_id", 0)
         if not number:
@@ -226,8 +232,8 @@ class Http2Connection(TimerEntry):
             self._flow.send(call)
 
     def _lives(self, event: events.PingAckReceived) -> None:
-        """So do the client's sessions."""
-        self._flow.idle_frames += 1  # nobody has to have asked
+        """Report a ping acknowledgement to the long-lived calls, as proof that the client is alive."""
+        self._flow.idle_frames += 1  # The acknowledgement may be unsolicited.
         for call in list(self._calls.values()):
             if call.lasting:
                 call.receiver.heard()
@@ -249,7 +255,7 @@ class Http2Connection(TimerEntry):
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Say what holds here."""
+        """Send the server's settings and start the periodic check."""
         self._transport.registerProducer(self._flow, True)
         self._h2.initiate_connection()
         if self._options.calls_max > 1:
@@ -258,7 +264,7 @@ class Http2Connection(TimerEntry):
         self.wheel.add(self, LOOK_S)
 
     def dataReceived(self, data: bytes) -> None:
-        """Hand on what is in it, then write all that was answered at once."""
+        """Process incoming frames, and then send all resulting output in one write."""
         if self._closing:
             return
         self._busy = True
@@ -274,8 +280,8 @@ class Http2Connection(TimerEntry):
         except ProtocolError as error:
             log.debug("{host!r} broke HTTP/2: {error}", host=self._client.host, error=str(error))
             self._close(ErrorCodes.PROTOCOL_ERROR, str(error))
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
-            log.failure("an HTTP/2 connection from {host!r} met an error", host=self._client.host)
+        except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
+            log.failure("unexpected error on an HTTP/2 connection from {host!r}", host=self._client.host)
             if self._transport is not None:
                 self._transport.abortConnection()
         finally:
@@ -283,7 +289,7 @@ class Http2Connection(TimerEntry):
         self._flush()
 
     def connectionLost(self, reason: Failure) -> None:
-        """All calls end."""
+        """End all calls."""
         self._closing = True
         self._transport = self._flow.transport = None
         self.cancel()
@@ -296,15 +302,15 @@ class Http2Connection(TimerEntry):
         lost, self._lost = self._lost, _nothing
         lost()
 
-    # --- Timed ----------------------------------------------------------------------------------------------------
+    # --- TimerEntry -----------------------------------------------------------------------------------------------
 
     def expire(self) -> None:
-        """Look after the calls: who takes nothing of an answer for long does not want it."""
+        """Run the periodic check: close an idle connection, cancel stalled calls, and ping the client."""
         if self._closing:
-            self._transport.abortConnection()  # it does not read our goodbye
+            self._transport.abortConnection()  # The client is not reading our GOAWAY.
             return
         self._flow.idle_frames = 0
-        self._known = None  # proxies may be others now
+        self._known = None  # The trusted proxies may have changed.
         patient = max(1, round(self._options.idle_s / LOOK_S))
         if self._flow.blocked or not self._calls:
             self._idle_looks += 1
@@ -312,7 +318,7 @@ class Http2Connection(TimerEntry):
                 if self._flow.blocked:
                     self._transport.abortConnection()
                 else:
-                    self.wheel.add(self, LOOK_S)  # it may be gone, and never answer the end of TLS
+                    self.wheel.add(self, LOOK_S)  # A dead client would never complete the TLS shutdown.
                     self._close()
                 return
         else:
@@ -322,21 +328,21 @@ class Http2Connection(TimerEntry):
                 call.moved = False
             else:
                 self.reset(call, ErrorCodes.CANCEL)
-        if self._calls:  # else nobody would notice that a client is gone which only listens
+        if self._calls:  # Otherwise the loss of a receive-only client would go unnoticed.
             self._h2.ping(PING)
             self._flush()
         self.wheel.add(self, LOOK_S)
 
 
 def _say_where(engine: H2Connection, number: int) -> None:
-    """Somebody speaks HTTP/2, but not gRPC."""
+    """Reject a request that is not gRPC, with a hint to use HTTP/1.1."""
     sentence = b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
     engine.send_headers(number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])
     engine.send_data(number, sentence, end_stream=True)
 
 
 def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Request:
-    """As HTTP/1.1 has it: ``:authority`` is the host. ``known``: of the request before."""
+    """Build a ``Request``, with ``:authority`` as its Host header. ``known`` is the previous request's cache."""
     method = path = authority = b""
     found: Headers = []
     for name, value in headers:
@@ -351,7 +357,7 @@ def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Req
     if authority:
         found = [(b"host", authority), *(each for each in found if each[0] != b"host")]
     text = path.decode("latin-1")
-    # What is left of the client's deadline is another text each time, and tells nothing of who it is.
+    # The timeout differs in every request and does not identify the client, so it is not part of the cache key.
     lasting = [each for each in found if each[0] != TIMEOUT]
     if known is None or known.headers != lasting:
         known = HeadCache(lasting, None)
@@ -359,11 +365,11 @@ def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Req
 
 
 def _nothing() -> None:
-    """Nobody counts."""
+    """Do nothing. Replaces the callback once it has been called."""
 
 
 def _has_room(bodies: dict[GrpcCall, int], call: GrpcCall, size: int) -> bool:
-    """Whether ``size`` more bytes of a request may come. The oldest one goes on in any case, so the others will."""
+    """Reserve ``size`` more bytes for a request if the limit allows. The oldest always may, to avoid deadlock."""
     before = bodies.setdefault(call, 0)
     if next(iter(bodies)) is not call and sum(bodies.values()) + size > BODIES_BYTES_MAX:
         return False

@@ -1,7 +1,7 @@
-"""The way out of one connection: calls that have something to send, as far as the client takes it.
+"""Sends the output of gRPC calls within HTTP/2's flow-control limits.
 
-    send(call) ─▶ DATA frames, within the windows of the call and of the connection, then trailers
-                     │ the client takes no more: the call waits until a window opens, or the transport goes on
+A call's data is sent as far as its own window and the connection's allow, followed by its trailers. A call that cannot
+send everything waits until a window grows or the transport becomes writable.
 """
 
 from __future__ import annotations
@@ -16,13 +16,20 @@ from zope.interface import implementer
 from relay.http2.call import HEAD, GrpcCall
 
 USEFUL: Final = 10
-"""So many frames that only make work go with one that does not."""
+"""Each useful frame allows the client this many overhead frames, such as pings and window updates."""
 
 
 @implementer(IPushProducer)
 class SendScheduler:
-    """``over(call)`` hears that everything is said, ``flush()`` writes what h2 has made. ``idle_frames``: those of the
-    client that only made work, since something useful was done."""
+    """Schedules the output of all calls on one connection.
+
+    Args:
+        over: Called with each call whose response is complete.
+        flush: Writes h2's pending output to the transport.
+
+    Attributes:
+        idle_frames: The number of overhead frames from the client that useful work has not offset.
+    """
 
     __slots__ = ("_engine", "_flush", "_over", "blocked", "idle_frames", "transport", "waiting")
 
@@ -36,7 +43,7 @@ class SendScheduler:
         self.idle_frames = 0
 
     def send(self, call: GrpcCall) -> None:
-        """Send what the client takes of ``call``, and its end when that was all."""
+        """Send as much of the call's output as flow control allows, and its trailers once that is done."""
         engine, number, waiting, ending = self._engine, call.number, call.waiting, call.ending
         if self.blocked:
             self.waiting[call] = None
@@ -71,11 +78,11 @@ class SendScheduler:
         self._over(call)
 
     def useful(self) -> None:
-        """Something was done that a client wants."""
+        """Credit useful work against the count of overhead frames."""
         self.idle_frames = max(0, self.idle_frames - USEFUL)
 
     def go_on(self) -> None:
-        """The client may take more."""
+        """Retry all calls that are waiting to send."""
         for call in list(self.waiting):
             if call in self.waiting:
                 self.send(call)
@@ -83,13 +90,13 @@ class SendScheduler:
     # --- IPushProducer --------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        """The client takes nothing: nor is anything taken from it."""
+        """Stop sending, and also stop reading, because the transport's buffer is full."""
         self.blocked = True
         if self.transport is not None:
             self.transport.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """It takes more."""
+        """Resume reading and sending."""
         self.blocked = False
         if self.transport is not None:
             self.transport.resumeProducing()
@@ -97,4 +104,4 @@ class SendScheduler:
             self._flush()
 
     def stopProducing(self) -> None:
-        """``connectionLost`` of the connection follows."""
+        """Do nothing. The connection's ``connectionLost`` follows."""

@@ -1,4 +1,4 @@
-"""h2 as it is used here: its limits, and the headers of answers, which are always the same."""
+"""Configures the h2 library with relay's limits and with faster header encoding and decoding."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from relay.http2.call import HEAD, WELL
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_BYTES_MAX: Final = 16_384
-"""What holds while nothing else is said."""
+"""The default maximum frame size of HTTP/2."""
 LENGTH_BYTES: Final = 3
 HEADER_BYTES: Final = 9
-"""Before each frame, its length at the beginning."""
+"""The size of a frame header, which starts with the payload length."""
 HEADS_MAX: Final = 64
-"""Heads that are remembered of a connection."""
+"""The maximum number of cached header blocks per connection."""
 WINDOW_BYTES: Final = 65_535
-"""Of each call; the connection's is as large as all together, so that one that is not read does not stop the others."""
+"""Each call's window. The connection's window is the sum of all, so that one unread call cannot block the others."""
 
 
 class Http2Options(msgspec.Struct, frozen=True):
-    """For the connections of a listener."""
+    """The limits for a listener's HTTP/2 connections."""
 
     calls_max: int = 100
     headers_bytes_max: int = 16_384
@@ -36,17 +36,17 @@ class Http2Options(msgspec.Struct, frozen=True):
 
 
 class FrameSizeGuard:
-    """Looks for frames that are too long: h2 would wait for the whole of one, 16 MiB, before it says so."""
+    """Rejects an oversized frame from its header. h2 would first buffer the whole frame, up to 16 MiB."""
 
     __slots__ = ("_left", "_rest")
 
     def __init__(self) -> None:
         self._left = len(PREFACE)
-        """How far away the next frame is."""
+        """The number of bytes until the next frame header."""
         self._rest = b""
 
     def check(self, data: bytes) -> None:
-        """Look at what has come. Raises ``FrameTooLargeError``."""
+        """Scan received bytes. Raises ``FrameTooLargeError`` for an oversized frame."""
         if self._rest:
             data, self._rest = self._rest + data, b""
         at, end = self._left, len(data)
@@ -61,10 +61,10 @@ class FrameSizeGuard:
 
 
 class CachingHeaderDecoder(Decoder):
-    """Reads a head that came before without looking it up or checking it again, 20 % of a call.
+    """An HPACK decoder that skips decoding and validating repeated header blocks, which cost 20% of a call.
 
-    Clients send the same one for each call of a method. When all of it is in the connection's table, it is a byte for
-    each header, and means the same until something is added to the table.
+    Clients send the same block for every call to a method. Once all its headers are in the connection's table, the
+    block has one byte per header, and keeps its meaning until the table changes.
     """
 
     def __init__(self, config: H2Configuration, bytes_max: int) -> None:
@@ -74,7 +74,7 @@ class CachingHeaderDecoder(Decoder):
         self._known: dict[bytes, Any] = {}
 
     def decode(self, data: bytes, raw: bool = False) -> Any:
-        """As ``Decoder``. h2 checks what it has got from here right afterwards, by its configuration."""
+        """Decode a header block. On a cache hit, turn off the validation that h2 runs right afterwards."""
         block = bytes(data)
         found = self._known.get(block)
         self._config.validate_inbound_headers = self._config.normalize_inbound_headers = found is None
@@ -82,22 +82,24 @@ class CachingHeaderDecoder(Decoder):
             return found
         found = super().decode(block, raw)
         if block.translate(None, _INDEXED):
-            self._known.clear()  # it may have changed the table
+            self._known.clear()  # The block may have changed the table.
         elif len(self._known) < HEADS_MAX:
             self._known[block] = found
         return found
 
 
 _INDEXED: Final = bytes(range(0x81, 0xFF))
-"""Each of them is a header of the table (RFC 7541 section 6.1)."""
+"""The bytes that encode an indexed header field (RFC 7541 section 6.1)."""
 
 
 class StaticHeaderEncoder(Encoder):
-    """Writes what begins and ends a good answer without looking it up, 5 % of a call: as literals, which leave the
-    connection's table as it is."""
+    """An HPACK encoder with precomputed headers and trailers for successful responses, which saves 5% of a call.
+
+    They are encoded as literals, so they do not change the connection's table.
+    """
 
     def encode(self, headers: Iterable[Any], huffman: bool = True) -> bytes:
-        """As ``Encoder``; a table that was resized is told first."""
+        """Encode headers. After a table resize, use the normal encoder, which announces the new size."""
         known = None if self.header_table.resized else _KNOWN.get(tuple(headers))
         return super().encode(headers, huffman) if known is None else known
 
@@ -108,7 +110,7 @@ _KNOWN: Final = {
 
 
 def machine(options: Http2Options) -> H2Connection:
-    """h2, with the limits that are said to the client."""
+    """Create an h2 connection with the limits that are advertised to the client."""
     config = H2Configuration(
         client_side=False, header_encoding=None, validate_outbound_headers=False, normalize_outbound_headers=False
     )
@@ -122,6 +124,6 @@ def machine(options: Http2Options) -> H2Connection:
         },
     )
     made.encoder = StaticHeaderEncoder()
-    # The setting alone is only said.
+    # The setting only advertises the header size limit; the decoder enforces it.
     made.decoder = CachingHeaderDecoder(config, options.headers_bytes_max)
     return made

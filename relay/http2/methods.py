@@ -1,12 +1,7 @@
-"""What answers the calls of one method, as the method's kind has it; a function knows messages, and nothing of streams.
+"""Adapts gRPC method functions to HTTP/2 calls, so that the functions deal with messages and not with streams.
 
-============  ========================================================================================================
-``UnaryMethod``     one message, one answer: ``await function(request, message)``
-``ServerStreamingMethod``  one message, many answers: an async generator that the client's reading paces
-``BidiStreamingMethod``    ``function(request, message)`` answers each message at once; all come within ``BODY_S``
-============  ========================================================================================================
-
-Functions raise ``status.Ended`` for what is wrong.
+There is one class per kind of method: ``UnaryMethod``, ``ServerStreamingMethod`` and ``BidiStreamingMethod``. The
+functions report errors by raising ``status.GrpcError``.
 """
 
 from __future__ import annotations
@@ -31,7 +26,7 @@ from relay.wire.grpc_lengths import framed, taken
 log = Logger(namespace="relay.protocols.http2")
 
 BODY_S: Final = 60.0
-"""For a whole request: 2 MiB over a slow line."""
+"""The time allowed for a whole request, enough for 2 MiB over a slow link."""
 IDENTITY: Final = [(b"grpc-accept-encoding", b"identity")]
 
 Answer = Callable[[Request, bytes], Coroutine[Any, Any, bytes]]
@@ -40,7 +35,7 @@ Answers = Callable[[Request, bytes], AsyncGenerator[bytes, None]]
 
 @implementer(IProtocol)
 class MessageReceiver:
-    """Collects messages of at most ``bytes_max`` bytes, and hands them to ``message``."""
+    """Splits a request into gRPC messages of at most ``bytes_max`` bytes, and passes each to ``message``."""
 
     __slots__ = ("_bytes_max", "_held", "call")
 
@@ -50,20 +45,20 @@ class MessageReceiver:
         self._held = bytearray()
 
     def message(self, data: bytes) -> None:
-        """One has come."""
+        """Handle one request message."""
         raise NotImplementedError
 
     def fail(self, failure: Failure) -> None:
-        """End the call with the error of a function; what is no ``Ended`` is our own mistake."""
+        """End the call with a function's error. Anything but ``GrpcError`` or ``HttpError`` is logged as a bug."""
         error = failure.value
         if self.call.over or self.call.ending is not None:
-            return  # so it was cancelled
+            return  # The function was cancelled.
         if isinstance(error, HttpError):
             self.call.finish(status.OF_HTTP.get(error.status, status.UNKNOWN), error.sentence)
         elif isinstance(error, status.GrpcError):
             self.call.finish(error.code, error.sentence, error.trailers)
         else:
-            log.failure("the answer to {path!r}", failure, path=self.call.request.path)
+            log.failure("failed to answer {path!r}", failure, path=self.call.request.path)
             self.call.finish(status.INTERNAL, "the node failed to answer; its log has the error")
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
@@ -72,11 +67,11 @@ class MessageReceiver:
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Wait for the request, but not for ever."""
+        """Start the timeout for receiving the request."""
         self.call.within(BODY_S)
 
     def dataReceived(self, data: bytes) -> None:
-        """Take the messages that are whole."""
+        """Buffer ``data`` and handle the messages that it completes."""
         self._held += data
         try:
             for message in taken(self._held, self._bytes_max):
@@ -89,14 +84,14 @@ class MessageReceiver:
             self.call.finish(status.UNIMPLEMENTED, str(error), IDENTITY)
 
     def readConnectionLost(self) -> None:
-        """The client has sent all it wants to."""
+        """Handle the end of the request."""
 
     def connectionLost(self, reason: Failure) -> None:
-        """Nobody waits for an answer."""
+        """Handle the end of the call."""
 
 
 class UnaryMethod(MessageReceiver):
-    """See the module."""
+    """A method with one request message and one response: ``await function(request, message)``."""
 
     __slots__ = ("_function", "_message", "_work")
 
@@ -107,13 +102,13 @@ class UnaryMethod(MessageReceiver):
         self._work: Deferred[Any] | None = None
 
     def message(self, data: bytes) -> None:
-        """Keep it until the request has ended."""
+        """Store the message until the request has ended."""
         if self._message is not None:
             self.call.finish(status.INVALID_ARGUMENT, "the method takes one message")
         self._message = data
 
     def readConnectionLost(self) -> None:
-        """Answer."""
+        """Run the function, now that the request is complete."""
         call = self.call
         call.within(None)
         if self._message is None or self._held:
@@ -121,7 +116,7 @@ class UnaryMethod(MessageReceiver):
             return
         try:
             found = run(self.answer(call.request, self._message))
-        except Exception:  # noqa: BLE001 - a function's mistake is answered and logged
+        except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
             return
         if isinstance(found, Deferred):
@@ -131,24 +126,24 @@ class UnaryMethod(MessageReceiver):
             self.done(found)
 
     def answer(self, request: Request, message: bytes) -> Coroutine[Any, Any, Any]:
-        """What ``done`` gets."""
+        """Return the coroutine whose result is passed to ``done``."""
         return self._function(request, message)
 
     def done(self, found: Any) -> None:
-        """Send the answer."""
+        """Send the response and end the call."""
         call = self.call
         if not call.over:
             call.last(framed(found))
 
     def connectionLost(self, reason: Failure) -> None:
-        """Stop working on it."""
+        """Cancel the function if it is still running."""
         work, self._work = self._work, None
         if work is not None:
             work.cancel()
 
 
 class ServerStreamingMethod(UnaryMethod):
-    """See the module. As a producer it is told when the client takes more."""
+    """A method with one request message and many responses, from an async generator paced by the client."""
 
     __slots__ = ("_answers", "_blocked", "_drained")
 
@@ -159,7 +154,7 @@ class ServerStreamingMethod(UnaryMethod):
         self._drained: Deferred[None] | None = None
 
     async def answer(self, request: Request, message: bytes) -> None:
-        """Send one after the other."""
+        """Send each response, waiting whenever the client is not keeping up."""
         call = self.call
         call.registerProducer(self, True)
         async with aclosing(self._answers(request, message)) as found:
@@ -170,17 +165,17 @@ class ServerStreamingMethod(UnaryMethod):
                     await self._drained
 
     def done(self, found: Any) -> None:
-        """That was all."""
+        """End the call after the last response."""
         self.call.finish()
 
     # --- IPushProducer --------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        """The client takes no more for now."""
+        """Suspend the generator, because the client is not keeping up."""
         self._blocked = True
 
     def resumeProducing(self) -> None:
-        """It does."""
+        """Resume the generator."""
         self._blocked = False
         drained, self._drained = self._drained, None
         if drained is not None and not drained.called:
@@ -188,7 +183,10 @@ class ServerStreamingMethod(UnaryMethod):
 
 
 class BidiStreamingMethod(MessageReceiver):
-    """See the module."""
+    """A method that answers each message synchronously with ``function(request, message)``.
+
+    All messages must arrive within ``BODY_S``.
+    """
 
     __slots__ = ("_function",)
 
@@ -197,14 +195,14 @@ class BidiStreamingMethod(MessageReceiver):
         self._function = function
 
     def message(self, data: bytes) -> None:
-        """Answer it."""
+        """Send the response to one message."""
         try:
             self.call.write(framed(self._function(self.call.request, data)))
-        except Exception:  # noqa: BLE001 - as above
+        except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
 
     def readConnectionLost(self) -> None:
-        """It was the last one."""
+        """End the call after the client's last message."""
         self.call.finish()
 
 

@@ -1,4 +1,4 @@
-"""How a call ends: gRPC's status codes, and the trailers that say them.
+"""gRPC status codes, and the trailers that report them.
 
 Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md, "Responses".
 """
@@ -28,7 +28,7 @@ UNAUTHENTICATED: Final = 16
 Trailers = list[tuple[bytes, bytes]]
 
 SENTENCE_BYTES_MAX: Final = 2048
-"""Of a sentence in a trailer: clients take heads of 8 KiB."""
+"""The maximum size of a status message. Clients accept only 8 KiB of headers."""
 
 OF_HTTP: Final[dict[int, int]] = {
     HTTPStatus.BAD_REQUEST: INVALID_ARGUMENT, HTTPStatus.UNPROCESSABLE_ENTITY: INVALID_ARGUMENT,
@@ -38,12 +38,13 @@ OF_HTTP: Final[dict[int, int]] = {
     HTTPStatus.BAD_GATEWAY: ABORTED, HTTPStatus.SERVICE_UNAVAILABLE: UNAVAILABLE,
     HTTPStatus.GATEWAY_TIMEOUT: DEADLINE_EXCEEDED,
 }  # fmt: skip
-"""What means the same as a status of the HTTP API. Clients may repeat what is UNAVAILABLE by themselves: it was not
-done."""
+"""The gRPC equivalent of each HTTP API status. Clients may retry UNAVAILABLE automatically, so it must mean that the
+operation was not performed.
+"""
 
 
 class GrpcError(Exception):
-    """A call ends with an error."""
+    """Raised to end a call with an error status and message."""
 
     def __init__(self, code: int, sentence: str, trailers: Trailers | None = None) -> None:
         super().__init__(sentence)
@@ -53,7 +54,7 @@ class GrpcError(Exception):
 
 
 def trailers(code: int, sentence: str = "", more: Trailers | None = None) -> Trailers:
-    """What ends a call."""
+    """Build the trailers that end a call."""
     found = [(b"grpc-status", b"%d" % code)]
     if sentence:
         found.append((b"grpc-message", escaped(sentence)))
@@ -61,11 +62,11 @@ def trailers(code: int, sentence: str = "", more: Trailers | None = None) -> Tra
 
 
 def escaped(sentence: str) -> bytes:
-    """Text as a trailer may have it: printable ASCII, all else as ``%XX``."""
+    """Percent-encode a status message, and truncate it to ``SENTENCE_BYTES_MAX``."""
     data = quote(sentence, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~", errors="replace").encode()
     if len(data) <= SENTENCE_BYTES_MAX:
         return data
-    # Not in the middle of an escape.
+    # Do not cut inside an escape sequence.
     cut = data[:SENTENCE_BYTES_MAX]
     at = cut.rfind(b"%", SENTENCE_BYTES_MAX - 2)
     return cut if at < 0 else cut[:at]

@@ -112,7 +112,7 @@ class Reader:
         try:
             return self.data(size).decode()
         except UnicodeDecodeError:
-            raise RemoteProtocolError("a text of a packet is not UTF-8") from None
+            raise RemoteProtocolError("a string in a packet is not valid UTF-8") from None
 
     def properties(self) -> Properties:
         """Read a list of properties."""

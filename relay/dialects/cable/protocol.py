@@ -51,11 +51,9 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         """The session's user, and the cached properties of a message addressed to that user."""
 
     def size_of(self, data: bytes, at: int) -> int:
-        """As ``LengthPrefixedProtocol``."""
         return packets.size_of(data, at)
 
     def take(self, frame: bytes) -> Iterable[Message]:
-        """As ``LengthPrefixedProtocol``."""
         # Fast path: from one user to another.
         plain = packets.to_user(frame) if self._greeted else None
         if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
@@ -83,7 +81,6 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         if message.kind == kinds.PUSH and message.fields is None:

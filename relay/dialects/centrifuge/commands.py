@@ -176,7 +176,7 @@ def checked(command: Command, empty: bool) -> tuple[int, object]:
     """Return a command's ID and request. Raises ``CentrifugeProtocolError`` if it is incomplete but not ``empty``."""
     request = command.request()
     if request is None and not empty:
-        raise CentrifugeProtocolError(BAD_COMMAND, f"a command that is none of {', '.join(REQUESTS)}")
+        raise CentrifugeProtocolError(BAD_COMMAND, f"a command must be one of {', '.join(REQUESTS)}")
     if request is not None and not command.id and type(request) is not Send:
         raise CentrifugeProtocolError(BAD_COMMAND, "a command without id")
     return command.id, request

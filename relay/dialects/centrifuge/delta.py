@@ -2,7 +2,7 @@ r"""Computes deltas between consecutive payloads in the Fossil format.
 
 The format is described at https://fossil-scm.org/home/doc/trunk/www/delta_format.wiki. For example::
 
-    19\\n                the size of the new payload; numbers are in base 64, most significant digit first
+    19\n                the size of the new payload; numbers are in base 64, most significant digit first
     C@0,                copy 12 bytes from the start of the old payload
     3:new               insert 3 bytes
     4@F,                copy 4 bytes from offset 15

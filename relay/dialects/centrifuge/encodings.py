@@ -58,7 +58,6 @@ class JsonEncoding:
     read = staticmethod(commands.read)
 
     def write(self, said: Json) -> bytes:
-        """As ``Encoding``."""
         return msgspec.json.encode(said)
 
     def data(self, message: Message) -> Raw:
@@ -76,7 +75,6 @@ class JsonEncoding:
         return Raw(msgspec.json.encode(payload.decode()))
 
     def codec(self, data: bytes) -> int:
-        """As ``Encoding``."""
         return kinds.JSON if data else kinds.RAW
 
 
@@ -88,11 +86,9 @@ class ProtobufEncoding:
     write = staticmethod(protobuf.write)
 
     def data(self, message: Message) -> Raw:
-        """As ``Encoding``."""
         return Raw(message.body)
 
     def chained(self, payload: bytes) -> Raw:
-        """As ``Encoding``."""
         return Raw(payload)
 
     def codec(self, data: bytes) -> int:

@@ -65,7 +65,7 @@ def test_of(tree: Filter, nodes_max: int) -> Test:
             f"the filter has {count} nodes; at most {nodes_max} are allowed (centrifuge.filter_nodes_max)"
         )
     if letters > LETTERS_MAX:
-        raise LimitExceeded(f"the texts of the filter have {letters} letters; at most {LETTERS_MAX} are allowed")
+        raise LimitExceeded(f"the filter's strings have {letters} characters; at most {LETTERS_MAX} are allowed")
     return _test(tree)
 
 

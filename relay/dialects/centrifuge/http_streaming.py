@@ -125,7 +125,7 @@ class Unidirectional(CentrifugeJson):
         try:
             if self.state != WAITING:
                 raise CentrifugeProtocolError(
-                    BAD_COMMAND, "this transport has one way: publish and call by the HTTP API"
+                    BAD_COMMAND, "this transport is receive-only; use the HTTP API to publish and call"
                 )
             try:
                 request = _connect(data if data.strip() else b"{}")

@@ -179,7 +179,7 @@ def _value(value: int | bytes, kind: str) -> Any:
         try:
             return data.decode()
         except UnicodeDecodeError:
-            raise CentrifugeProtocolError(BAD_COMMAND, "a text that is not UTF-8") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, "a string is not valid UTF-8") from None
     return _message(data, kind)
 
 

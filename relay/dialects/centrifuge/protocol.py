@@ -92,7 +92,7 @@ class CentrifugeProtocol(DialectProtocol):
                 if request is None:
                     yield Message(kinds.PONG)
                 elif (self.state == WAITING) != (type(request) is c.Connect):
-                    raise CentrifugeProtocolError(BAD_COMMAND, "connect comes first, and once")
+                    raise CentrifugeProtocolError(BAD_COMMAND, "connect must be the first command, and sent only once")
                 elif type(request) is c.Connect:
                     yield from self._connect(id_, request)
                 elif type(request) is c.Send:
@@ -133,7 +133,6 @@ class CentrifugeProtocol(DialectProtocol):
     # --- to the client --------------------------------------------------------------------------------------------
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``DialectProtocol``."""
         assert isinstance(shared, EncodedPush)
         message = shared.message
         kind = message.kind
@@ -287,23 +286,19 @@ class CentrifugeProtocol(DialectProtocol):
         self.line.overflow()
 
     def joined(self, name: str) -> None:
-        """As ``DialectProtocol``."""
         if not names.is_pattern(name) and name not in self._requests.channels:
             self._requests.channels[name] = Subscription(live=True)
             self._say(push(channel_of(name), "subscribe", {}))
 
     def parted(self, name: str) -> None:
-        """As ``DialectProtocol``."""
         if self._requests.drop(name):
             said = {"code": codes.BY_THE_SERVER, "reason": "unsubscribed by the server"}
             self._say(push(channel_of(name), "unsubscribe", said))
 
     def dismiss(self, code: int) -> None:
-        """As ``DialectProtocol``."""
         self._close = code
 
     def close_code(self, reason: int) -> int:
-        """As ``DialectProtocol``."""
         if isinstance(self.failed, CentrifugeProtocolError):
             return self.failed.close
         return self._close or codes.CLOSES[reason]

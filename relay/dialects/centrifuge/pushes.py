@@ -60,7 +60,6 @@ class EncodedPush(SharedEncoding):
         self.data = b"" if said is None else self.form.write(self.wrapped(said))
 
     def frame(self, number: int) -> bytes:
-        """As ``SharedEncoding``."""
         return self.data
 
     def after(self, base: bytes | None) -> bytes:

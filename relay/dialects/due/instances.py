@@ -92,13 +92,13 @@ class RouteTable:
         for each in serving:
             if bound.get(each.alias) == each.id:
                 return each
-        raise NoProvider(f"user {uid} is bound to no node that has the stateful route {number}")
+        raise NoProvider(f"user {uid} is not bound to a node that serves stateful route {number}")
 
     def _next(self, number: int, serving: list[Instance]) -> Instance:
         """Pick a node by weighted round robin among the working ones, falling back to the busy ones."""
         able = [each for each in serving if each.state == "work"] or [each for each in serving if each.state == "busy"]
         if not able:
-            raise NoProvider(f"no node with route {number} is at work")
+            raise NoProvider(f"no node that serves route {number} is available")
         credit = self._credit
         for each in able:
             credit[number, each.id] = credit.get((number, each.id), 0) + max(each.weight, 1)

@@ -38,7 +38,6 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         return (hello(Login(client=self.name, silence_s=self._options.heartbeat_s * SILENT_INTERVALS_MAX)),)
 
     def size_of(self, data: bytes, at: int) -> int:
-        """As ``LengthPrefixedProtocol``."""
         if len(data) < at + SIZE_BYTES:
             return 0
         size: int = self.form.size.unpack_from(data, at)[0]
@@ -60,14 +59,13 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         fields = None
         if head[2] in form.stateful:
             if self.identity is None or not self.identity.user:
-                self.setting.warn("due unbound", f"due: {name} is stateful, and the session is bound to no user")
+                self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
                 return NOTHING
             fields = {kinds.ORDERING_KEY: self.identity.user}
         seq = self.ask((head[2], head[3] if form.has_seq else 0)) if kind == kinds.PULL else 0
         return (Message(kind, name, frame[form.head.size :], form.codec, 0, seq, fields),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         message, form = shared.message, self.form
         if message.kind == kinds.REPLY:
             place = self.answered(message)
@@ -86,7 +84,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
             place = self.answered(message)
             self.unheard(message, f"{message.name if place is None else form.meaning(place[0])[1]} is not answered")
         elif message.kind == kinds.PULL:
-            self.refuse(message, Unsupported("clients of due answer no calls"))
+            self.refuse(message, Unsupported("due clients cannot answer calls"))
 
     def _tick(self) -> None:
         self._beat()

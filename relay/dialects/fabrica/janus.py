@@ -53,7 +53,6 @@ class JanusProtocol(PackProtocol):
         self._index = FIRST_INDEX
 
     def take(self, frame: bytes) -> Iterable[Message]:
-        """As ``Framed``."""
         pack = frame[LENGTH_BYTES:]
         if not self._answer:
             return (self._handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
@@ -61,7 +60,7 @@ class JanusProtocol(PackProtocol):
             raise RemoteProtocolError("a pack arrived before the handshake was answered")
         plain = pack if self._cipher is None else unsealed(self._cipher, pack)
         if plain is None:
-            raise RemoteProtocolError("a pack is not sealed by the key of the handshake")
+            raise RemoteProtocolError("a pack is not encrypted with the handshake's key")
         packet = packets.from_protobuf(plain, self.unpacked_max(pack))
         if self._cipher is not None and packet.index != self._index:
             raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._index}")
@@ -71,7 +70,6 @@ class JanusProtocol(PackProtocol):
         return (self.call(packet),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         message = shared.message
         if message.kind == kinds.WELCOME:
             self._welcomed = True
@@ -85,7 +83,6 @@ class JanusProtocol(PackProtocol):
             super().send(shared, key, flags)
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        """As ``PackProtocol``."""
         packet = self.packet_of(message, asked)
         return b"" if packet is None else self._sealed(packet)
 

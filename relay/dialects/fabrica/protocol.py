@@ -43,7 +43,6 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         self.options = options
 
     def size_of(self, data: bytes, at: int) -> int:
-        """As ``LengthPrefixedProtocol``."""
         if len(data) < at + LENGTH_BYTES:
             return 0
         length = int.from_bytes(data[at : at + LENGTH_BYTES])
@@ -55,7 +54,6 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         return LENGTH_BYTES + length
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         message = shared.message
         if message.kind in TOLD:
             self.write(self.pack_of(message, None), key, flags)
@@ -64,7 +62,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
             if asked is not None:
                 self.write(self.pack_of(message, asked))
         elif message.kind == kinds.PULL:
-            self.refuse(message, Unsupported(f"clients of {self.name} answer no calls"))
+            self.refuse(message, Unsupported(f"{self.name} clients cannot answer calls"))
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
         """Encode ``message``, which answers the request ``asked`` if given. Return b"" to send nothing."""
@@ -89,7 +87,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
     def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
         """Send a pack, unless it is empty or so large that the client would close the connection."""
         if len(pack) > self.options.pack_bytes_max:
-            sentence = f"a pack of {len(pack)} bytes is not sent; clients take {self.options.pack_bytes_max}"
+            sentence = f"a pack of {len(pack)} bytes was dropped; clients accept at most {self.options.pack_bytes_max}"
             self.setting.warn(f"{self.name} large", f"{self.name}: {sentence} ({self.name}.pack_bytes_max)")
         elif pack:
             self.line.write(len(pack).to_bytes(LENGTH_BYTES), pack, key, flags)
@@ -111,7 +109,6 @@ class FabricaProtocol(PackProtocol):
         return (hello(Login(client=self.name, silence_s=self.options.idle_timeout_s)),)
 
     def take(self, frame: bytes) -> Iterable[Message]:
-        """As ``LengthPrefixedProtocol``."""
         if self._seq and not self._admitted:
             raise RemoteProtocolError("a pack arrived before the first one was answered")
         if not self._raw:
@@ -133,7 +130,6 @@ class FabricaProtocol(PackProtocol):
             super().send(shared, key, flags)
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        """As ``PackProtocol``."""
         if self._raw:
             return message.body
         packet = self.packet_of(message, asked)

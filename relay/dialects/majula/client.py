@@ -85,12 +85,10 @@ class MajulaClientProtocol(DialectProtocol):
         self._calls: dict[int, _Call] = {}
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """As ``DialectProtocol``."""
         self._turns = turns
         return (hello(Login(user=self._client, device=DEVICE, token=self._token, client=DEVICE)),)
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """As ``DialectProtocol``."""
         try:
             package = msgspec.json.decode(data, type=Package)
             packages.shallow([package.args, package.result])
@@ -104,7 +102,6 @@ class MajulaClientProtocol(DialectProtocol):
             return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``DialectProtocol``."""
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         if message.kind == kinds.EVENT:
@@ -195,7 +192,7 @@ class MajulaClientProtocol(DialectProtocol):
         args = packages.object_in(pull.body or b"{}")
         if args is None:
             fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code, kinds.OUTCOME: "not_done"}
-            sentence = b"a client of Majula takes a JSON object as arguments"
+            sentence = b"a Majula client requires a JSON object as arguments"
             self._turns.tell(Message(kinds.ERROR, "", sentence, kinds.TEXT, 0, pull.seq, fields))
             return
         provider, function = names.service_of(pull.name) or ("", "")

@@ -83,7 +83,7 @@ def read(data: bytes) -> Frame:
             found = msgspec.json.decode(data, type=dict)
             return msgspec.convert({_KEYS.get(k.lower(), k): v for k, v in found.items() if v is not None}, Frame)
     except UNREADABLE as error:
-        raise RemoteProtocolError(f"not a message of Majula: {error}") from None
+        raise RemoteProtocolError(f"invalid Majula message: {error}") from None
 
 
 def write(frame: Frame, fragment_bytes: int) -> bytes:

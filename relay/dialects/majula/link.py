@@ -28,7 +28,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.config.majula import Majula
 
-NO_TOKEN: Final = "this node takes no links of Majula: majula.token is not set"
+NO_TOKEN: Final = "this node does not accept Majula links: majula.token is not set"
 
 
 class LinkHost(Protocol):
@@ -100,7 +100,6 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         return super().opened(turns)
 
     def size_of(self, data: bytes, at: int) -> int:
-        """As ``LengthPrefixedProtocol``."""
         if data[at] not in (LAST, MORE):
             raise RemoteProtocolError(f"a fragment of type {data[at]}; Majula has {LAST} and {MORE}")
         if len(data) < at + HEAD_BYTES:
@@ -115,7 +114,6 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         return HEAD_BYTES + size
 
     def take(self, fragment: bytes) -> Iterable[Message]:
-        """As ``LengthPrefixedProtocol``."""
         network = self._network
         if network is None:
             raise RemoteProtocolError(NO_TOKEN)
@@ -152,7 +150,6 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
             self.closed()
 
     def closed(self) -> None:
-        """As ``Machine``."""
         if self._admitted and self._network is not None:
             self._admitted = False
             self._network.lost(self)

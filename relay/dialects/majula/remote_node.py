@@ -128,7 +128,6 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             self.turns.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="the Majula network")))
 
     def closed(self) -> None:
-        """As ``Machine``."""
         self.ended = True
 
     def hear(self, frame: Frame) -> None:
@@ -159,7 +158,6 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self._change(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         message = shared.message
         try:
             if message.kind in ANSWERS:
@@ -307,7 +305,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         """
         limit = self.setting.limits.frame_bytes_max
         if len(msgspec.json.encode(frame.data)) + ENVELOPE_BYTES > limit:
-            raise errors.BadBody(f"as a message of Majula it has more than {limit} bytes (limits.frame_bytes_max)")
+            raise errors.BadBody(f"the encoded Majula message exceeds {limit} bytes (limits.frame_bytes_max)")
         return self._network.send(self.node, frame)
 
 

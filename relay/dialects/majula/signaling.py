@@ -110,12 +110,10 @@ class Signaling(DialectProtocol):
         """Maps the seq of each invitation to the requester's key and the call ID."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """As ``DialectProtocol``."""
         self._turns = turns
         return NOTHING
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """As ``DialectProtocol``."""
         try:
             return self._take(msgspec.json.decode(data, type=_Frame))
         except UNREADABLE as error:
@@ -126,7 +124,6 @@ class Signaling(DialectProtocol):
         return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``DialectProtocol``."""
         message = shared.message
         if message.kind in ANSWERS:
             self._answered(message)
@@ -149,12 +146,10 @@ class Signaling(DialectProtocol):
             self._write("register_response", SERVER, {"status": "error", "error": str(self.refused)})
 
     def ponged(self) -> None:
-        """As ``DialectProtocol``."""
         if self._welcomed and self._me is not None:
             self._seen(self.identity.realm, self._me.node_id, self._me.name)
 
     def closed(self) -> None:
-        """As ``DialectProtocol``."""
         self.ponged()
 
     # --- from the node ----------------------------------------------------------------------------------------------
@@ -177,7 +172,7 @@ class Signaling(DialectProtocol):
     def _register(self, said: _Register) -> Message:
         if self._me is not None:
             if said.node_id != self._me.node_id:
-                raise errors.Conflict(f"this connection is that of node {self._me.node_id}")
+                raise errors.Conflict(f"this connection is already registered as node {self._me.node_id}")
             return Message(kinds.PING, seq=REGISTERED)
         check_id(said.node_id, "node_id")
         self.identity, token = self._admit(said.node_id)
@@ -218,7 +213,7 @@ class Signaling(DialectProtocol):
         except (errors.BadBody, msgspec.ValidationError):
             info = None
         if info is None:
-            sentence = f"a node of Majula takes calls of $direct.call with the way {WAY} and an invoke_id only"
+            sentence = f"a Majula node accepts only $direct.call with the way {WAY} and an invoke_id"
             fields = {kinds.ERROR_CODE: errors.NoProvider.code, kinds.OUTCOME: "not_done"}
             self._turns.tell(Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, pull.seq, fields))
             return
@@ -269,7 +264,7 @@ class Signaling(DialectProtocol):
             self._watching = False
             for key, asked in list(self._asked.items()):
                 if asked.call and not 0 <= self.setting.wall() - asked.accepted_s < wait_s:
-                    self._give_up(key, "the target node has named no address in time (timing.handshake_timeout_s)")
+                    self._give_up(key, "the target node did not send an address in time (timing.handshake_timeout_s)")
             self._watch()
 
         if not self._watching and any(each.call for each in self._asked.values()):

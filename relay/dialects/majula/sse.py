@@ -58,7 +58,6 @@ class MajulaSseProtocol(HttpStreamProtocol):
             yield Message(kinds.SUBSCRIBE, names.channel_of(self._topic), seq=1)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         if message.kind == kinds.EVENT:

@@ -1,16 +1,19 @@
-"""MQTT 3.1.1 and 5 (https://mqtt.org), as its devices and libraries speak it.
+"""The server side of MQTT 3.1.1 and 5 (https://mqtt.org).
 
-machine        one client's connection: CONNECT, then each packet to the part that it is for
-hello          CONNECT as a login, and the answer
-inbound        messages from the client, and their acknowledgements
-outbound       messages to it, and what it acknowledges
-requests       subscribe and unsubscribe
-subscriptions  which of them a topic belongs to
-kept           what of all this outlives a connection
-payload        a publication as a message of relay, and back
-topics         topics and filters as names and patterns, and back
-packets        what clients send, as types
-frames, wire   bytes: packets, texts, numbers, properties
-codes          reason codes
-scram          a login without a password on the wire
+    protocol       the state machine of one connection
+    connect        CONNECT and CONNACK
+    inbound        publications from the client, and their acknowledgements
+    outbound       publications to the client, and its acknowledgements
+    requests       SUBSCRIBE, UNSUBSCRIBE and token refresh
+    subscriptions  matching topics against a client's subscriptions
+    calls          MQTT 5 request/response as procedure calls
+    session_state  the state that survives a reconnect
+    payload        conversion between publications and relay messages
+    topics         conversion between topics and relay names
+    packets        packet types and their decoder
+    framing        splitting the stream into packets
+    codec          integers, strings and properties
+    codes          reason codes
+    scram          SCRAM-SHA-256 authentication
+    peek           inspecting CONNECT before the connection is served
 """

@@ -1,9 +1,9 @@
-"""Calls of procedures by clients of MQTT 5: request and response (section 4.10), with a procedure as the responder.
+"""Lets MQTT 5 clients call procedures through the request/response pattern (section 4.10).
 
-    PUBLISH com/sum, response topic me/answers, correlation 7  ─▶  pull com.sum
-    PUBLISH me/answers, correlation 7                          ◀─  reply or error, to this client alone
+    PUBLISH com/sum, response topic me/answers, correlation 7  ─▶  call com.sum
+    PUBLISH me/answers, correlation 7                          ◀─  reply or error, sent only to this client
 
-A result is sent once, with QoS 0: a client that has lost its connection meanwhile asks again.
+A result is sent once, with QoS 0. A client that loses its connection in the meantime must call again.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ if TYPE_CHECKING:
     from relay.dialects.mqtt.codec import Properties
 
 ERROR: Final = "error"
-"""The user property that names what went wrong; the payload is the text for it."""
+"""The user property that names the error. The payload then holds the error message."""
 
 
 class RequestResponse:
-    """One connection's. ``patterns``: the names that are procedures."""
+    """Tracks one connection's calls. ``patterns`` selects the names that are treated as procedures."""
 
     __slots__ = ("_patterns", "_under_way")
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self._patterns = tuple(patterns)
         self._under_way: dict[int, tuple[str, str]] = {}
-        """By the request to the core, which bounds them: the channel for the answer, and the correlation."""
+        """The response channel and correlation data of each call, by sequence number. The core limits their number."""
 
     def __bool__(self) -> bool:
         return bool(self._under_way)
 
     def wanted(self, name: str, properties: Properties) -> bool:
-        """Whether a publication to ``name`` is a call."""
+        """Return whether a publication to ``name`` is a call."""
         return wire.RESPONSE_TOPIC in properties and any(names.matches(each, name) for each in self._patterns)
 
     def ask(self, seq: int, name: str, payload: bytes, codec: int, properties: Properties) -> Message:
-        """What the core is asked for. Raises ``BadName`` or ``Denied`` for a response topic that cannot be one."""
+        """Record a call and build its message. Raises ``BadName`` or ``Denied`` for an invalid response topic."""
         fields = fields_of(properties) or {}
         answers = name_of(properties[wire.RESPONSE_TOPIC])
         self._under_way[seq] = answers, fields[kinds.METADATA].get(CORRELATION, "")
@@ -53,7 +53,7 @@ class RequestResponse:
         return Message(kinds.PULL, name, payload, codec, 0, seq, fields)
 
     def answered(self, reply: Message) -> Message | None:
-        """The publication that the client gets for ``reply``; None: it answers no call."""
+        """Convert ``reply`` to a publication on the response topic. Return None if it matches no call."""
         asked = self._under_way.get(reply.seq)
         if asked is None:
             return None

@@ -1,8 +1,12 @@
-"""The bytes of MQTT: numbers, texts and properties (MQTT 5 sections 1.5 and 2.2.2).
+"""Encodes and decodes MQTT's integers, strings and properties (MQTT 5 sections 1.5 and 2.2.2).
 
-u8, u16, u32   big-endian              length   7 bits a byte, the lowest first, the top bit: more follow
-text           u16 length, UTF-8       binary   u16 length, bytes
-properties     length, then (number, value) each; a further one is a line in ``PROPERTIES``
+    u8, u16, u32  big-endian
+    length        a variable byte integer: 7 bits per byte, lowest first; the top bit means that more follow
+    text          u16 length, UTF-8
+    binary        u16 length, bytes
+    properties    length, then (identifier, value) pairs
+
+To support another property, add it to ``PROPERTIES``.
 """
 
 from __future__ import annotations
@@ -39,13 +43,12 @@ PAIR: Final = 0x26
 PACKET_MAX: Final = 0x27
 
 Properties = dict[int, Any]
-"""By number. Any: the number decides; PAIR has a list of pairs."""
+"""Property values by identifier, which determines their type. ``PAIR`` (user properties) holds a list of pairs."""
 NONE: Final[Properties] = {}
 
 
 class Reader:
-    """What is read of ``data`` from ``at`` to ``end``. Every method raises ``MqttProtocolError`` where that is too
-    little."""
+    """Reads fields from ``data[at:end]``. Every method raises ``MqttProtocolError`` for truncated input."""
 
     __slots__ = ("at", "data", "end")
 
@@ -55,7 +58,7 @@ class Reader:
         self.end = len(data) if end is None else end
 
     def take(self, size: int) -> bytes:
-        """So many bytes."""
+        """Read ``size`` bytes."""
         at = self.at
         self.at = at + size
         if self.at > self.end:
@@ -63,11 +66,11 @@ class Reader:
         return self.data[at : self.at]
 
     def number(self, size: int) -> int:
-        """A whole number of so many bytes."""
+        """Read an unsigned integer of ``size`` bytes."""
         return int.from_bytes(self.take(size))
 
     def length(self) -> int:
-        """A length, in its shortest form."""
+        """Read a variable byte integer, which must be in its shortest form."""
         value = 0
         for place in range(4):
             byte = self.take(1)[0]
@@ -79,24 +82,24 @@ class Reader:
         raise MqttProtocolError(MALFORMED, "a length has more than four bytes")
 
     def binary(self) -> bytes:
-        """Bytes with their length."""
+        """Read length-prefixed bytes."""
         return self.take(self.number(2))
 
     def text(self) -> str:
-        """A text with its length."""
+        """Read a length-prefixed string."""
         return text_of(self.binary())
 
     def rest(self) -> bytes:
-        """All that is left."""
+        """Read all remaining bytes."""
         return self.take(self.end - self.at)
 
     def finish(self) -> None:
-        """Nothing may be left."""
+        """Check that no bytes remain."""
         if self.at != self.end:
             raise MqttProtocolError(MALFORMED, f"a packet has {self.end - self.at} bytes after its last field")
 
     def properties(self, where: str) -> Properties:
-        """Those of a packet; ``where``: its letter in ``PROPERTIES``."""
+        """Read a property list. ``where`` is the packet's letter in ``PROPERTIES``."""
         size = self.length()
         if not size:
             return NONE
@@ -122,13 +125,13 @@ class Reader:
 
 
 def text_of(data: bytes) -> str:
-    """``data`` as text. Raises ``MqttProtocolError``."""
+    """Decode an MQTT string. Raises ``MqttProtocolError`` for invalid UTF-8 or U+0000."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
-        raise MqttProtocolError(MALFORMED, "a text is not UTF-8") from None
+        raise MqttProtocolError(MALFORMED, "a string is not valid UTF-8") from None
     if "\0" in text:
-        raise MqttProtocolError(MALFORMED, "a text contains U+0000")
+        raise MqttProtocolError(MALFORMED, "a string contains U+0000")
     return text
 
 
@@ -186,22 +189,23 @@ PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {
     # Only a server sends these.
     **dict.fromkeys((ASSIGNED_ID, KEEP_ALIVE, RESPONSES, 28, 36, 37, 40, 41, 42), (Reader.rest, "")),
 }
-"""What clients send: how it is read, and where it may stand: C CONNECT, P PUBLISH, W will, S SUBSCRIBE, U UNSUBSCRIBE,
-A the four acknowledgements, D DISCONNECT, X AUTH."""
+"""The reader for each property, and the packets in which a client may send it: C CONNECT, P PUBLISH, W will, S
+SUBSCRIBE, U UNSUBSCRIBE, A the four acknowledgements, D DISCONNECT, X AUTH.
+"""
 
 # --- writing ------------------------------------------------------------------------------------------------------
 
 SHORT: Final = tuple(bytes((size,)) for size in range(128))
-"""Lengths of one byte."""
+"""Precomputed one-byte lengths."""
 _SIZES: Final = {
     PAYLOAD_FORMAT: 1, EXPIRY: 4, SESSION_EXPIRY: 4, KEEP_ALIVE: 2, PROBLEMS: 1, WILL_DELAY: 4, WANTS_RESPONSES: 1,
     RECEIVE_MAX: 2, ALIAS_MAX: 2, ALIAS: 2, PACKET_MAX: 4,
 }  # fmt: skip
-"""Of the numbers among the properties, in bytes."""
+"""The size in bytes of each integer property."""
 
 
 def length(size: int) -> bytes:
-    """``size`` as a length."""
+    """Encode a variable byte integer."""
     if size < 128:
         return SHORT[size]
     if size < 16_384:
@@ -215,18 +219,18 @@ def length(size: int) -> bytes:
 
 
 def packet(first: int, *parts: bytes) -> bytes:
-    """A whole one."""
+    """Encode a complete packet from its first byte and its body parts."""
     body = b"".join(parts)
     return bytes((first,)) + length(len(body)) + body
 
 
 def binary(data: bytes) -> bytes:
-    """Bytes with their length."""
+    """Encode length-prefixed bytes."""
     return len(data).to_bytes(2) + data
 
 
 def text(value: str) -> bytes:
-    """A text with its length; what is too long for one is cut."""
+    """Encode a length-prefixed string, truncating it if it is too long."""
     data = value.encode()
     if len(data) > TEXT_BYTES_MAX:
         data = data[:TEXT_BYTES_MAX].decode(errors="ignore").encode()
@@ -234,13 +238,13 @@ def text(value: str) -> bytes:
 
 
 def properties(values: Properties) -> bytes:
-    """With their length."""
+    """Encode a property list with its length prefix."""
     inner = entries(values)
     return length(len(inner)) + inner
 
 
 def entries(values: Properties) -> bytes:
-    """Without it."""
+    """Encode a property list without its length prefix."""
     found = []
     for number, value in values.items():
         if number == PAIR:

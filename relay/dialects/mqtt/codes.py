@@ -1,4 +1,4 @@
-"""Reason codes of MQTT 5 (section 2.4), and what they are for relay's errors and close reasons, and in MQTT 3.1.1."""
+"""MQTT 5 reason codes (section 2.4), mapped from relay's errors and close reasons and to MQTT 3.1.1 codes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ OF_ERRORS: Final[dict[int, int]] = {
     errors.Denied.code: DENIED, errors.Expired.code: DENIED, errors.Refused.code: DENIED,
     errors.LimitExceeded.code: QUOTA, errors.Full.code: QUOTA, errors.RateExceeded.code: QUOTA,
 }  # fmt: skip
-"""Of a request that the core refuses; others are ``UNSPECIFIED``."""
+"""The reason code for each error from the core. The default is ``UNSPECIFIED``."""
 
 OF_CLOSES: Final[dict[int, int]] = {
     kinds.NORMAL: GOOD, kinds.DRAIN: STOPPING, kinds.SLOW_CONSUMER: QUOTA, kinds.EXPIRED: DENIED,
@@ -52,10 +52,10 @@ OF_CLOSES: Final[dict[int, int]] = {
     kinds.TOO_LARGE: TOO_LARGE, kinds.RATE: TOO_FAST, kinds.UNAUTHORIZED: DENIED, kinds.REVOKED: DENIED,
     kinds.LIMIT: QUOTA, kinds.UNAVAILABLE: BUSY,
 }  # fmt: skip
-"""Of relay's close reasons, in DISCONNECT; others are ``UNSPECIFIED``."""
+"""The DISCONNECT reason code for each of relay's close reasons. The default is ``UNSPECIFIED``."""
 
 _BEFORE: Final[dict[int, int]] = {STOPPING: UNAVAILABLE, TOO_FAST: CONNECTIONS, BUSY: UNAVAILABLE}
-"""What CONNACK has instead."""
+"""Replacements for reason codes that are not used in CONNACK."""
 
 _OLD: Final[dict[int, int]] = {
     LEVEL: 1, CLIENT_ID: 2, UNAVAILABLE: 3, QUOTA: 3, CONNECTIONS: 3, UNSPECIFIED: 3, BAD_LOGIN: 4, DENIED: 5,
@@ -63,7 +63,7 @@ _OLD: Final[dict[int, int]] = {
 
 
 class MqttProtocolError(errors.RemoteProtocolError):
-    """The client broke the rules; ``reason`` is the code for it, None: it hears nothing."""
+    """A protocol violation. ``reason`` is the reason code to send, or None to close without a response."""
 
     def __init__(self, reason: int | None, text: str) -> None:
         super().__init__(text)
@@ -71,10 +71,10 @@ class MqttProtocolError(errors.RemoteProtocolError):
 
 
 def refusal(reason: int) -> int:
-    """``reason`` as CONNACK has it."""
+    """Convert a reason code to one that is valid in CONNACK."""
     return _BEFORE.get(reason, reason)
 
 
 def old_refusal(reason: int) -> int | None:
-    """The return code of MQTT 3.1.1 for a refused CONNECT; None: it has none, the connection just closes."""
+    """Return the MQTT 3.1.1 return code for a rejected CONNECT, or None to close without a CONNACK."""
     return _OLD.get(refusal(reason))

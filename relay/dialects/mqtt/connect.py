@@ -1,4 +1,4 @@
-"""CONNECT as relay's login, and the answer to it."""
+"""Converts an MQTT CONNECT packet to a relay login, and builds the CONNACK."""
 
 from __future__ import annotations
 
@@ -24,16 +24,22 @@ if TYPE_CHECKING:
 
 ID_BYTES: Final = 12
 PATIENCE: Final = 1.5
-"""Keep alives of silence after which a client is lost (MQTT 5 section 3.1.2.10)."""
+"""A client times out after this many keep-alive intervals without a packet (MQTT 5 section 3.1.2.10)."""
 FOR_EVER: Final = 0xFFFF_FFFF
 TOKEN: Final = "relay-token"
-"""The method of clients that renew their JSON Web Token without a new connection."""
+"""The authentication method that lets a client refresh its JSON Web Token without reconnecting."""
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 class ConnectResult:
-    """What a client's CONNECT comes to. ``session_s``: how long its session waits for it; ``assigned``: the client id
-    that relay has made for it, '' for none. Raises ``MqttProtocolError``."""
+    """The connection parameters negotiated from a CONNECT packet.
+
+    The constructor raises ``MqttProtocolError`` for an invalid client ID or an unknown authentication method.
+
+    Attributes:
+        session_s: The granted session expiry interval.
+        assigned: The client ID that relay assigned, or "" if the client supplied its own.
+    """
 
     __slots__ = ("_options", "assigned", "connect", "keep_alive_s", "method", "question", "session_s")
 
@@ -64,11 +70,11 @@ class ConnectResult:
             self.keep_alive_s = longest
 
     def capped(self, wanted: int) -> float:
-        """A session expiry as it is granted, in seconds."""
+        """Limit a requested session expiry interval to the configured maximum, in seconds."""
         return min(math.inf if wanted == FOR_EVER else wanted, self._options.session_s_max)
 
     def login(self) -> Login:
-        """For the core. A password that looks like a JSON Web Token is one, whatever user stands beside it."""
+        """Build the login. A password that looks like a JSON Web Token is used as one, whatever the user name."""
         connect = self.connect
         user, info = connect.user, None
         password = text_or_none(connect.password or b"")
@@ -91,7 +97,12 @@ class ConnectResult:
         )
 
     def accepted(self, present: bool, packet_bytes_max: int, answers: str) -> bytes:
-        """CONNACK; ``present``: the session was there before. ``answers``: as ``Kept`` has it."""
+        """Encode a successful CONNACK.
+
+        Args:
+            present: The Session Present flag.
+            answers: The prefix of the client's response topics (``MqttSessionState.answers``).
+        """
         if self.connect.level != V5:
             return bytes((CONNACK, 2, present, 0))
         options = self._options
@@ -115,7 +126,7 @@ class ConnectResult:
 
 
 class PreConnackBuffer:
-    """A ``Line`` until CONNACK, which has to be the first packet: what is written waits for it."""
+    """A ``DialectOutput`` that buffers writes until CONNACK, which must be the first packet, has been sent."""
 
     gate: Any = None
     session: Any = None
@@ -124,25 +135,25 @@ class PreConnackBuffer:
         self.frames: list[bytes] = []
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        """Keep it."""
+        """Buffer a packet."""
         self.frames.append(head + body)
 
     def ping(self) -> None:
-        """Nobody is there yet."""
+        """Do nothing, because the client is not connected yet."""
 
     def changed(self) -> None:
-        """Nothing is stored yet."""
+        """Do nothing, because no state is stored yet."""
 
     def answered(self, answer: object) -> bool:
-        """It is the connection's own line that asks."""
+        """Return False. Challenges go through the connection's real output."""
         return False
 
     def overflow(self) -> None:
-        """What may come before CONNACK is bounded by what is read."""
+        """Do nothing. Output before CONNACK is bounded by the amount of input read."""
 
 
 def text_or_none(data: bytes) -> str:
-    """``data`` as text; what is none proves nothing."""
+    """Decode a credential. If it is not UTF-8, return a placeholder that never authenticates."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -150,7 +161,7 @@ def text_or_none(data: bytes) -> str:
 
 
 def will_of(will: Will, guess: bool) -> tuple[float, Message]:
-    """What is published for a client that is lost, and how long after. Raises ``BadName`` or ``Denied``."""
+    """Convert a will to its delay in seconds and its message. Raises ``BadName`` or ``Denied`` for a bad topic."""
     properties = will.properties
     flags = (kinds.RETAINED if will.retain else 0) | (0 if will.qos else kinds.UNRELIABLE)
     fields = fields_of(properties) if properties else None

@@ -1,4 +1,4 @@
-"""Packets out of a stream that comes in any pieces."""
+"""Splits a byte stream into MQTT packets."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from relay.dialects.mqtt.codes import MALFORMED, TOO_LARGE, MqttProtocolError
 
 
 class PacketFramer:
-    """``feed`` what comes, then ask ``next`` until it gives nothing more; what it gives is in ``data``.
+    """An incremental packet splitter.
 
-    What belongs to a packet that is not complete waits as the ``pieces`` that it came in, which are joined once.
+    Call ``feed`` with incoming bytes, then ``next`` until it returns None. The offsets that it returns refer to
+    ``data``. The chunks of an incomplete packet are collected in ``pieces`` and joined only once.
     """
 
     __slots__ = ("_at", "_missing", "data", "pieces")
@@ -20,7 +21,7 @@ class PacketFramer:
         self._missing = 0
 
     def feed(self, data: bytes) -> None:
-        """More has come."""
+        """Add received bytes."""
         if self.pieces:
             self.pieces.append(data)
             self._missing -= len(data)
@@ -32,8 +33,11 @@ class PacketFramer:
         self._at = 0
 
     def next(self, bytes_max: int) -> tuple[int, int, int] | None:
-        """The first byte of the next packet, and from where to where what is behind its length; None until there is
-        more. Raises ``MqttProtocolError``, for one of more than ``bytes_max`` bytes as soon as its length is known."""
+        """Return the next packet's first byte and the start and end of its body, or None if it is incomplete.
+
+        Raises:
+            MqttProtocolError: The length is malformed or exceeds ``bytes_max``. Raised as soon as it is known.
+        """
         data, at = self.data, self._at
         left = len(data) - at
         if left < 2:
@@ -69,7 +73,7 @@ class PacketFramer:
         return data[at], start, end
 
     def _wait(self, missing: int) -> None:
-        """Nothing can be done before so many bytes more."""
+        """Buffer the incomplete packet until ``missing`` more bytes have arrived."""
         if self._at < len(self.data):
             self.pieces = [self.data[self._at :]]
             self._missing = missing

@@ -1,11 +1,12 @@
-"""Messages from one client, and what it hears of them.
+"""Handles PUBLISH packets from an MQTT client, and acknowledges them.
 
     QoS 0   PUBLISH
-    QoS 1   PUBLISH n ◀  PUBACK n ─▶                           when the core has accepted it: durable channels have it
-    QoS 2   PUBLISH n ◀  PUBREC n ─▶  PUBREL n ◀  PUBCOMP n ─▶   on the disk then
+    QoS 1   PUBLISH n ◀  PUBACK n ─▶
+    QoS 2   PUBLISH n ◀  PUBREC n ─▶  PUBREL n ◀  PUBCOMP n ─▶
 
-A message of QoS 2 goes on at once; of its packet id is kept that it was taken, until PUBREL. Acknowledgements leave in
-the order of their packets.
+A packet is acknowledged once the core has accepted it, which for a durable channel means that it is on disk.
+Acknowledgements are sent in packet order. A QoS 2 message is forwarded immediately, and its packet ID is remembered
+until PUBREL to detect duplicates.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ if TYPE_CHECKING:
     from relay.dialects.mqtt.session_state import MqttSessionState
 
 QUICK_LEVELS: Final = 10
-"""Topics with more levels are looked at each time."""
+"""Topics with more levels are not cached, so they are validated every time."""
 MAYBE_JSON: Final = (b"", b"{", b"[")
-"""How a payload begins that is not just text."""
+"""The first bytes of payloads that cannot be assumed to be plain text."""
 _NAMES: Final[dict[bytes, str]] = {}
-"""Channels by topics that were published to."""
+"""A cache of channel names by recently published topic."""
 
 
 class InboundPublishes:
-    """``reasons``: the client wants texts for what is refused."""
+    """Processes one client's publications. ``reasons`` is True if rejections should include a reason string."""
 
     __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "kept", "level", "line")
 
@@ -51,11 +52,16 @@ class InboundPublishes:
         self.calls = RequestResponse(options.procedures)
         self._aliases: dict[int, str] = {}
         self._asked: dict[int, tuple[int, int, bytes | None]] = {}
-        """By the request to the core, in order: QoS, packet id, and the acknowledgement while others are before it."""
+        """Pending publications in order, by sequence number: the QoS, the packet ID, and the acknowledgement if it is
+        waiting for earlier ones.
+        """
 
     def plain(self, first: int, data: bytes, start: int, end: int) -> Message | None:
-        """What the core is asked for when a PUBLISH with QoS 0 or 1 has only a topic that was published to lately
-        and a payload; None: it is for ``publish``."""
+        """Quickly convert a QoS 0 or 1 PUBLISH that has a cached topic and no properties.
+
+        Returns:
+            The message for the core, or None if the packet must go through ``publish``.
+        """
         if end - start < 3:
             return None
         at = start + 2 + (data[start] << 8 | data[start + 1])
@@ -79,7 +85,10 @@ class InboundPublishes:
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(1, id_) if id_ else 0)
 
     def publish(self, packet: Publish) -> Message | None:
-        """What the core is asked for; None: nothing. Raises ``MqttProtocolError``."""
+        """Convert a PUBLISH to a message for the core, or None if there is nothing to forward.
+
+        Raises ``MqttProtocolError`` for an invalid topic alias.
+        """
         properties = packet.properties
         topic = self._topic(packet) if wire.ALIAS in properties else packet.topic
         qos = packet.qos
@@ -112,7 +121,7 @@ class InboundPublishes:
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(qos, packet.id), fields)
 
     def _call(self, name: str, packet: Publish) -> Message:
-        """A call is acknowledged as soon as it is on its way: what comes of it is in its answer."""
+        """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""
         codec = codec_of(packet.payload, packet.properties, self._options.guess_payload)
         asked = self.calls.ask(self.kept.asked + 1, name, packet.payload, codec, packet.properties)
         self.kept.asked += 1
@@ -121,10 +130,10 @@ class InboundPublishes:
         return asked
 
     def answered(self, reply: Message) -> bool:
-        """The core has accepted or refused one; False: it was not one of these."""
+        """Handle the core's response to a publication. Return False if ``reply`` belongs to another request."""
         seq = reply.seq
         if seq not in self._asked:
-            # Of an earlier connection: the client sends it again, and hears then what became of it.
+            # Sent on an earlier connection. The client will resend it, and is acknowledged then.
             for id_, asked in self.kept.taken.items():
                 if asked == seq:
                     self._took(id_, reply.kind != kinds.ERROR)
@@ -141,13 +150,13 @@ class InboundPublishes:
         return True
 
     def release(self, id_: int) -> None:
-        """PUBREL: the client has PUBREC, so it does not send the message again."""
+        """Handle PUBREL, after which the client will not resend the message."""
         known = self.kept.taken.pop(id_, None) is not None
         self.line.changed()
         self.line.write(_ack(PUBCOMP, id_, GOOD if known or self.level != V5 else NO_SUCH_ID))
 
     def _topic(self, packet: Publish) -> str:
-        """With an alias."""
+        """Resolve or define the packet's topic alias."""
         alias = packet.properties[wire.ALIAS]
         most = self._options.topic_aliases_max
         if alias > most:
@@ -169,16 +178,18 @@ class InboundPublishes:
         return seq
 
     def _again(self, id_: int) -> None:
-        """A message of QoS 2 that was taken before."""
+        """Handle a duplicate of a QoS 2 message."""
         seq = self.kept.taken[id_]
         if not seq:
             self.line.write(_ack(PUBREC, id_, GOOD))
         elif seq not in self._asked:
-            self._asked[seq] = (2, id_, None)  # it came over an earlier connection; the core has not answered yet
+            self._asked[seq] = (2, id_, None)  # Sent on an earlier connection, and still pending in the core.
 
     def _later(self, seq: int) -> None:
-        """Too much came at once. MQTT 3.1.1 has no word for that, and forgets what is acknowledged: its client is sent
-        away, and sends the message again over its next connection."""
+        """Disconnect a rate-limited MQTT 3.1.1 client, so that it resends the message after reconnecting.
+
+        MQTT 3.1.1 cannot signal a rejection, and acknowledging the message would lose it.
+        """
         qos, id_, _ = self._asked.pop(seq)
         if qos == 2:
             self._took(id_, False)
@@ -192,17 +203,17 @@ class InboundPublishes:
             del self.kept.taken[id_]
 
     def _settle(self, seq: int, code: int, text: str = "") -> None:
-        """Acknowledge request ``seq``, when those before it are."""
+        """Acknowledge request ``seq`` as soon as all earlier requests have been acknowledged."""
         qos, id_, _ = self._asked[seq]
         if qos == 2:
             self._took(id_, code < FAILURES_FROM or self.level != V5)
         if self.level != V5:
-            code = GOOD  # it has no words for a refusal, and would send the message for ever
+            code = GOOD  # MQTT 3.1.1 has no rejections, and the client would resend forever.
         ack = _ack(PUBACK if qos == 1 else PUBREC, id_, code, text if self._reasons else "")
         if next(iter(self._asked)) != seq:
             self._asked[seq] = (qos, id_, ack)
             return
-        # Fast path: mostly it is the only one.
+        # Fast path: usually no other acknowledgement is pending.
         del self._asked[seq]
         self.line.write(ack)
         while self._asked:

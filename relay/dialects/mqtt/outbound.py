@@ -1,11 +1,11 @@
-"""Messages to one client, and what it says to them.
+"""Sends PUBLISH packets to an MQTT client, and handles its acknowledgements.
 
-    QoS 0   PUBLISH                                            once, or never
-    QoS 1   PUBLISH n ─▶  PUBACK n ◀                            n is free
-    QoS 2   PUBLISH n ─▶  PUBREC n ◀  PUBREL n ─▶  PUBCOMP n ◀  n is free
+    QoS 0   PUBLISH                                            at most once
+    QoS 1   PUBLISH n ─▶  PUBACK n ◀                            then packet ID n is free
+    QoS 2   PUBLISH n ─▶  PUBREC n ◀  PUBREL n ─▶  PUBCOMP n ◀  then packet ID n is free
 
-A message is sent again only on a further connection: with its number and DUP, or as PUBREL where PUBREC had come. Of
-QoS 1 and 2 no more are under way than the client takes; the others wait for their turn.
+A message is retransmitted only after a reconnect: with the same packet ID and DUP, or as PUBREL if PUBREC had arrived.
+QoS 1 and 2 messages are queued once the client's Receive Maximum is reached.
 """
 
 from __future__ import annotations
@@ -28,13 +28,20 @@ from relay.wire.message import Message, Sender
 HEAD_BYTES_MAX: Final = 5
 PACKET_BYTES_MAX: Final = codec.LENGTH_MAX + HEAD_BYTES_MAX
 QOS: Final = 0x06
-"""Its bits in the first byte of PUBLISH."""
+"""The mask of the QoS bits in the first byte of PUBLISH."""
 
 
 class OutboundPublishes:
-    """``counts``: the session may go on with another connection. ``bytes_max``: the largest packet that the client
-    takes; one that is larger is left out, and counts as delivered. ``welcome``: the core's. ``wall`` gives Unix
-    time in seconds."""
+    """Delivers publications to one client.
+
+    Args:
+        wall: Returns the Unix time in seconds.
+
+    Attributes:
+        counts: Whether the session is resumable, so that every frame must be counted.
+        bytes_max: The client's maximum packet size. Larger packets are dropped and count as delivered.
+        welcome: The welcome from the core.
+    """
 
     __slots__ = ("_wall", "bytes_max", "counts", "kept", "level", "line", "welcome")
 
@@ -50,7 +57,7 @@ class OutboundPublishes:
         self.welcome = Welcome("")
 
     def event(self, parcel: EncodedPublish, key: str | None, flags: int) -> None:
-        """A publication for the client."""
+        """Deliver a publication according to the subscriptions that match it."""
         kept = self.kept
         message = parcel.message
         retain = 0
@@ -68,7 +75,7 @@ class OutboundPublishes:
                     retain = RETAIN
         qos, numbers = (0, b"") if grant is None else (min(grant.qos, parcel.qos), grant.numbers)
         if not qos and self.counts and kept.window.expected:
-            qos = 1  # it was under way when the client unsubscribed, or subscribed with QoS 0
+            qos = 1  # It was in flight when the client unsubscribed or switched to QoS 0.
         elif grant is None:
             kept.window.unnumbered()
             return
@@ -81,27 +88,27 @@ class OutboundPublishes:
                 self.line.overflow()
         elif not self.counts or kept.window.unnumbered():
             if parcel.name and grant is not None and not grant.qos and self._as_others(grant):
-                kept.subscriptions.ready[message.name] = self.level  # the next ones never come here
+                kept.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
             self._plain(parcel, retain, numbers, key, flags)
 
     def result(self, parcel: EncodedPublish) -> None:
-        """The answer to a call of the client, if it listens for it."""
+        """Deliver the result of a call, if the client subscribes to its response topic."""
         grant = self.kept.subscriptions.grant(parcel.message.name)
         if grant is not None:
             self._plain(parcel, 0, grant.numbers, None, 0)
 
     def _is_own(self, sender: Sender) -> bool:
-        """Whether this client sent it, perhaps in an earlier session."""
+        """Return whether this client is the sender, possibly in an earlier session."""
         return sender.session == self.welcome.session or (
             (sender.user, sender.device) == (self.welcome.user, self.welcome.device)
         )
 
     def _as_others(self, grant: DeliveryOptions) -> bool:
-        """Whether nothing of what is sent with ``grant`` is this client's own."""
+        """Return whether messages sent with ``grant`` need no per-client encoding or bookkeeping."""
         return not (self.counts or grant.numbers or grant.others) and self.bytes_max == PACKET_BYTES_MAX
 
     def _plain(self, parcel: EncodedPublish, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
-        """With QoS 0."""
+        """Send with QoS 0."""
         if retain or numbers or parcel.ends_ms:
             left_s = self._left_s(parcel)
             if left_s == 0:
@@ -113,7 +120,7 @@ class OutboundPublishes:
             self.line.write(frame, b"", key, flags)
 
     def _numbered(self, number: int, again: bool, waiting: Waiting) -> None:
-        """With QoS 1 or 2, or what follows of it."""
+        """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
         parcel, first, numbers = waiting
         exact = self.kept.exact
         left_s = self._left_s(parcel) if parcel.ends_ms else None
@@ -121,7 +128,7 @@ class OutboundPublishes:
             if exact.get(number):
                 self.line.write(b"\x62\x02" + number.to_bytes(2))
                 return
-            # As it was, whatever the client has subscribed to since.
+            # Keep the original QoS, even if the subscription has changed since.
             first = first & ~QOS | (0x04 if number in exact else 0x02) | DUP
         elif first & 0x04:
             exact[number] = False
@@ -137,11 +144,11 @@ class OutboundPublishes:
         self.line.write(head, tail)
 
     def _left_s(self, parcel: EncodedPublish) -> int | None:
-        """Until it is over, in whole seconds; 0: it is. None: never."""
+        """Return the whole seconds until the message expires: 0 if it has expired, or None if it never does."""
         return max(0, math.ceil(parcel.ends_ms / 1000 - self._wall())) if parcel.ends_ms else None
 
     def acknowledged(self, kind: int, number: int, code: int = 0) -> None:
-        """The client says PUBACK, PUBREC or PUBCOMP."""
+        """Handle PUBACK, PUBREC or PUBCOMP."""
         self.line.changed()
         if kind == PUBREC and code < FAILURES_FROM:
             if number in self.kept.exact:
@@ -157,7 +164,7 @@ class OutboundPublishes:
             self._numbered(next_number, again, waiting)
 
     def unfinished(self) -> Iterator[Message]:
-        """As ``Machine``. What was begun with QoS 2 stays with this client."""
+        """Yield undelivered shared-subscription messages. A QoS 2 delivery that has begun stays with this client."""
         yield from self.kept.shared.values()
         for parcel, _, _ in self.kept.window.waiting():
             if parcel.message.get(kinds.GROUP) is not None:

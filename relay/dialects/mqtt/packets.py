@@ -1,4 +1,4 @@
-"""What clients send, as types. ``read`` knows the rules that one packet has to keep for itself alone."""
+"""The packets that MQTT clients send, and their decoder, which checks the rules that apply to a single packet."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ RETAIN: Final = 0x01
 V3: Final = 4
 V5: Final = 5
 NAMES: Final = {("MQTT", V3): V3, ("MQTT", V5): V5, ("MQIsdp", 3): V3}
-"""Levels by the protocol's name and number; MQTT 3.1 is taken for 3.1.1, from which it hardly differs."""
+"""The protocol level for each name and version. MQTT 3.1 is treated as 3.1.1, from which it barely differs."""
 
 
 class UnsupportedVersion(MqttProtocolError):
-    """Another version; ``level``: that in which its client understands the refusal."""
+    """The client uses an unsupported MQTT version. ``level`` is the version in which to send the rejection."""
 
     def __init__(self, number: int) -> None:
         super().__init__(LEVEL, f"MQTT with the protocol level {number} is not supported")
@@ -45,7 +45,7 @@ class UnsupportedVersion(MqttProtocolError):
 
 
 class Will(msgspec.Struct, frozen=True):
-    """What the client leaves to be published when it is lost."""
+    """A will message, published if the client disconnects unexpectedly."""
 
     topic: str
     payload: bytes
@@ -55,7 +55,7 @@ class Will(msgspec.Struct, frozen=True):
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """The first packet. ``clean``: no earlier session is wanted."""
+    """A CONNECT packet. ``clean`` is the Clean Start (or Clean Session) flag."""
 
     level: int
     clean: bool
@@ -68,7 +68,7 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Publish(msgspec.Struct, gc=False):
-    """``id`` 0: QoS 0."""
+    """A PUBLISH packet. ``id`` is 0 for QoS 0, and ``again`` is the DUP flag."""
 
     topic: str
     payload: bytes
@@ -88,7 +88,7 @@ class Ack(msgspec.Struct, frozen=True):
 
 
 class SubscriptionRequest(msgspec.Struct, frozen=True):
-    """One filter of a SUBSCRIBE, with its options as they are written."""
+    """One topic filter of a SUBSCRIBE packet, with its options."""
 
     filter: str
     qos: int
@@ -98,7 +98,7 @@ class SubscriptionRequest(msgspec.Struct, frozen=True):
 
 
 class Subscribe(msgspec.Struct, frozen=True):
-    """``number``: the subscription identifier, 0 for none."""
+    """A SUBSCRIBE packet. ``number`` is the subscription identifier, or 0 if there is none."""
 
     id: int
     wishes: list[SubscriptionRequest]
@@ -106,7 +106,7 @@ class Subscribe(msgspec.Struct, frozen=True):
 
 
 class Unsubscribe(msgspec.Struct, frozen=True):
-    """The filters as they were subscribed."""
+    """An UNSUBSCRIBE packet."""
 
     id: int
     filters: list[str]
@@ -117,14 +117,14 @@ class Ping(msgspec.Struct, frozen=True):
 
 
 class Disconnect(msgspec.Struct, frozen=True):
-    """The client leaves."""
+    """A DISCONNECT packet."""
 
     code: int
     properties: Properties
 
 
 class Auth(msgspec.Struct, frozen=True):
-    """A step of an authentication."""
+    """An AUTH packet."""
 
     code: int
     properties: Properties
@@ -134,14 +134,19 @@ Packet = Connect | Publish | Ack | Subscribe | Unsubscribe | Ping | Disconnect |
 
 
 def read(first: int, body: Reader, level: int) -> Packet:
-    """The packet that begins with the byte ``first`` and has ``body``; ``level``: that of the connection, 0 before
-    CONNECT. Raises ``MqttProtocolError``."""
+    """Decode a packet. Raises ``MqttProtocolError`` if it is invalid.
+
+    Args:
+        first: The first byte of the packet.
+        body: The bytes after the length.
+        level: The connection's protocol level, or 0 before CONNECT.
+    """
     if first & 0xF0 == PUBLISH:
         return publish(first, body, level)
     reader = _READERS.get(first)
     if reader is None or (first == AUTH and level != V5):
         raise MqttProtocolError(
-            PROTOCOL if first in _SERVERS else MALFORMED, f"no client's packet begins with {first:#04x}"
+            PROTOCOL if first in _SERVERS else MALFORMED, f"invalid first byte {first:#04x} in a client packet"
         )
     packet = reader(first, body, level)
     body.finish()
@@ -149,7 +154,7 @@ def read(first: int, body: Reader, level: int) -> Packet:
 
 
 def publish(first: int, body: Reader, level: int) -> Publish:
-    """A PUBLISH."""
+    """Decode a PUBLISH packet."""
     qos = first >> 1 & 3
     if qos == 3 or (first & DUP and not qos):
         raise MqttProtocolError(MALFORMED, "PUBLISH with QoS 3, or with QoS 0 and DUP")
@@ -246,7 +251,7 @@ def _auth(first: int, body: Reader, level: int) -> Auth:
 
 
 def _coded(body: Reader, where: str) -> tuple[int, Properties]:
-    """A code, which may be left out with all behind it, and properties, which may be, too."""
+    """Read an optional reason code, followed by optional properties."""
     code = body.number(1) if body.at < body.end else 0
     return code, body.properties(where) if body.at < body.end else NONE
 

@@ -1,16 +1,17 @@
-"""A publication of MQTT as a message of relay, and back.
+"""Converts MQTT publications to relay messages, and back.
 
-======================  ============================================================================================
-MQTT                    relay
-======================  ============================================================================================
-payload                 the body, byte for byte; the codec says what it looks like, see ``codec_of``
-QoS 0, 1, 2             the flag ``unreliable``; nothing; the field ``level`` with 2
-message expiry          ``ttl_ms``
-user properties         metadata. Where names repeat, or are relay's, ``mqtt.user_properties`` has all, as JSON.
-                        ``traceparent`` and ``tracestate`` are the fields of that name, too
-other properties        metadata: ``mqtt.payload_format`` (0, 1), ``mqtt.content_type``, ``mqtt.response_topic``,
-                        ``mqtt.correlation`` (base64)
-======================  ============================================================================================
+    MQTT              relay
+    payload           the body, unchanged; ``codec_of`` chooses the codec
+    QoS 0             the ``unreliable`` flag
+    QoS 1             the default
+    QoS 2             the ``level`` field, set to 2
+    message expiry    ``ttl_ms``
+    user properties   metadata
+    other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.content_type``,
+                      ``mqtt.response_topic`` and ``mqtt.correlation`` (base64)
+
+If user property names repeat or are reserved, ``mqtt.user_properties`` holds the complete list as JSON. The user
+properties ``traceparent`` and ``tracestate`` also set the message fields of the same names.
 """
 
 from __future__ import annotations
@@ -44,13 +45,17 @@ EXPIRY_S_MAX: Final = 0xFFFF_FFFF
 JSON_TYPE: Final = "application/json"
 
 _OF_ONE_CLIENT: Final = frozenset((kinds.GROUP, kinds.KEPT, kinds.ENDS_AT))
-"""Fields of an event that is not written for all in the same way."""
+"""Fields that prevent an event from being encoded once for all clients."""
 _pairs: Final = msgspec.json.Decoder(list[tuple[str, str]]).decode
 
 
 def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
-    """How relay's clients are told to read ``payload``: JSON where the client says so, or with ``guess`` where it says
-    nothing and it is an object or an array; text where it is UTF-8; else bytes."""
+    """Choose the relay codec for a payload.
+
+    Valid JSON gets the JSON codec if its content type says so or, with ``guess``, if it has no content type and is an
+    object or array. Otherwise UTF-8 is text, provided that ``guess`` or the payload format indicator is set. Everything
+    else is raw.
+    """
     if not payload:
         return kinds.RAW
     said = properties.get(codec.CONTENT_TYPE)
@@ -61,7 +66,7 @@ def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
 
 
 def fields_of(properties: Properties) -> Fields | None:
-    """What the core is told of ``properties``."""
+    """Convert MQTT properties to message fields."""
     metadata: dict[str, str] = {}
     pairs = properties.get(PAIR)
     if pairs:
@@ -84,7 +89,7 @@ def fields_of(properties: Properties) -> Fields | None:
 
 
 def properties_of(metadata: dict[str, str]) -> Properties:
-    """Back, without the expiry. What no client of MQTT has written may be wrong: then it is left out."""
+    """Convert metadata to MQTT properties, except for the expiry. Invalid values from other clients are dropped."""
     found: Properties = {}
     form = metadata.get(FORMAT)
     if form in ("0", "1"):
@@ -105,14 +110,13 @@ def properties_of(metadata: dict[str, str]) -> Properties:
 
 
 class EncodedPublish(SharedEncoding):
-    """A message on its way out. The frames that all get, with QoS 0 and nothing of a client's own, are numbered by the
-    level of MQTT."""
+    """An outgoing message. Its shared QoS 0 frames are cached by MQTT protocol level."""
 
     _tail: bytes | None = None
     _properties: bytes | None = None
 
     def __init__(self, message: Message) -> None:
-        # Mostly this is all that is ever looked at.
+        # Do as little as possible: usually nothing else is needed.
         self.message = message
         self.frames = {}
         fields = message.fields
@@ -122,12 +126,12 @@ class EncodedPublish(SharedEncoding):
 
     @property
     def topic(self) -> bytes:
-        """As it is written."""
+        """The encoded topic."""
         return _topic_bytes(self.message.name)
 
     @property
     def qos(self) -> int:
-        """With which it was published."""
+        """The QoS with which the message was published."""
         message = self.message
         if message.flags & kinds.UNRELIABLE:
             return 0
@@ -135,19 +139,22 @@ class EncodedPublish(SharedEncoding):
 
     @property
     def ends_ms(self) -> int:
-        """When it is over, as Unix time; 0: never."""
+        """The expiry as a Unix time in milliseconds, or 0 for never."""
         return int(self.message.get(kinds.ENDS_AT, 0))
 
     def frame(self, number: int) -> bytes:
-        """As ``SharedEncoding``."""
         topic = _topic_bytes(self.message.name)
         tail = self.message.body if number != V5 else self.tail(V5)
         size = len(topic) + len(tail)
         return b"\x30%b%b%b" % (codec.SHORT[size] if size < 128 else codec.length(size), topic, tail)
 
     def tail(self, level: int, numbers: bytes = b"", left_s: int | None = None) -> bytes:
-        """What follows the packet id: properties, with these subscription identifiers, and payload. ``left_s``: until
-        it is over; None: as when it came."""
+        """Encode the properties and payload, which follow the packet ID.
+
+        Args:
+            numbers: The encoded subscription identifiers.
+            left_s: The remaining lifetime, or None to use the original expiry interval.
+        """
         if level != V5:
             return self.message.body
         if left_s is not None:
@@ -165,7 +172,7 @@ class EncodedPublish(SharedEncoding):
         return codec.length(len(properties)) + properties + self.message.body
 
     def _entries(self, left_s: int | None) -> bytes:
-        """The properties that all get."""
+        """Encode the properties that are common to all recipients."""
         fields = self.message.fields
         found = properties_of(fields[kinds.METADATA]) if fields and kinds.METADATA in fields else {}
         if fields and kinds.TRACEPARENT in fields:
@@ -176,7 +183,7 @@ class EncodedPublish(SharedEncoding):
 
 
 def _traced(pairs: list[Any], fields: Fields) -> list[Any]:
-    """User properties with the trace that the message belongs to by now."""
+    """Update user properties with the message's current trace context."""
     both = ((PARENT, kinds.TRACEPARENT), (STATE, kinds.TRACESTATE))
     trace = {name: fields[number] for name, number in both if number in fields}
     known = [(key, trace.pop(key, value)) for key, value in pairs]

@@ -1,4 +1,4 @@
-"""What the first bytes of an MQTT connection say of its session, before anybody serves it."""
+"""Inspects the start of an MQTT connection to see whether it needs a persistent session, before it is served."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from relay.dialects.mqtt.framing import PacketFramer
 from relay.dialects.mqtt.packets import Connect, read
 
 LOOKED_AT_MAX: Final = 65_536
-"""Of a longer CONNECT it is taken for granted."""
+"""A CONNECT that is longer than this is assumed to need a persistent session."""
 
 
 def outlives(data: bytes) -> bool | None:
-    """Whether the session is to outlive its connection, or was there before; None: more has to come."""
+    """Return whether the session resumes an earlier one or outlives its connection, or None if more data is needed."""
     frames = PacketFramer()
     frames.feed(data)
     try:
@@ -25,7 +25,7 @@ def outlives(data: bytes) -> bool | None:
         first, start, end = found
         connect = read(first, Reader(data, start, end), 0)
     except MqttProtocolError:
-        return False  # who serves it says what is wrong
+        return False  # The protocol will report the error when it serves the connection.
     return isinstance(connect, Connect) and (
         not connect.clean or connect.properties.get(codec.SESSION_EXPIRY, 0) > 0
     )

@@ -1,8 +1,9 @@
-"""One MQTT client's connection: CONNECT, then each packet to the part that it is for.
+"""The state machine of an MQTT client connection.
 
-    waiting ──CONNECT──▶ checking ──welcome──▶ open ──DISCONNECT──▶ closed       (closed from anywhere: a broken packet)
+    waiting ──CONNECT──▶ checking ──welcome──▶ open ──DISCONNECT──▶ closed
 
-What the client sends before it has CONNACK is in the same order as what it sends later; the core holds it back.
+An invalid packet closes the connection in any state. Packets that the client sends before it receives CONNACK stay in
+order, because the core buffers them.
 """
 
 from __future__ import annotations
@@ -58,11 +59,11 @@ PLAIN: Final = (PUBLISH, PUBLISH | 0x02, PUBACK)
 PUBLICATIONS: Final = (PUBLISH, PUBLISH | 0x02)
 NOTHING: Final[tuple[Message, ...]] = ()
 REASONS_FIT: Final = 2048
-"""A client that takes no larger packets is sent no texts: they could be too long."""
+"""Reason strings are omitted for clients whose maximum packet size is below this, since they might not fit."""
 
 
 class MqttProtocol(DialectProtocol):
-    """See the module."""
+    """Translates between one MQTT client and the core, dispatching each packet to its handler."""
 
     name = "mqtt"
     encode = EncodedPublish
@@ -78,8 +79,8 @@ class MqttProtocol(DialectProtocol):
         self._will: tuple[float, Message] | None = None
         self._has_proof = False
         self._reasons = False
-        """The client wants texts for what is refused."""
-        # There from CONNECT on.
+        """Whether rejections include a reason string."""
+        # Set when CONNECT arrives.
         self._greeting: ConnectResult
         self._inbound: InboundPublishes
         self._outbound: OutboundPublishes
@@ -88,8 +89,8 @@ class MqttProtocol(DialectProtocol):
     # --- from the client ------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """As ``DialectProtocol``. On a WebSocket packets need not begin where messages do."""
-        # Fast path: nothing but one plain publication, as small ones mostly come.
+        """Parse incoming bytes. On a WebSocket, packets need not be aligned with messages."""
+        # Fast path: exactly one simple PUBLISH, which is how small ones usually arrive.
         if self.state == OPEN and not self._frames.pieces and len(data) > 3 and data[0] in PUBLICATIONS:
             size, start = data[1], 2
             if size > 127:
@@ -101,7 +102,7 @@ class MqttProtocol(DialectProtocol):
         return self._packets(data)
 
     def _packets(self, data: bytes) -> Iterator[Message]:
-        """What all that ``data`` completes means."""
+        """Handle every packet that ``data`` completes, and yield the resulting messages."""
         frames = self._frames
         frames.feed(data)
         try:
@@ -125,7 +126,7 @@ class MqttProtocol(DialectProtocol):
                     continue
                 packet = read(first, body, self.level)
                 if self.state == CHECKING and self._greeting.method and type(packet) not in (Auth, Disconnect):
-                    raise MqttProtocolError(PROTOCOL, "only AUTH and DISCONNECT may come while a client is identified")
+                    raise MqttProtocolError(PROTOCOL, "only AUTH and DISCONNECT are allowed during authentication")
                 if type(packet) is Publish:
                     message = self._inbound.publish(packet)
                     if message is not None:
@@ -192,7 +193,7 @@ class MqttProtocol(DialectProtocol):
         raise MqttProtocolError(PROTOCOL, "CONNECT may be sent only once")
 
     def _auth(self, packet: Auth) -> Iterable[Message]:
-        """A further step of the login, or a new token."""
+        """Continue the authentication exchange, or refresh the token."""
         method = self._greeting.method
         if not method or packet.properties.get(codec.METHOD) != method:
             raise MqttProtocolError(PROTOCOL, "AUTH must name the method that CONNECT named")
@@ -208,7 +209,6 @@ class MqttProtocol(DialectProtocol):
     # --- to the client --------------------------------------------------------------------------------------------
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``DialectProtocol``."""
         assert isinstance(shared, EncodedPublish)
         message = shared.message
         kind = message.kind
@@ -227,7 +227,6 @@ class MqttProtocol(DialectProtocol):
             self._farewell(read_body(message, Goodbye))
 
     def challenge(self, question: AuthChallenge) -> None:
-        """As ``DialectProtocol``."""
         self._greeting.question = question
         said = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
         self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(said)))
@@ -244,7 +243,7 @@ class MqttProtocol(DialectProtocol):
             self.line.write(frame)
 
     def _farewell(self, goodbye: Goodbye) -> None:
-        """Why the connection ends: in CONNACK or, in MQTT 5, DISCONNECT."""
+        """Report the close reason in CONNACK or, for an open MQTT 5 connection, in DISCONNECT."""
         state, self.state = self.state, CLOSED
         reason = codes.OF_CLOSES.get(goodbye.reason, codes.UNSPECIFIED)
         if isinstance(self.failed, MqttProtocolError):
@@ -281,7 +280,6 @@ class MqttProtocol(DialectProtocol):
     # --- the session ----------------------------------------------------------------------------------------------
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
-        """As ``DialectProtocol``."""
         if isinstance(memory, MqttSessionState):
             now, self._kept = self._kept, memory
             memory.join(now)
@@ -297,24 +295,21 @@ class MqttProtocol(DialectProtocol):
         return self._kept
 
     def knows(self, memory: SessionState) -> bool:
-        """As ``DialectProtocol``."""
         return isinstance(memory, MqttSessionState)
 
     def last_words(self) -> Iterable[tuple[float, Message]]:
-        """The will."""
+        """Return the will message, if there is one."""
         return () if self._will is None else (self._will,)
 
     def unfinished(self) -> Iterable[Message]:
-        """As ``DialectProtocol``."""
         return self._outbound.unfinished()
 
     @property
-    def busy(self) -> bool:  # type: ignore[override]  # the others have a constant
-        """As ``DialectProtocol``."""
+    def busy(self) -> bool:  # type: ignore[override]  # a plain attribute in the base class
         return next(self._kept.window.waiting(), None) is not None
 
     def close_code(self, reason: int) -> int:
-        """Of the WebSocket: MQTT has said more."""
+        """Always close the WebSocket normally, because MQTT reports the reason itself."""
         return 1000
 
 

@@ -1,6 +1,7 @@
-"""SUBSCRIBE, UNSUBSCRIBE and new tokens: what the core is asked for, and one answer when all of it is known.
+"""Handles MQTT's SUBSCRIBE and UNSUBSCRIBE packets, and token refresh.
 
-A subscription counts from its packet on: messages may come before SUBACK (MQTT 5 section 3.8.4).
+A packet may turn into several requests to the core, and is acknowledged once they have all been answered. A
+subscription is active from the moment its packet arrives, so messages may precede SUBACK (MQTT 5 section 3.8.4).
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
     from relay.dialects.mqtt.session_state import MqttSessionState
 
 REFUSED: Final = 0x80
-"""The only one in MQTT 3.1.1."""
+"""The only SUBACK failure code in MQTT 3.1.1."""
 WITH_LAST: Final = b'{"retained":true}'
 
 
 class PendingAck:
-    """One that is due: the ``codes`` that it will have, and how many of the core's answers are ``missing``."""
+    """A SUBACK or UNSUBACK being assembled: its reason ``codes``, and the number of responses still ``missing``."""
 
     __slots__ = ("codes", "first", "id", "missing")
 
@@ -44,19 +45,29 @@ class PendingAck:
 
 
 class PendingRequest(msgspec.Struct, frozen=True):
-    """A request to the core: what it is about, for which ``answer``, and the ``place`` of its code there. ``filter``:
-    that whose fate it decides, '' for none."""
+    """A pending subscribe or unsubscribe request to the core.
+
+    Attributes:
+        name: The channel or pattern.
+        answer: The acknowledgement that the request contributes to.
+        place: The index of its reason code in that acknowledgement.
+        filter: The topic filter whose outcome it decides, or "" if none.
+    """
 
     name: str
     answer: PendingAck
     place: int = 0
     filter: str = ""
     last: bool = False
-    """Last values are wanted."""
+    """Whether to send retained messages."""
 
 
 class SubscribeHandler:
-    """One client's. ``refusal``: why its new token was refused; the connection ends then."""
+    """Handles one client's subscription changes and token refreshes.
+
+    Attributes:
+        refusal: The reason that a new token was rejected, which closes the connection.
+    """
 
     __slots__ = (
         "_asked", "_options", "_refreshing", "_subscriptions_max", "kept", "level", "line", "refusal",
@@ -73,10 +84,10 @@ class SubscribeHandler:
         self._refreshing = 0
         self.refusal = ""
         self._asked: dict[int, PendingRequest] = {}
-        """By their number, those that an answer waits for."""
+        """The requests that an acknowledgement is waiting for, by sequence number."""
 
     def subscribe(self, packet: Subscribe) -> Iterator[Message]:
-        """All that the packet wants. Raises ``MqttProtocolError``."""
+        """Yield the requests for a SUBSCRIBE packet. Raises ``MqttProtocolError`` for invalid options."""
         self.line.changed()
         answer = PendingAck(SUBACK, packet.id)
         wanted = list(self._wanted(packet, answer))
@@ -88,8 +99,10 @@ class SubscribeHandler:
                 yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), WITH_LAST if each.last else b"")
 
     def _wanted(self, packet: Subscribe, answer: PendingAck) -> Iterator[PendingRequest]:
-        """What the core is to be asked for. Only the first name of a filter decides: the level above may be refused
-        where all below it is allowed."""
+        """Record the packet's subscriptions and yield a request for each of their relay patterns.
+
+        Only a filter's first pattern decides its outcome: ``a/#`` succeeds even if the parent ``a`` is denied.
+        """
         for place, wish in enumerate(packet.wishes):
             try:
                 found = self._filter(wish.filter)
@@ -106,7 +119,7 @@ class SubscribeHandler:
                 yield PendingRequest(name, answer, place, wish.filter if name is found.asks[0] else "", last)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
-        """Likewise."""
+        """Yield the requests for an UNSUBSCRIBE packet."""
         self.line.changed()
         answer = PendingAck(UNSUBACK, packet.id)
         unwanted: list[str] = []
@@ -121,13 +134,13 @@ class SubscribeHandler:
             yield self._request(kinds.UNSUBSCRIBE, PendingRequest(name, answer), True)
 
     def refresh(self, token: str) -> Iterator[Message]:
-        """Go on with a new token."""
+        """Yield the request to continue the session with a new token."""
         self.kept.asked += 1
         self._refreshing = self.kept.asked
         yield write(kinds.REFRESH, RefreshOptions(token), self._refreshing)
 
     def answered(self, reply: Message) -> None:
-        """The core has done one of these, or refused it."""
+        """Handle the core's response to one of these requests."""
         if reply.seq == self._refreshing:
             self._refreshed(reply)
             return
@@ -150,10 +163,10 @@ class SubscribeHandler:
         self.line.overflow()
 
     def _filter(self, text: str) -> TopicFilter:
-        """Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
+        """Parse and check a topic filter. Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
         if text.count("/") >= self._options.levels_max:
             raise BadName(f"the filter has more than {self._options.levels_max} levels (mqtt.levels_max)")
-        # The core has its limit, too, but all filters of its own topics are one subscription there.
+        # The core enforces this limit too, but it counts all $SYS filters as one subscription.
         if len(self.kept.subscriptions) >= self._subscriptions_max and text not in self.kept.subscriptions:
             raise LimitExceeded(f"at most {self._subscriptions_max} subscriptions (limits.subscriptions_max)")
         if text.startswith(ANSWERS) and not (self.kept.answers and text.startswith(self.kept.answers)):
@@ -161,7 +174,7 @@ class SubscribeHandler:
         return filter_of(text)
 
     def _wants_last(self, wish: SubscriptionRequest, wanted: TopicFilter) -> bool:
-        """Whether last values are to be sent."""
+        """Return whether retained messages should be sent for this subscription."""
         if wanted.shared or wish.handling == 2:
             return False
         return not wish.handling or wish.filter not in self.kept.subscriptions

@@ -1,9 +1,9 @@
-"""SCRAM-SHA-256 (RFC 5802, RFC 7677), the server's side, without channel binding.
+"""The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), without channel binding.
 
     client   n,,n=ann,r=NONCE                      server   r=NONCE+MORE,s=SALT,i=ITERATIONS
              c=biws,r=NONCE+MORE,p=PROOF                    v=SIGNATURE
 
-What PBKDF2 makes of the password is what ``auth.wamp`` keeps for ``wampcra``, so that its users log in here, too.
+The salted password is the PBKDF2 key that ``auth.wamp`` stores for ``wampcra``, so the same users can log in over MQTT.
 """
 
 from __future__ import annotations
@@ -20,22 +20,25 @@ from relay.errors import Unauthenticated
 METHOD: Final = "SCRAM-SHA-256"
 KEY_BYTES: Final = 32
 HEADERS: Final = ("n,,", "y,,")
-"""The client binds to no channel."""
+"""The GS2 headers of a client that does not use channel binding."""
 
 
 def fields_of(text: str) -> dict[str, str]:
-    """``a=1,b=2`` as a dictionary."""
+    """Parse ``a=1,b=2`` into a dictionary."""
     return dict(part.partition("=")[::2] for part in text.split(","))
 
 
 def user_of(first: str) -> str:
-    """The user of a client's first message, '' where there is none."""
+    """Return the user name in a client-first message, or "" if there is none."""
     name = fields_of(first[3:]).get("n", "")
     return name.replace("=2C", ",").replace("=3D", "=")
 
 
 class ScramExchange:
-    """One login. ``question``: the server's first message. Raises ``Unauthenticated``."""
+    """One SCRAM exchange. ``question`` is the server-first message.
+
+    The constructor raises ``Unauthenticated`` if the client asks for channel binding.
+    """
 
     def __init__(self, first: str, known: SaltedPassword, nonce: str) -> None:
         if not first.startswith(HEADERS):
@@ -47,7 +50,7 @@ class ScramExchange:
         self.question = f"r={self._nonce},s={salt},i={known.iterations}"
 
     def answer(self, final: str) -> str | None:
-        """The server's last message when ``final`` is from who knows the password, else None."""
+        """Verify the client-final message. Return the server-final message, or None if the proof is wrong."""
         without, _, proof = final.rpartition(",p=")
         said = fields_of(without)
         header = base64.b64encode(self._header.encode()).decode()

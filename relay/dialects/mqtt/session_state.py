@@ -1,4 +1,4 @@
-"""What outlives a connection, and with a store the node: the state of an MQTT session (MQTT 5 section 4.1)."""
+"""MQTT session state (MQTT 5 section 4.1), which survives reconnects and, with a store, node restarts."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from relay.dialects.mqtt.topics import filter_of
 from relay.wire.message import Message
 
 Waiting = tuple[EncodedPublish, int, bytes]
-"""A message on its way out: what it is, the bits of its first byte, its subscription identifiers as properties."""
+"""A queued message, the first byte of its packet, and its encoded subscription identifiers."""
 
 WISHES: Final = "subscriptions"
 PACKETS: Final = "packets"
-"""The parts that are stored, beside the window's."""
+"""The names of the stored parts, in addition to the window's."""
 ASKED: Final = "asked"
-"""One more for another node."""
+"""An extra part that is included only when the session migrates to another node."""
 
 _wishes: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
 _asked: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
@@ -29,11 +29,17 @@ _packets: Final = msgspec.msgpack.Decoder(tuple[dict[int, bool], list[int]]).dec
 
 
 class MqttSessionState:
-    """A ``Lasting`` memory. ``window``: messages out that the client acknowledges. ``exact``: by their number, those of
-    QoS 2, and whether the client has sent PUBREC. ``taken``: by packet id, messages in of QoS 2 that the client has
-    not released; with the number of the request that the core has not answered, else 0. ``asked``: the number of the
-    last request. ``shared``: by their number, messages of groups with QoS 1 that are under way.
-    ``answers``: begins the topics that it alone subscribes to, '' for none."""
+    """The ``PersistentSessionState`` of an MQTT client.
+
+    Attributes:
+        window: Outgoing messages that await acknowledgement.
+        exact: For each outgoing QoS 2 packet ID, whether the client has sent PUBREC.
+        taken: For each incoming QoS 2 packet ID that awaits PUBREL, the sequence number of its request to the core, or
+            0 once that is answered.
+        asked: The sequence number of the most recent request to the core.
+        shared: In-flight QoS 1 messages of shared subscriptions, by packet ID.
+        answers: The prefix of the response topics that only this client may subscribe to, or "".
+    """
 
     __slots__ = ("answers", "asked", "exact", "shared", "subscriptions", "taken", "window")
 
@@ -48,33 +54,35 @@ class MqttSessionState:
 
     @property
     def received(self) -> int:
-        """As ``Memory`` has it."""
+        """The number of session frames that need not be replayed."""
         return self.window.received
 
     @property
     def seen(self) -> int:
-        """As ``Lasting`` has it."""
+        """The number of session frames that were passed to this state."""
         return self.window.seen
 
     def join(self, others: MqttSessionState) -> None:
-        """Go on with what the client has asked for before this was found."""
+        """Merge in the state that the new connection built up before this session was found."""
         self.subscriptions.join(others.subscriptions)
         self.taken.update(others.taken)
         self.answers = self.answers or others.answers
 
     def expect(self, frames: int) -> None:
-        """As ``Lasting`` has it."""
+        """Allow a backlog of ``frames`` frames to be queued."""
         self.window.expect(frames)
 
     def skip(self, place: int) -> None:
-        """As ``Lasting`` has it."""
+        """Abandon the session frames up to position ``place``."""
         self.window.skip(place)
         knows = self.window.knows
         self.exact = {number: released for number, released in self.exact.items() if knows(number)}
 
     def dump(self) -> Mapping[str, bytes]:
-        """As ``Lasting`` has it. What the core has not answered was not acknowledged either: the client sends it
-        again."""
+        """Serialize the state for storage.
+
+        Publications that the core has not answered are omitted. They were not acknowledged, so the client resends them.
+        """
         taken = [id_ for id_, asked in self.taken.items() if not asked]
         wishes = [(each.wish, each.number) for each in self.subscriptions]
         return {
@@ -84,12 +92,12 @@ class MqttSessionState:
         }
 
     def hand_over(self) -> Mapping[str, bytes]:
-        """As ``Lasting`` has it."""
+        """Serialize the state for migration, including pending publications."""
         return {**self.dump(), ASKED: msgspec.msgpack.encode((self.asked, self.taken))}
 
 
 def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
-    """What ``MqttSessionState.dump`` gave, or ``hand_over``."""
+    """Load the state from the result of ``MqttSessionState.dump`` or ``hand_over``."""
     kept = MqttSessionState()
     kept.window.restored(parts)
     for wish, number in _wishes(parts[WISHES]):

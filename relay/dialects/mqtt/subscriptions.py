@@ -1,8 +1,8 @@
-"""One client's subscriptions: which of them a topic belongs to, and how its messages are to be sent then.
+"""Matches topics against one MQTT client's subscriptions, to decide how each message is delivered.
 
-The core knows names and patterns, each once for a session, and sends a message once, however many of them take it. What
-the client said beside them is here. Where several filters take a message, it goes out once: with the highest QoS that
-they grant and the identifiers of all.
+The core stores each name or pattern once per session, and delivers a message once however many of them match. The
+MQTT-specific options are stored here. A message that matches several filters is sent once, with their highest QoS and
+all their subscription identifiers.
 """
 
 from __future__ import annotations
@@ -20,12 +20,11 @@ from relay.wire import names
 from relay.wire.names import PatternTable
 
 GRANTS_KNOWN_MAX: Final = 100
-"""Names whose grant is remembered for each client; the memory is emptied when it is full, and when a subscription comes
-or goes."""
+"""The size of each client's cache of delivery options. It is cleared when full, and when subscriptions change."""
 
 
 class MqttSubscription(msgspec.Struct, frozen=True):
-    """A subscription; ``number``: its identifier, 0 for none."""
+    """A subscription. ``number`` is its subscription identifier, or 0 if it has none."""
 
     filter: TopicFilter
     wish: SubscriptionRequest
@@ -33,8 +32,13 @@ class MqttSubscription(msgspec.Struct, frozen=True):
 
 
 class DeliveryOptions(msgspec.Struct, frozen=True):
-    """How a message is sent. ``numbers``: the identifiers, as properties. ``others``: only what others have published;
-    ``own``: how the client's own is sent then, None: not at all."""
+    """The combined options of the subscriptions that match a message.
+
+    Attributes:
+        numbers: The subscription identifiers, encoded as properties.
+        others: Whether a subscription has No Local set, so that these options apply only to other clients' messages.
+        own: In that case, the options for the client's own messages, or None to drop them.
+    """
 
     qos: int
     numbers: bytes
@@ -47,12 +51,12 @@ class DeliveryOptions(msgspec.Struct, frozen=True):
 def _grant(
     qos: int, numbers: tuple[int, ...], as_published: bool, others: bool, own: DeliveryOptions | None
 ) -> DeliveryOptions:
-    """Sessions with equal ones share them."""
+    """Build delivery options, cached so that sessions share equal instances."""
     return DeliveryOptions(qos, b"".join(entries({SUBSCRIPTION: each}) for each in numbers), as_published, others, own)
 
 
 def grant_of(found: list[MqttSubscription]) -> DeliveryOptions | None:
-    """What these entries say together."""
+    """Combine the options of matching subscriptions. Return None if there are none."""
     if not found:
         return None
     for_own = [each for each in found if not each.wish.no_local]
@@ -67,7 +71,10 @@ def grant_of(found: list[MqttSubscription]) -> DeliveryOptions | None:
 
 
 class Subscriptions:
-    """By filter. ``len`` is their number. ``ready``: as ``Machine`` has it, emptied with what is known of names."""
+    """A client's subscriptions, keyed by topic filter.
+
+    ``ready`` is used as ``DialectProtocol.ready``, and is cleared together with the cache of delivery options.
+    """
 
     __slots__ = ("_asked", "_entries", "_exact", "_grants", "_patterns", "_used", "ready")
 
@@ -76,9 +83,9 @@ class Subscriptions:
         self._exact: dict[str, MqttSubscription] = {}
         self._patterns: PatternTable[MqttSubscription] | None = None
         self._used: dict[str, int] = {}
-        """How many entries there are for what the core was asked for."""
+        """The number of subscriptions that use each of the core's names and patterns."""
         self._asked: dict[str, MqttSubscription] = {}
-        """By what the core was asked for: the entry that did so last."""
+        """The most recent subscription for each of the core's names and patterns."""
         self._grants: dict[str, DeliveryOptions | None] = {}
         self.ready: dict[str, int] = {}
 
@@ -92,7 +99,7 @@ class Subscriptions:
         return text in self._entries
 
     def add(self, entry: MqttSubscription) -> None:
-        """One more, or another in the place of one with the same filter."""
+        """Add a subscription, replacing any that has the same filter."""
         self._drop(entry.filter.text)
         self._entries[entry.filter.text] = entry
         for name in entry.filter.asks:
@@ -104,23 +111,23 @@ class Subscriptions:
             self._exact[entry.filter.names[0]] = entry
         else:
             if self._patterns is None:
-                self._patterns = PatternTable(0)  # what comes of it is remembered here
+                self._patterns = PatternTable(0)  # No cache: results are cached in ``_grants``.
             for name in entry.filter.names:
                 self._patterns.add(name, entry)
         self._forget()
 
     def remove(self, text: str) -> list[str] | None:
-        """One less: the names that the core need not have for this client any more; None: there was none."""
+        """Remove a subscription. Return the names that are no longer needed, or None if it did not exist."""
         old = self._drop(text)
         return None if old is None else [name for name in old.filter.asks if name not in self._used]
 
     def join(self, others: Subscriptions) -> None:
-        """Have those of ``others``, too."""
+        """Add all subscriptions from ``others``."""
         for each in others:
             self.add(each)
 
     def grant(self, name: str) -> DeliveryOptions | None:
-        """How a publication to the channel ``name`` is sent; None: nobody wants it any more."""
+        """Return the delivery options for the channel ``name``, or None if no subscription matches it."""
         try:
             return self._grants[name]
         except KeyError:
@@ -137,10 +144,14 @@ class Subscriptions:
         return grant
 
     def grant_for(self, asked_by: str, name: str) -> DeliveryOptions | None:
-        """How a message to ``name`` is sent that comes for one subscription alone: a last value, or one that others do
-        not get. ``asked_by``: what the core was asked for."""
+        """Return the delivery options for a retained or shared message, which belongs to a single subscription.
+
+        Args:
+            asked_by: The core's name or pattern for that subscription.
+            name: The message's channel.
+        """
         if asked_by == SYSTEM:
-            return self.grant(name)  # it stands for all filters of such topics
+            return self.grant(name)  # One core subscription covers all $SYS filters.
         entry = self._asked.get(asked_by)
         return None if entry is None else grant_of([entry])
 

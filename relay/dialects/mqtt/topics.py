@@ -1,18 +1,15 @@
-"""Topics and filters as names and patterns of relay.
+"""Maps MQTT topics and topic filters to relay names and patterns.
 
-=========================  =================  ====================================================================
-MQTT                       relay
-=========================  =================  ====================================================================
-``a/b.c``                  ``a.b%2Ec``        as ``relay.wire.names`` has it, both ways exact
-``a/+/c``                  ``a.*.c``
-``a/#``                    ``a.**``, ``a``    the level above belongs to it
-``#``                      ``**``
-``$share/g/a/+``           ``$group.g.a.*``   the messages of ``a.*``, shared with others
-``$answer/x``              ``%24answer.x``    what one client asked for
-``$SYS/#``                 ``$SYS``           the node's own channel, whose events are named ``$SYS.broker.…``
-=========================  =================  ====================================================================
+    MQTT              relay
+    ``a/b.c``         ``a.b%2Ec``        escaped reversibly by ``relay.wire.names``
+    ``a/+/c``         ``a.*.c``
+    ``a/#``           ``a.**``, ``a``    includes the parent level
+    ``#``             ``**``
+    ``$share/g/a/+``  ``$group.g.a.*``   a shared subscription to ``a.*``
+    ``$answer/x``     ``%24answer.x``    one client's response topic
+    ``$SYS/#``        ``$SYS``           the node's own channel, whose events are named ``$SYS.broker.…``
 
-A filter that begins with a wildcard takes no topic that begins with ``$``.
+A filter that starts with a wildcard does not match topics that start with ``$``.
 """
 
 from __future__ import annotations
@@ -27,20 +24,20 @@ from relay.wire import names
 
 WILDCARDS: Final = {"+": "*", "#": "**"}
 NEVER: Final = "+#\0"
-"""What no level of a topic can have."""
+"""Characters that are not allowed in a topic level."""
 OWN: Final = "$"
 SYSTEM: Final = "$SYS"
 HIDDEN: Final = ("%24", OWN)
-"""Begin the names of topics that begin with ``$``."""
+"""The prefixes of the relay names of topics that start with ``$``."""
 SHARE: Final = "$share/"
 ANSWERS: Final = "$answer/"
-"""Begins the topics for answers to one client, who alone subscribes to them."""
+"""The prefix of response topics. Each belongs to one client, and only that client may subscribe to it."""
 TOPICS_KNOWN_MAX: Final = 10_000
 
 
 @lru_cache(TOPICS_KNOWN_MAX)
 def name_of(topic: str) -> str:
-    """The channel that ``topic`` is. Raises ``BadName``, or ``Denied`` for one of the server's own."""
+    """Convert a topic to a channel name. Raises ``BadName``, or ``Denied`` for a reserved topic."""
     if topic.startswith(OWN) and not topic.startswith(ANSWERS):
         raise Denied("topics that begin with $ are reserved for the server")
     name = names.to_name(topic, "/")
@@ -50,13 +47,18 @@ def name_of(topic: str) -> str:
 
 @lru_cache(TOPICS_KNOWN_MAX)
 def topic_of(name: str) -> str:
-    """The topic that a channel is."""
+    """Convert a channel name to a topic."""
     return names.to_text(name, "/", NEVER)
 
 
 class TopicFilter(msgspec.Struct, frozen=True):
-    """``names``: the patterns of relay that it stands for. ``asks``: what the core is asked for. ``shared``: others get
-    some of its messages."""
+    """A parsed topic filter.
+
+    Attributes:
+        names: The relay patterns that it matches.
+        asks: The names to subscribe to in the core.
+        shared: Whether it is a shared subscription.
+    """
 
     text: str
     names: tuple[str, ...]
@@ -65,13 +67,13 @@ class TopicFilter(msgspec.Struct, frozen=True):
 
     @property
     def wild(self) -> bool:
-        """Whether it begins with a wildcard."""
+        """Whether the filter starts with a wildcard."""
         return self.names[0].startswith("*")
 
 
 @lru_cache(TOPICS_KNOWN_MAX)
 def filter_of(text: str) -> TopicFilter:
-    """What ``text`` subscribes to. Raises ``BadName``, or ``Denied`` for topics of the server's own."""
+    """Parse a topic filter. Raises ``BadName``, or ``Denied`` for reserved topics."""
     group, plain = "", text
     if text.startswith(SHARE):
         group, slash, plain = text.removeprefix(SHARE).partition("/")

@@ -234,7 +234,7 @@ def _behind_length(data: bytes, length_bytes: int, what: str) -> bytes:
 def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes]:
     """Undo a frame's filters, and return their IDs and the unfiltered content."""
     if not data.startswith(version.mark, SIZE_BYTES):
-        raise RemoteProtocolError("a frame of another version of Teleport than teleport.version")
+        raise RemoteProtocolError("the frame's Teleport version does not match teleport.version")
     pipe, at = _sized(data, SIZE_BYTES + len(version.mark), 1)
     if len(pipe) > FILTERS_MAX:
         raise RemoteProtocolError(f"a pipe of {len(pipe)} filters; is teleport.version that of the peer?")

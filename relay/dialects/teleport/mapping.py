@@ -1,4 +1,4 @@
-"""What the routes, codecs and statuses of Teleport are in relay, and back."""
+"""Maps Teleport's routes, codecs and statuses to relay's names, codecs and errors, and back."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from relay.wire.message import Fields, Message
 JSON: Final = ord("j")
 PLAIN: Final = ord("s")
 CODECS: Final = {JSON: kinds.JSON, PLAIN: kinds.TEXT, ord("p"): kinds.PROTOBUF, ord("f"): kinds.FORM}
-"""All others, XML and Thrift among them, are raw."""
+"""Maps Teleport's codec IDs to relay's. All others, including XML and Thrift, are treated as raw."""
 LETTERS: Final = {codec: letter for letter, codec in CODECS.items()} | {kinds.WAMP: JSON}
 
 NOT_FOUND: Final = Status(404, "Not Found")
@@ -37,7 +37,7 @@ STATUSES: Final = {
     for error in some
 }
 ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items())}
-"""The first of each."""
+"""Maps each status code back to the first error that ``STATUSES`` lists for it."""
 CAUSE_LETTERS_MAX: Final = 1000
 APPLICATION_CODE_MAX: Final = 2**31 - 1
 ROUTES_KNOWN_MAX: Final = 4096
@@ -45,24 +45,27 @@ ROUTE_LETTERS_MAX: Final = 256
 
 
 def name_of(route: str) -> str:
-    """``/group/home/test`` and ``group.home.test`` are both that name. One that is too long stays so."""
+    """Convert a route such as ``/group/home/test`` or ``group.home.test`` to the name ``group.home.test``.
+
+    An overlong route is truncated, but remains too long to be a valid name.
+    """
     return _name_of(route[: ROUTE_LETTERS_MAX + 1])
 
 
 def route_of(name: str, naming: Naming) -> str:
-    """Back."""
+    """Convert a relay name to a route in the given naming style."""
     return f"/{names.to_text(name, '/')}" if naming == "http" else names.to_text(name)
 
 
 def body_of(message: Message, letter: int = PLAIN) -> tuple[int, bytes]:
-    """Codec and body for a peer; ``letter``: the codec of what is raw. Raises ``BadBody``."""
+    """Return the codec ID and body to send. ``letter`` is the codec ID for raw bodies. Raises ``BadBody``."""
     if message.codec == kinds.MSGPACK:
         return JSON, encode_body(decode_body(message.body, kinds.MSGPACK), kinds.JSON)
     return LETTERS.get(message.codec, letter), message.body
 
 
 def status_of(error: Message) -> Status:
-    """What an error of relay's is for a peer; applications keep their numbers."""
+    """Convert a relay error to a status. Application errors keep their codes."""
     code, sentence = error.get(kinds.ERROR_CODE, 1), sentence_of(error)[:CAUSE_LETTERS_MAX]
     if errors.APPLICATION_CODE_MIN <= code <= APPLICATION_CODE_MAX:
         return Status(code, sentence)
@@ -71,7 +74,7 @@ def status_of(error: Message) -> Status:
 
 
 def answer_of(frame: Frame, seq: int) -> Message:
-    """A peer's reply for the core."""
+    """Convert a peer's REPLY to a reply or error for the core."""
     fields: Fields = {kinds.METADATA: frame.meta} if frame.meta else {}
     status = frame.status
     if status is None:

@@ -1,18 +1,15 @@
-"""One peer of Teleport or erpc.
+"""Translates between a Teleport or erpc peer's frames and the core's messages.
 
-=========================================  ======================================================================
-from the peer                              for the core
-=========================================  ======================================================================
-CALL, PUSH                                 a call of the procedure with that name, or a push to it
-… with the metadata ``relay.user``         of that user; to that user
-… to ``/relay/publish``, ``subscribe``,    the same for the channel in the metadata ``relay.channel``
-``unsubscribe``
-… to ``/heartbeat``, ``/heart/beat``       nothing: it is answered here
-REPLY                                      the answer to a call that came to it as CALL
-AUTH_CALL                                  the hello, where the listener wants one
-=========================================  ======================================================================
+    From the peer                            To the core
+    CALL, PUSH                               a call or push to the procedure with that name
+    … with the metadata ``relay.user``       a call or push to that user
+    … to ``/relay/publish``, ``subscribe``   that operation on the channel in the metadata ``relay.channel``
+      or ``unsubscribe``
+    … to ``/heartbeat`` or ``/heart/beat``   nothing; heartbeats are answered here
+    REPLY                                    the reply to a call that the peer received as CALL
+    AUTH_CALL                                the hello, if the listener requires authentication
 
-Pushes and events come to it as PUSH.
+Pushes and events are sent to the peer as PUSH.
 """
 
 from __future__ import annotations
@@ -39,11 +36,11 @@ CHANNEL: Final = "relay.channel"
 USER: Final = "relay.user"
 SEQ_MAX: Final = 2**31 - 1
 AUTH_FIRST: Final = "AUTH_CALL is expected first (teleport.auth)"
-NO_AUTH: Final = "this listener takes no AUTH_CALL now; it is the first frame where teleport.auth is true"
+NO_AUTH: Final = "unexpected AUTH_CALL; it is allowed only as the first frame, and only if teleport.auth is true"
 
 
 class TeleportProtocol(LengthPrefixedProtocol[Frame]):
-    """See the module. A request is noted by its frame, less the body."""
+    """The protocol state of one Teleport connection. Pending requests are tracked by their frame, without its body."""
 
     name = "teleport"
 
@@ -53,18 +50,17 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         self._version = frames.VERSIONS.get(self._options.version)
         self._greeted = False
         self._login: Frame | None = None
-        """The AUTH_CALL that is not answered yet."""
+        """The pending AUTH_CALL."""
         self._calls: dict[bytes, int] = {}
-        """The core's numbers of the calls that the peer has not answered, by the seq that it got."""
+        """Maps the wire seq of each call that the peer has not answered to the core's sequence number."""
         self._sent = 0
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """The session begins, unless the peer has to say who it is."""
+        """Start the session, unless the peer must authenticate first."""
         super().opened(turns)
         return NOTHING if self._options.auth else self._greet(Login(client=self.name, silence_s=0))
 
     def size_of(self, data: bytes, at: int) -> int:
-        """As ``LengthPrefixedProtocol``."""
         if len(data) < at + SIZE_BYTES:
             return 0
         size: int = frames.SIZE.unpack_from(data, at)[0]
@@ -73,7 +69,6 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         return size
 
     def take(self, data: bytes) -> Iterable[Message]:
-        """As ``LengthPrefixedProtocol``."""
         if self._version is None:
             self._version = frames.version_of(data, self.unpacked_max(data))
         frame = frames.read_plain(data) if self._version is frames.V6 else None
@@ -92,7 +87,6 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         message = shared.message
         if message.kind in ANSWERS:
             self._answered(message)
@@ -155,7 +149,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
     # --- to the peer ------------------------------------------------------------------------------------------------
 
     def _answered(self, message: Message) -> None:
-        """Of an answer in parts the peer gets the last."""
+        """Send the response to a call. Only the last part of a streamed reply is sent."""
         asked = self.answered(message)
         if asked is None:
             if message.kind == kinds.ERROR:
@@ -165,7 +159,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         elif message.flags & kinds.MORE:
             return
         elif self._version is frames.V6 and not (message.fields or asked.pipe or message.codec == kinds.MSGPACK):
-            # Fast path: the body goes as it is, behind a head without status and meta.
+            # Fast path: send the body unchanged, after a header without status or metadata.
             codec = mapping.LETTERS.get(message.codec, asked.codec)
             self.line.write(frames.plain_reply(asked.seq, codec, len(message.body)), message.body)
         else:

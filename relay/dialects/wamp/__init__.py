@@ -1,17 +1,20 @@
-"""WAMP v2 (https://wamp-proto.org): the router that autobahn-js, autobahn-python and wampy.js expect.
+"""A WAMP v2 router (https://wamp-proto.org), compatible with autobahn-js, autobahn-python and wampy.js.
 
-machine    one client's connection: the handshake, then each message to the part that it is for
-speaker    what is written to the client
-hello      hello, challenges, welcome and the realms
-broker     publish, subscribe, events
-dealer     register, call, invocations, cancel
-messages   what clients send, as types
-forms      JSON, MessagePack and CBOR: bytes to messages, and back
-sealing    payloads that are for the other end alone
-kept       what a session that may be resumed keeps over its connections
-own        the router's own procedures that concern one client alone
-payload    args and kwargs as the body of a relay message, and back
-uris       URIs as names, patterns, and the numbers that WAMP has for sessions and subscriptions
-failures   relay's errors as URIs, and back
-features   what the welcome announces
+    protocol            the state machine of one connection
+    transports          WebSocket, batched WebSocket and RawSocket
+    handshake           HELLO, challenges, WELCOME and realms
+    broker              publish and subscribe
+    dealer              registrations and calls
+    match_table         exact, prefix and wildcard matching
+    requests            requests that are pending in the core
+    session_procedures  testaments and event history
+    session_state       the state of a resumable session
+    messages            types of client messages
+    serializers         JSON, MessagePack and CBOR
+    encoded_message     outgoing messages, encoded once for all clients
+    payload             conversion between args and kwargs and a message body
+    passthru            opaque, end-to-end payloads
+    uris                conversion between URIs and relay names
+    errors              conversion between error URIs and relay errors
+    features            the features announced in WELCOME
 """

@@ -1,4 +1,4 @@
-"""Publish and subscribe for one client."""
+"""The WAMP broker role: publish and subscribe for one client."""
 
 from __future__ import annotations
 
@@ -31,14 +31,20 @@ NOTHING: Final[Requested] = ()
 
 
 class Broker:
-    """The client as publisher and subscriber. ``topics``: the subscriptions.
+    """Handles one client's publications and subscriptions.
 
-    The core answers a publish when it is delivered, and WAMP before: whose own event comes back first is answered then.
-    ``_unanswered``: the numbers of such requests, by publication. ``_retained``: the newest subscription that asked for
-    last values, by its name in the core, which several may share. ``revocable``: the client hears of subscriptions that
-    it lost. ``_slowly``: topics whose next event may be the client's own, and has to wait for the answer.
+    The core acknowledges a publication after delivering it, but WAMP expects the acknowledgement first. If the client's
+    own event comes back before the core's reply, PUBLISHED is therefore sent at that point.
 
-    Who has no patterns gets its events as others do, once written for all of them: ``Machine.ready``.
+    A client without pattern subscriptions receives events that are encoded once for all clients
+    (``DialectProtocol.ready``).
+
+    Attributes:
+        topics: The client's subscriptions.
+        revocable: Whether the client supports subscription revocation.
+        _unanswered: The sequence numbers of unacknowledged publications that will be echoed, by publication ID.
+        _slowly: Topics kept off the shared path, because their next event may be such an echo.
+        _retained: The newest subscription that requested retained events, by core name. Several may share a name.
     """
 
     __slots__ = ("_retained", "_slowly", "_unanswered", "revocable", "topics", "wamp")
@@ -54,7 +60,7 @@ class Broker:
     # --- from the client ------------------------------------------------------------------------------------------
 
     def publish(self, message: Publish) -> Requested:
-        """An event for the others."""
+        """Handle PUBLISH."""
         wamp = self.wamp
         options = message.options or NO_OPTIONS
         wanted = options.acknowledge
@@ -76,7 +82,7 @@ class Broker:
         return (made,)
 
     def made(self, name: str, options: PublishOptions, body: bytes, codec: int) -> Message:
-        """A publication for the core."""
+        """Build a publication for the core."""
         flags = 0 if options.exclude_me is False else kinds.NO_ECHO
         if options.retain:
             flags |= kinds.RETAINED
@@ -92,7 +98,7 @@ class Broker:
         return Message(kinds.PUBLISH, name, body, codec, flags, 0, fields or None)
 
     def subscribe(self, message: Subscribe) -> Requested:
-        """The events of a topic, or of many, from now on."""
+        """Handle SUBSCRIBE."""
         wamp = self.wamp
         options = message.options
         try:
@@ -110,7 +116,7 @@ class Broker:
         return (Message(kinds.SUBSCRIBE, new.name, body, kinds.JSON, 0, seq, beginning_of(new)),)
 
     def unsubscribe(self, message: Unsubscribe) -> Requested:
-        """No further events of it."""
+        """Handle UNSUBSCRIBE."""
         wamp = self.wamp
         old = self.topics.remove(message.subscription)
         if old is None:
@@ -125,7 +131,7 @@ class Broker:
     # --- to the client --------------------------------------------------------------------------------------------
 
     def subscribed(self, request: int, new: MatchEntry) -> None:
-        """The answer to ``subscribe``."""
+        """Activate a subscription that the core confirmed, and send SUBSCRIBED."""
         self.topics.add(new)
         if new.match != EXACT:
             self.wamp.ready.clear()
@@ -134,7 +140,7 @@ class Broker:
         self.wamp.say(33, request, new.id)
 
     def revoked(self, message: Message) -> None:
-        """The core has ended a subscription."""
+        """Remove a subscription that the core revoked, and notify the client if it supports that."""
         old = self.topics.lose(message)
         if old is not None:
             self._lost(old)
@@ -142,14 +148,14 @@ class Broker:
             self.wamp.say(35, 0, {"subscription": old.id, "reason": errors.reason(message, "subscription")})
 
     def published(self, request: int, publication: int, reply: Message) -> None:
-        """The answer to ``publish``; where the channel keeps history, its place there is the id."""
+        """Send PUBLISHED. If the channel has history, the publication ID is derived from its position there."""
         self._unanswered.pop(publication, None)
         if self._slowly and not self._unanswered:
             self._share_all()
         self.wamp.say(17, request, place_of(reply) or publication)
 
     def event(self, parcel: EncodedMessage, key: str | None, flags: int) -> None:
-        """An event, once for each subscription that it belongs to."""
+        """Send an EVENT for each subscription that matches."""
         wamp = self.wamp
         if parcel.sealed and not wamp.takes(parcel.sealed):
             return
@@ -170,7 +176,7 @@ class Broker:
             wamp.put((36, each.id, parcel.publication, details), parcel, key, flags)
 
     def _share(self, name: str) -> None:
-        """From now on the client gets the events of ``name`` as others do."""
+        """Switch the topic ``name`` to shared, pre-encoded events if possible."""
         wamp = self.wamp
         if wamp.common and wamp.kept is None and name not in self._slowly and not name.startswith("$"):
             wamp.ready[name] = wamp.common
@@ -182,16 +188,16 @@ class Broker:
                 self._share(name)
 
     def _lost(self, old: MatchEntry) -> None:
-        """A subscription is over."""
+        """Update the shared topics after a subscription was removed."""
         self.wamp.ready.pop(old.name, None)
         if old.match != EXACT and not self.topics.patterns:
             if self._unanswered:
-                self._slowly.add(old.name)  # until then
+                self._slowly.add(old.name)  # Retry once the pending publications are acknowledged.
             else:
                 self._share_all()
 
     def _last_value(self, parcel: EncodedMessage, key: str | None, flags: int) -> None:
-        """What a subscription asked for when it began: for that one alone."""
+        """Send a retained event to the one subscription that requested it."""
         wanted = self._retained.get(parcel.message.get(kinds.ASKED_BY, ""))
         if wanted is None or not wanted.takes(parcel.message.name):
             return
@@ -202,13 +208,13 @@ class Broker:
 
 
 def place_of(message: Message) -> int:
-    """The id of a publication in a history: its offset, and before it what of the epoch has room; 0 without one."""
+    """Derive a publication ID from the history offset and as much of the epoch as fits. Return 0 without history."""
     offset = message.get(kinds.OFFSET, 0)
     return (number(message.get(kinds.EPOCH, "")) % EPOCHS * OFFSETS + offset % OFFSETS) if offset else 0
 
 
 def audience_of(options: PublishOptions) -> Audience | None:
-    """Whom of the subscribers an event is for, as the publisher says; None: all."""
+    """Convert the exclude and eligible options to an audience. Return None if all subscribers are eligible."""
     lists = [
         AudienceList(what, False, frozenset(values))
         for what, values in ((SESSION, options.exclude), (AUTHID, options.exclude_authid))
@@ -227,7 +233,7 @@ def audience_of(options: PublishOptions) -> Audience | None:
 
 
 def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
-    """Those with one of these roles, or the others; in a way that older nodes know, where there is one."""
+    """Build a list that includes or excludes ``roles``, in the form that older nodes understand if possible."""
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):
         return AudienceList(KNOWN, wanted, frozenset(common[each] for each in roles))

@@ -1,4 +1,4 @@
-"""Calls for one client, as their caller and as their callee."""
+"""The WAMP dealer role: routes calls for one client, as both caller and callee."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 NO_OPTIONS: Final = CallOptions()
 NO_YIELD_OPTIONS: Final = YieldOptions()
 PROGRESS: Final = "wamp.progress"
-"""Metadata of a call whose caller takes results before the last."""
+"""The metadata key that marks a call whose caller accepts progressive results."""
 SHORT_MS: Final = 100
-"""Who asks for an answer in less time may count seconds."""
+"""A timeout below this was probably meant in seconds, and triggers a warning."""
 INVOCATION: Final = 68
 KILL: Final = "kill"
 KILL_NO_WAIT: Final = "killnowait"
@@ -38,13 +38,18 @@ POLICIES: Final = {
 
 
 class Dealer:
-    """``procedures``: the registrations. ``calls``: those under way, as the core numbers them. ``_parts``: calls, ended
-    or not, of which the client has not sent the last part, with their numbers and names.
+    """Handles one client's calls and registrations.
 
-    ``interruptible``: the client, as a callee, takes INTERRUPT; ``revocable``: it hears of registrations that it lost;
-    ``takes_parts``: it takes calls that come in parts.
-    ``forgetful``: as a caller it has forgotten a call that it cancelled, and takes the answer for a violation
-    (autobahn-js).
+    Attributes:
+        procedures: The client's registrations.
+        calls: Maps the request ID of each pending call to the core's sequence number.
+        interruptible: Whether the client accepts INTERRUPT.
+        revocable: Whether the client supports registration revocation.
+        takes_parts: Whether the client accepts progressive invocations.
+        forgetful: Whether the client discards a call when cancelling it, and treats a later response as a protocol
+            violation, as autobahn-js does.
+        _parts: The sequence number and name of each progressive call whose last part has not arrived, even if the call
+            has already ended.
     """
 
     __slots__ = (
@@ -71,7 +76,7 @@ class Dealer:
     # --- from the caller ------------------------------------------------------------------------------------------
 
     def call(self, message: Call) -> Requested:
-        """Ask who provides a procedure."""
+        """Handle CALL."""
         wamp = self.wamp
         request = message.request
         options = message.options or NO_OPTIONS
@@ -110,7 +115,7 @@ class Dealer:
         return (Message(kinds.PULL, name, body, codec, kinds.MORE if options.progress else 0, seq, fields),)
 
     def _further(self, message: Call, options: CallOptions) -> Requested:
-        """The next part of a call; nothing, when that has ended."""
+        """Forward the next part of a progressive call, or drop it if the call has ended."""
         request = message.request
         seq, name = self._parts[request]
         if not options.progress:
@@ -122,7 +127,7 @@ class Dealer:
         return (Message(kinds.PULL, name, body, codec, kinds.MORE if options.progress else 0, seq, fields),)
 
     def _metadata(self, options: CallOptions) -> dict[str, str]:
-        """What the callee has to know."""
+        """Convert call options to metadata for the callee."""
         found = options.metadata()
         if options.receive_progress:
             found[PROGRESS] = "1"
@@ -131,7 +136,7 @@ class Dealer:
         return found
 
     def cancel(self, message: Cancel) -> Requested:
-        """Take a call back; one that has its answer is nothing to complain of."""
+        """Handle CANCEL. Cancelling a call that has already completed is not an error."""
         wamp = self.wamp
         seq = self.calls.get(message.request)
         mode = (message.options.mode if message.options is not None else None) or KILL_NO_WAIT
@@ -147,7 +152,7 @@ class Dealer:
     # --- from the callee ------------------------------------------------------------------------------------------
 
     def register(self, message: Register) -> Requested:
-        """Offer a procedure, or many."""
+        """Handle REGISTER."""
         wamp = self.wamp
         options = message.options
         invoke = (options.invoke if options is not None else None) or SINGLE
@@ -172,7 +177,7 @@ class Dealer:
         return (Message(kinds.REGISTER, new.name, body, kinds.JSON, 0, seq, fields),)
 
     def unregister(self, message: Unregister) -> Requested:
-        """Take the offer back."""
+        """Handle UNREGISTER."""
         old = self.procedures.remove(message.registration)
         if old is None:
             self.wamp.refuse(Unregister, message.request, failures.NO_SUCH_REGISTRATION, "no such registration")
@@ -181,14 +186,14 @@ class Dealer:
         return (Message(kinds.UNREGISTER, old.name, seq=seq, fields=beginning_of(old)),)
 
     def result(self, message: Yield) -> Requested:
-        """The answer to an invocation, or one that is followed by others."""
+        """Handle YIELD, which carries a final or progressive result."""
         options = message.options or NO_YIELD_OPTIONS
         body, codec = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
         fields: Fields | None = None if options.ordinary else {kinds.METADATA: options.metadata()}
         return (Message(kinds.REPLY, "", body, codec, kinds.MORE if options.progress else 0, message.request, fields),)
 
     def error(self, message: Error) -> Requested:
-        """An invocation that failed."""
+        """Handle an ERROR for a failed invocation."""
         if message.request_type != INVOCATION:
             raise errors.RemoteProtocolError(f"ERROR for a message of type {message.request_type}")
         details = message.details or NO_YIELD_OPTIONS
@@ -206,35 +211,35 @@ class Dealer:
     # --- to the client --------------------------------------------------------------------------------------------
 
     def registered(self, request: int, new: MatchEntry) -> None:
-        """The answer to ``register``."""
+        """Activate a registration that the core confirmed, and send REGISTERED."""
         self.procedures.add(new)
         self.wamp.say(65, request, new.id)
 
     def revoked(self, message: Message) -> None:
-        """The core has taken a procedure away."""
+        """Remove a registration that the core revoked, and notify the client if it supports that."""
         old = self.procedures.lose(message)
         if old is not None and self.revocable:
             self.wamp.say(67, 0, {"registration": old.id, "reason": failures.reason(message, "registration")})
 
     def answered(self, request: int, parcel: EncodedMessage, takes_progress: bool | None) -> None:
-        """A result of a call."""
+        """Send a final or progressive RESULT."""
         if not parcel.message.flags & kinds.MORE:
             self.calls.pop(request, None)
             if parcel.sealed and not self.wamp.takes(parcel.sealed):
-                text = "the result is sealed in a way that the client does not take"
+                text = "the result uses a payload passthru mode that the client does not support"
                 self.wamp.refuse(Call, request, failures.URIS[errors.Unsupported.code], text)
             elif not self.wamp.put((50, request, dict(parcel.sealed)), parcel):
-                text = "the result is larger than the client takes"
+                text = "the result exceeds the client's maximum message size"
                 self.wamp.refuse(Call, request, failures.PAYLOAD_SIZE_EXCEEDED, text)
         elif takes_progress:
             self.wamp.put((50, request, {"progress": True, **parcel.sealed}), parcel)
 
     def invocation(self, parcel: EncodedMessage) -> None:
-        """A call for this client to answer."""
+        """Send an INVOCATION for a call to one of this client's procedures."""
         message = parcel.message
         found = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)
         if found is None:
-            return  # a push to the client, which WAMP has no word for
+            return  # A direct push to the client, which WAMP cannot express.
         details: dict[str, Any] = {}
         if message.fields is not None and kinds.METADATA in message.fields:
             details = parcel.details("caller")
@@ -247,6 +252,6 @@ class Dealer:
         self.wamp.put((INVOCATION, message.seq, found.id, details), parcel)
 
     def interrupt(self, seq: int) -> None:
-        """Nobody waits for the answer any more."""
+        """Send INTERRUPT for a cancelled invocation, if the client supports it."""
         if self.interruptible:
             self.wamp.say(69, seq, {"mode": KILL_NO_WAIT})

@@ -18,11 +18,11 @@ from relay.wire.message import Message
 
 MESSAGE: Final = 1
 FRAME: Final = 2
-"""How events are written that many clients get as they are: as a message, or as a frame of RawSocket."""
+"""The framings of shared events: a bare WebSocket message, or a RawSocket frame."""
 
 
 class PublicationIds:
-    """Ids for events that have none: the same for all forms of one event."""
+    """Assigns publication IDs, so that an event has the same ID in every serializer."""
 
     def __init__(self) -> None:
         self._count = count(1)
@@ -30,7 +30,7 @@ class PublicationIds:
         self._id = 0
 
     def of(self, message: Message) -> int:
-        """The id of an event."""
+        """Return an event's ID, from its history position or message ID, or else newly generated."""
         place = place_of(message)
         if place:
             return place
@@ -47,8 +47,12 @@ PUBLICATIONS: Final = PublicationIds()
 
 
 class EncodedMessage(SharedEncoding):
-    """A message on its way to clients of one form. ``tail``: its args and kwargs; ``sealed``: what receivers have to
-    know of how these were made, if they are not ordinary ones."""
+    """An outgoing message for all clients of one serializer.
+
+    Attributes:
+        tail: The serialized args and kwargs.
+        sealed: The passthru options that describe an opaque payload. Empty for an ordinary one.
+    """
 
     form: ClassVar[serializers.Serializer]
     _publication = 0
@@ -64,20 +68,19 @@ class EncodedMessage(SharedEncoding):
 
     @property
     def uri(self) -> str:
-        """Of its topic or procedure."""
+        """The URI of the topic or procedure."""
         return uri_of(self.message.name)
 
     @property
     def publication(self) -> int:
-        """Its id."""
+        """The publication ID."""
         if not self._publication:
             message = self.message
             self._publication = PUBLICATIONS.of(message) if message.kind == kinds.EVENT else place_of(message)
         return self._publication
 
     def frame(self, number: int) -> bytes:
-        """As ``SharedEncoding``: the event for who has subscribed to its topic alone, as the id of that is
-        everybody's."""
+        """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
         event = (36, number_of(f"{EXACT} {self.uri}"), self.publication, self.details("publisher"))
         data = self.form.write(event, self.tail)
         return data if number == MESSAGE else len(data).to_bytes(4) + data
@@ -86,8 +89,8 @@ class EncodedMessage(SharedEncoding):
         return serializers.tail_of(self.form, message, BARE in self.sealed)
 
     def details(self, role: str) -> dict[str, Any]:
-        """Who it is from, where that wants to be known, and how the payload was made."""
-        # Fast path: neither is said.
+        """Build the details: the sender's identity if it is disclosed, and any passthru options."""
+        # Fast path: without metadata there is neither.
         if kinds.METADATA not in (self.message.fields or ()):
             return {}
         found: dict[str, Any] = dict(self.sealed)

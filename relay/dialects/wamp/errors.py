@@ -1,7 +1,7 @@
-"""Errors of relay as error URIs with args and kwargs, and a callee's error as relay's.
+"""Converts relay errors to WAMP error URIs with args and kwargs, and callee errors to relay errors.
 
-A callee's error travels as the error that clients of other protocols read, ``{"message", "data"}``, whose data are
-``{"error": URI, "args": […], "kwargs": {…}}``.
+A callee's error travels in the ``{"message", "data"}`` format that clients of other protocols understand, with
+``{"error": URI, "args": […], "kwargs": {…}}`` as the data.
 """
 
 from __future__ import annotations
@@ -48,29 +48,28 @@ URIS: Final[dict[int, str]] = {
     errors.Conflict.code: f"{ERROR}procedure_already_exists",
     errors.APPLICATION_CODE_MIN: f"{ERROR}runtime_error",
 }
-"""For those that WAMP has a word for."""
+"""The relay errors that have a standard WAMP URI."""
 
 
 def uri_for(code: int) -> str:
-    """The URI of an error of the core."""
+    """Return the error URI for a relay error code."""
     known = errors.BY_CODE.get(code)
     return URIS.get(code) or f"relay.error.{code if known is None else known.label}"
 
 
 def reason(message: Message, what: str) -> str:
-    """Why the core has ended a subscription or a registration."""
+    """Return the reason URI for a subscription or registration that the core revoked."""
     return split(message.body.decode("utf-8", "replace"), f"wamp.{what}.revoked")[0]
 
 
 def split(text: str, otherwise: str) -> tuple[str, str]:
-    """URI and words of a reason that somebody gave as ``URI: words``. Clients take a URI alone: ``otherwise``, when
-    there is none."""
+    """Split a reason of the form ``URI: message``. Clients require a URI, so ``otherwise`` is the default."""
     uri, _, words = text.partition(": ")
     return (uri, words) if "." in uri and is_uri(uri) else (otherwise, text)
 
 
 class ErrorData(msgspec.Struct, omit_defaults=True):
-    """The data of a callee's error."""
+    """The ``data`` of a callee's error."""
 
     error: str
     args: Raw = Raw(b"[]")
@@ -78,7 +77,7 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
 
 
 class ErrorBody(msgspec.Struct):
-    """The body of an error; ``data``: a ``ErrorData``, or what an application's own clients gave."""
+    """The body of an error. ``data`` is an ``ErrorData``, or any value from a non-WAMP provider."""
 
     message: str = ""
     data: Raw = Raw(b"null")
@@ -89,7 +88,7 @@ _detail: Final = msgspec.json.Decoder(ErrorData).decode
 
 
 def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
-    """Body and codec for a callee's error."""
+    """Convert a callee's error to a body and codec."""
     args, kwargs = parts
     text = uri
     values: Any = msgspec.json.decode(args) if args else []
@@ -100,7 +99,7 @@ def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
 
 
 def unpack(message: Message) -> tuple[str, Parts]:
-    """URI, args and kwargs (JSON) of an error."""
+    """Return the URI of an error message, and its args and kwargs as JSON."""
     code = message.get(kinds.ERROR_CODE, errors.InternalError.code)
     text = message.body.decode("utf-8", "replace")
     data = b""
@@ -108,13 +107,13 @@ def unpack(message: Message) -> tuple[str, Parts]:
         try:
             body = _body(checked(message.body))
         except (msgspec.DecodeError, errors.BadBody):
-            pass  # shown as the text that it is
+            pass  # Fall back to the body as plain text.
         else:
             text, data = body.message, bytes(body.data)
             try:
                 detail = _detail(data)
             except msgspec.DecodeError:
-                pass  # an application's own
+                pass  # The data is in the application's own format.
             else:
                 args, kwargs = bytes(detail.args), bytes(detail.kwargs)
                 return detail.error, (b"" if args in NOTHING else args, b"" if kwargs in NOTHING else kwargs)

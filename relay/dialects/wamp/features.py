@@ -1,4 +1,4 @@
-"""What the welcome announces. ``test_wamp.py`` names the test that shows each of them."""
+"""The WAMP features that relay announces in WELCOME. ``test_wamp.py`` names the test that covers each."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ DEALER: Final = (
 
 
 def roles() -> dict[str, dict[str, dict[str, bool]]]:
-    """As the welcome has them."""
+    """Return the ``roles`` dictionary for WELCOME."""
     return {
         "broker": {"features": dict.fromkeys(BROKER, True)},
         "dealer": {"features": dict.fromkeys(DEALER, True)},

@@ -1,4 +1,4 @@
-"""The handshake: realm, method, challenge; what comes of it is the login for the core."""
+"""The WAMP opening handshake: selects the realm and authentication method, and builds the login for the core."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ PROVIDER: Final = "relay"
 PASSED_THROUGH: Final = "payload_passthru_mode"
 ENCRYPTED: Final = "payload_transparency"
 TAKES_PARTS: Final = "Wampy.js"
-"""A client that takes calls in parts, and does not say so."""
+"""The agent name of a client that supports progressive invocations without announcing them."""
 
 
 class HandshakeAborted(Exception):
-    """The handshake ends: ``uri`` says why."""
+    """The handshake must be aborted, with ``uri`` as the reason."""
 
     def __init__(self, uri: str, text: str) -> None:
         super().__init__(text)
@@ -38,7 +38,7 @@ class HandshakeAborted(Exception):
 
 
 class ClientFeatures(msgspec.Struct, frozen=True):
-    """What a client can, as a callee, and which it is where that counts: Autobahn has no name for itself."""
+    """The optional features that a client supports, and whether it is Autobahn, which sends no agent name."""
 
     interruptible: bool = False
     revocable: bool = False
@@ -50,7 +50,7 @@ class ClientFeatures(msgspec.Struct, frozen=True):
 
 
 def abilities(details: HelloDetails) -> ClientFeatures:
-    """As its hello says."""
+    """Derive a client's features from its HELLO."""
     known = _features(details, "callee")
     interruptible = "call_canceling" in known
     python = not details.agent and ENCRYPTED in known
@@ -66,14 +66,14 @@ def abilities(details: HelloDetails) -> ClientFeatures:
 
 
 def _features(details: HelloDetails, role: str) -> frozenset[str]:
-    """Those that the client has in a role."""
+    """Return the features that the client announced for ``role``."""
     given = details.roles.get(role)
     features = given.get("features") if isinstance(given, dict) else None
     return frozenset(key for key, has in features.items() if has is True) if isinstance(features, dict) else frozenset()
 
 
 class Handshake:
-    """One client's. ``realm``: as it named it."""
+    """The state of one client's handshake. ``realm`` is the realm that the client requested."""
 
     __slots__ = ("_listener", "client", "hello", "method", "question", "realm")
 
@@ -86,7 +86,7 @@ class Handshake:
         self.realm = ""
 
     def begin(self, hello: Hello) -> Login | None:
-        """The login, or None when a challenge comes before. Raises ``HandshakeAborted``."""
+        """Handle HELLO. Return the login, or None if a ticket must be requested first. Raises ``HandshakeAborted``."""
         if not hello.details.roles:
             raise HandshakeAborted(errors.PROTOCOL_VIOLATION, "HELLO needs at least one role")
         offered = hello.details.authmethods or [ANONYMOUS]
@@ -107,7 +107,7 @@ class Handshake:
         return self._login(details.authid or "", TO_BE_PROVED, info=info)
 
     def answer(self, message: Authenticate) -> Login:
-        """The login with the client's proof."""
+        """Build the login from the ticket in AUTHENTICATE."""
         assert self.hello is not None
         ticket = message.signature
         if is_token(ticket):
@@ -115,7 +115,7 @@ class Handshake:
         return self._login(self.hello.details.authid or "", ticket)
 
     def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:
-        """Of WELCOME."""
+        """Build the details of WELCOME."""
         extra = identity.extra if isinstance(identity.extra, dict) else {}
         if self.question is not None:
             extra = extra | self.question.welcome
@@ -129,7 +129,10 @@ class Handshake:
         }
 
     def _realm(self, wanted: str) -> str:
-        """The realm for the core, '' for the listener's or the proof's. Raises ``HandshakeAborted``."""
+        """Check the requested realm and return it. Raises ``HandshakeAborted`` if it is unknown.
+
+        An empty realm selects that of the listener or of the credentials.
+        """
         known = self._listener.wamp.realms or (self._listener.realm, TUTORIALS)
         if wanted and wanted not in known and self.method == ANONYMOUS:
             raise HandshakeAborted(errors.NO_SUCH_REALM, f"there is no realm {wanted!r}; there are {', '.join(known)}")

@@ -1,12 +1,9 @@
-"""One client's subscriptions, or registrations: by URI, by prefix, and with wildcards.
+"""Matches URIs against one WAMP client's subscriptions or registrations.
 
-=========  ==================================================  ====================================
-match      URI                                                 relay's pattern
-=========  ==================================================  ====================================
-exact      ``a.b``                                             ``a.b``
-prefix     ``a.fo``: by characters, also ``a.foo`` and more    ``a.**``, of which those that begin so
-wildcard   ``a..c``: an empty component is any one             ``a.*.c``
-=========  ==================================================  ====================================
+    Policy    URI                                                 relay pattern
+    exact     ``a.b``                                             ``a.b``
+    prefix    ``a.fo``, which also matches ``a.foo``              ``a.**``, filtered by the prefix
+    wildcard  ``a..c``, where the empty component matches any     ``a.*.c``
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ _ANY: Final = {"": "*"}
 
 
 class MatchEntry(msgspec.Struct, frozen=True):
-    """One subscription or registration. ``name``: the core's; ``beginning``: only names that begin so belong to it."""
+    """A subscription or registration. ``name`` is its pattern in the core, narrowed to the prefix ``beginning``."""
 
     id: int
     match: str
@@ -39,14 +36,18 @@ class MatchEntry(msgspec.Struct, frozen=True):
     beginning: str = ""
 
     def takes(self, name: str) -> bool:
-        """Whether ``name``, a name of the core, belongs to it."""
+        """Return whether the relay name ``name`` matches this entry."""
         if self.match == PREFIX:
             return name.startswith(self.beginning) and not name.startswith("$")
         return names.matches(self.name, name)
 
 
 def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
-    """What ``uri`` means; ``own``: it may be one of the router's. Raises ``BadName`` or ``BadBody``."""
+    """Build an entry for a URI and match policy. Raises ``BadName`` or ``BadBody`` if either is invalid.
+
+    Args:
+        own: Whether to allow the reserved ``wamp.`` URIs.
+    """
     match = match or EXACT
     id_ = number(f"{match} {uri}")
     if match == EXACT:
@@ -54,7 +55,7 @@ def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
     if match not in (PREFIX, WILDCARD):
         raise BadBody(f"match: exact, prefix or wildcard, not {match!r}")
     if _PARTS.fullmatch(uri) is None or uri.startswith(OWN):
-        raise BadName(f"{uri!r} is no URI, or the router's own")
+        raise BadName(f"{uri!r} is not a valid URI, or is reserved for the router")
     if match == WILDCARD:
         if not uri:
             raise BadName("an empty URI")
@@ -63,17 +64,20 @@ def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
         return MatchEntry(id_, match, uri, "**")
     whole, dot, _ = uri.rpartition(".")
     beginning = names.to_name(uri)
-    names.check_name(beginning)  # the core does not keep it, and so does not look at it
+    names.check_name(beginning)  # The core does not store the prefix, so it does not validate it.
     return MatchEntry(id_, match, uri, names.to_name(whole) + ".**" if dot else "**", beginning)
 
 
 def beginning_of(each: MatchEntry) -> Fields | None:
-    """What the core has to know beside the name."""
+    """Return the message fields that pass an entry's prefix to the core."""
     return {kinds.BEYOND: each.beginning} if each.beginning else None
 
 
 class MatchTable:
-    """``exact`` by name, ``patterns`` by id. Those that are ``expected`` count for their limit alone."""
+    """A set of entries, with ``exact`` keyed by name and ``patterns`` by ID.
+
+    Entries that the core has not confirmed yet do not match, but count against the pattern limit.
+    """
 
     __slots__ = ("_expected", "_ids", "exact", "patterns")
 
@@ -87,26 +91,28 @@ class MatchTable:
         return iter(self._ids.values())
 
     def expect(self, new: MatchEntry) -> None:
-        """The core is asked for it."""
+        """Record an entry that awaits confirmation from the core."""
         self._expected.append(new)
 
     def check_room(self, new: MatchEntry, patterns_max: int) -> None:
-        """Raises ``LimitExceeded`` when there are as many patterns as may be: of those that share a name in the core it
-        counts one."""
+        """Raise ``LimitExceeded`` if ``new`` would exceed the pattern limit.
+
+        The core's own check is not enough, because it counts patterns that share a name only once.
+        """
         expected = sum(each.match != EXACT for each in self._expected)
         if new.match != EXACT and new.id not in self.patterns and len(self.patterns) + expected >= patterns_max:
             raise LimitExceeded(f"at most {patterns_max} patterns per session (limits.patterns_max)")
 
     def refused(self, new: MatchEntry) -> None:
-        """The core has answered, or will not have it."""
+        """Stop waiting for the confirmation of an entry."""
         self._expected.remove(new)
 
     def get(self, id_: int) -> MatchEntry | None:
-        """That with the id."""
+        """Return the entry with this ID, or None."""
         return self._ids.get(id_)
 
     def add(self, new: MatchEntry) -> None:
-        """One that was expected."""
+        """Add an expected entry that the core has confirmed."""
         self.refused(new)
         self._ids[new.id] = new
         if new.match == EXACT:
@@ -115,20 +121,20 @@ class MatchTable:
             self.patterns[new.id] = new
 
     def remove(self, id_: int) -> MatchEntry | None:
-        """One less; None: there was none."""
+        """Remove and return an entry, or return None if it does not exist."""
         old = self._ids.pop(id_, None)
         if old is not None:
             self.exact.pop(old.name, None) if old.match == EXACT else self.patterns.pop(id_)
         return old
 
     def lose(self, message: Message) -> MatchEntry | None:
-        """One less, of which the core says that it is over; None: there was none."""
+        """Remove and return the entry that the core revoked with ``message``, or return None."""
         wanted = message.name, message.get(kinds.BEYOND, "")
         found = next((each for each in self if (each.name, each.beginning) == wanted), None)
         return None if found is None else self.remove(found.id)
 
     def all_for(self, name: str) -> list[MatchEntry]:
-        """All that ``name`` belongs to."""
+        """Return all entries that match ``name``."""
         exact = self.exact.get(name)
         found = [] if exact is None else [exact]
         if self.patterns:
@@ -136,7 +142,7 @@ class MatchTable:
         return found
 
     def best_for(self, name: str) -> MatchEntry | None:
-        """The one that a call of ``name`` goes to: exact, the longest prefix, the narrowest wildcard."""
+        """Return the best match for a call: an exact match, then the longest prefix, then the narrowest wildcard."""
         exact = self.exact.get(name)
         if exact is not None or not self.patterns:
             return exact

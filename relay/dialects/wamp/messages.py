@@ -1,7 +1,7 @@
-"""What a client may send, as types: msgspec reads a message at once, and says what is wrong with it.
+"""The messages that WAMP clients send, as msgspec types that decode and validate in one pass.
 
-A message is an array whose first element is its code. Unknown options are ignored; ``args`` and ``kwargs`` stay as they
-were written.
+A message is an array whose first element is its type code. Unknown options are ignored, and ``args`` and ``kwargs``
+stay serialized.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Texts = list[str] | None
 class HelloDetails(
     msgspec.Struct, frozen=True, rename={"resume_session": "resume-session", "resume_token": "resume-token"}
 ):
-    """Who the client is and what it can; whether it wants to come back to its session, and to which it comes back."""
+    """The client's identity and roles, and its options for session resumption."""
 
     roles: dict[str, Any]
     authmethods: Texts = None
@@ -45,14 +45,14 @@ class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
 
 
 class Abort(msgspec.Struct, array_like=True, tag=3, frozen=True):
-    """Ends a handshake."""
+    """Aborts the handshake."""
 
     details: dict[str, Any] | None = None
     reason: str = ""
 
 
 class Authenticate(msgspec.Struct, array_like=True, tag=5, frozen=True):
-    """The answer to a challenge."""
+    """Responds to a challenge."""
 
     signature: str
     extra: dict[str, Any] | None = None
@@ -66,7 +66,7 @@ class Goodbye(msgspec.Struct, array_like=True, tag=6, frozen=True):
 
 
 class Error(msgspec.Struct, array_like=True, tag=8, frozen=True):
-    """A callee's error."""
+    """Reports a failed invocation."""
 
     request_type: int
     request: Id
@@ -77,7 +77,7 @@ class Error(msgspec.Struct, array_like=True, tag=8, frozen=True):
 
 
 class PublishOptions(PassthruOptions, frozen=True):
-    """Whom an event is for, and what the publisher wants to hear."""
+    """Options of PUBLISH, such as acknowledgement and the eligible subscribers."""
 
     acknowledge: bool | None = None
     exclude_me: bool | None = None
@@ -92,7 +92,7 @@ class PublishOptions(PassthruOptions, frozen=True):
 
 
 class Publish(msgspec.Struct, array_like=True, tag=16, frozen=True):
-    """An event."""
+    """Publishes an event."""
 
     request: Id
     options: PublishOptions | None
@@ -102,14 +102,14 @@ class Publish(msgspec.Struct, array_like=True, tag=16, frozen=True):
 
 
 class SubscribeOptions(msgspec.Struct, frozen=True):
-    """How the topic is meant, and whether its last value is wanted first."""
+    """Options of SUBSCRIBE: the match policy, and whether to receive the retained event."""
 
     match: str | None = None
     get_retained: bool | None = None
 
 
 class Subscribe(msgspec.Struct, array_like=True, tag=32, frozen=True):
-    """Wants the events of a topic."""
+    """Subscribes to a topic."""
 
     request: Id
     options: SubscribeOptions | None
@@ -117,14 +117,14 @@ class Subscribe(msgspec.Struct, array_like=True, tag=32, frozen=True):
 
 
 class Unsubscribe(msgspec.Struct, array_like=True, tag=34, frozen=True):
-    """Wants them no more."""
+    """Ends a subscription."""
 
     request: Id
     subscription: Id
 
 
 class CallOptions(PassthruOptions, frozen=True):
-    """``timeout`` in milliseconds. ``progress``: further parts of the call follow."""
+    """Options of CALL. ``timeout`` is in milliseconds, and ``progress`` means that more parts of the call follow."""
 
     timeout: Annotated[float, Meta(ge=0)] | None = None
     receive_progress: bool | None = None
@@ -143,20 +143,20 @@ class Call(msgspec.Struct, array_like=True, tag=48, frozen=True):
 
 
 class CancelOptions(msgspec.Struct, frozen=True):
-    """What becomes of the callee."""
+    """Options of CANCEL. ``mode`` determines whether the callee is interrupted and waited for."""
 
     mode: str | None = None
 
 
 class Cancel(msgspec.Struct, array_like=True, tag=49, frozen=True):
-    """Takes a call back."""
+    """Cancels a call."""
 
     request: Id
     options: CancelOptions | None = None
 
 
 class RegisterOptions(msgspec.Struct, frozen=True):
-    """How the procedure is meant, and shared."""
+    """Options of REGISTER, such as the match policy and the invocation policy of a shared registration."""
 
     match: str | None = None
     invoke: str | None = None
@@ -165,7 +165,7 @@ class RegisterOptions(msgspec.Struct, frozen=True):
 
 
 class Register(msgspec.Struct, array_like=True, tag=64, frozen=True):
-    """Offers a procedure."""
+    """Registers a procedure."""
 
     request: Id
     options: RegisterOptions | None
@@ -173,20 +173,20 @@ class Register(msgspec.Struct, array_like=True, tag=64, frozen=True):
 
 
 class Unregister(msgspec.Struct, array_like=True, tag=66, frozen=True):
-    """Takes the offer back."""
+    """Ends a registration."""
 
     request: Id
     registration: Id
 
 
 class YieldOptions(PassthruOptions, frozen=True):
-    """``progress``: more results follow."""
+    """Options of YIELD. ``progress`` means that more results follow."""
 
     progress: bool | None = None
 
 
 class Yield(msgspec.Struct, array_like=True, tag=70, frozen=True):
-    """A callee's result."""
+    """Returns the result of an invocation."""
 
     request: Id
     options: YieldOptions | None = None

@@ -1,15 +1,10 @@
-"""Payloads that are for the other end alone: they pass as they are, with the options that say how they were made.
+"""WAMP payload passthru: opaque, often encrypted, payloads that are forwarded with the options that describe them.
 
-=========  ================================  ==================  =======================
-options    args                              announced by        clients
-=========  ================================  ==================  =======================
-``ppt_…``  a list, mostly of one binary      payload_passthru_   wampy.js, as WAMP has it
-                                             mode
-``enc_…``  the binary itself, no list        payload_trans-      autobahn-python
-                                             parency
-=========  ================================  ==================  =======================
+    Options    args                            Feature                  Client
+    ``ppt_…``  a list, usually of one binary   payload_passthru_mode    wampy.js, following the specification
+    ``enc_…``  the binary itself               payload_transparency     autobahn-python
 
-In the core they are metadata, ``wamp.ppt_scheme`` and so on, which relay's own clients see, too.
+In the core, the options become metadata such as ``wamp.ppt_scheme``, which relay's native clients can also see.
 """
 
 from __future__ import annotations
@@ -24,12 +19,12 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 BARE: Final = "enc_algo"
-"""Where this is given, args is no list."""
+"""When this option is present, args is a bare value instead of a list."""
 NOT_SEALED: Final[Mapping[str, str]] = {}
 
 
 class PassthruOptions(msgspec.Struct, frozen=True):
-    """Options of a message, or its details."""
+    """The passthru fields in a message's options or details."""
 
     ppt_scheme: str | None = None
     ppt_serializer: str | None = None
@@ -41,11 +36,11 @@ class PassthruOptions(msgspec.Struct, frozen=True):
 
     @property
     def ordinary(self) -> bool:
-        """Whether the payload is for everybody."""
+        """Whether the payload is an ordinary one, not opaque."""
         return self.ppt_scheme is None and self.enc_algo is None
 
     def metadata(self) -> dict[str, str]:
-        """Those that are given, for the core."""
+        """Convert the options that are set to metadata."""
         found = ((key, getattr(self, key)) for key in PassthruOptions.__struct_fields__)
         return {OWN + key: value for key, value in found if value is not None}
 
@@ -54,7 +49,7 @@ _KEYS: Final = {OWN + key: key for key in PassthruOptions.__struct_fields__}
 
 
 def seal_of(message: Message) -> Mapping[str, str]:
-    """What the receivers of ``message`` have to see of how its payload was made."""
+    """Extract the passthru options from a message's metadata."""
     metadata = message.get(kinds.METADATA)
     if not metadata:
         return NOT_SEALED

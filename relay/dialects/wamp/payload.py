@@ -1,14 +1,12 @@
-"""The args and kwargs of a WAMP message as the body of a relay message, and back.
+"""Converts the args and kwargs of a WAMP message to a relay message body, and back.
 
-======================  ===================================================================  ======================
-args, kwargs            body                                                                 codec
-======================  ===================================================================  ======================
-none                    empty                                                                raw
-one value, no kwargs    that value: clients of other protocols see it as it is               json; raw for bytes
-anything else           ``{"args": […], "kwargs": {…}}``                                     wamp
-======================  ===================================================================  ======================
+    args and kwargs         Body                                           Codec
+    none                    empty                                          raw
+    one arg, no kwargs      that value, as other protocols expect it       json, or raw for bytes
+    anything else           ``{"args": […], "kwargs": {…}}``               wamp
 
-Here both are JSON, as ``forms`` makes them of the others. Bytes in JSON are a string of U+0000 and base64.
+This module works on JSON; ``serializers`` converts the other formats. In JSON, bytes are a string of U+0000 followed by
+base64.
 """
 
 from __future__ import annotations
@@ -28,17 +26,17 @@ from relay.wire.message import Message
 
 NOTHING: Final = (b"", b"null", b"[]", b"{}")
 BYTES: Final = b'"\\u0000'
-"""How a string that stands for bytes begins, as written."""
+"""The start of a serialized JSON string that represents bytes."""
 
 Parts = tuple[bytes, bytes]
-"""args and kwargs as JSON; b'' for none."""
+"""args and kwargs as JSON. Each is empty if absent."""
 
 NUMBERS: Final = frozenset((int, float, bool, type(None)))
 TEXTS_TOO: Final = NUMBERS | {str}
-"""Types of values that nothing has to be done to: large arrays have many."""
+"""Types that need no conversion. Skipping them speeds up large arrays."""
 
 _single: Final = msgspec.json.Decoder(tuple[Raw]).decode
-"""Of an array with more elements it reads no more than one."""
+"""Decodes an array of exactly one element, and stops early on a longer one."""
 
 
 class ArgsKwargs(msgspec.Struct):
@@ -52,7 +50,7 @@ _both: Final = msgspec.json.Decoder(ArgsKwargs).decode
 
 
 def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
-    """Body and codec of args and kwargs, both JSON. Raises ``msgspec.DecodeError`` for no array, or no object."""
+    """Convert JSON args and kwargs to a body and codec. Raises ``msgspec.DecodeError`` if they have the wrong type."""
     if kwargs in NOTHING:
         if args in NOTHING:
             return b"", kinds.RAW
@@ -63,7 +61,7 @@ def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
         except msgspec.ValidationError:
             if args[1:-1].isspace():
                 return b"", kinds.RAW
-            kwargs = b"{}"  # there are several
+            kwargs = b"{}"  # There are several args.
         else:
             data = _bytes_of(one) if one.startswith(BYTES) else b""
             return (data, kinds.RAW) if data else (one, kinds.JSON)
@@ -77,7 +75,7 @@ def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
 
 
 def unpack(message: Message) -> Parts:
-    """args and kwargs of a message of any client. Raises ``BadBody`` for a body that is not what its codec says."""
+    """Convert any message's body to args and kwargs. Raises ``BadBody`` if it does not match its codec."""
     body, codec = message.body, message.codec
     if codec == kinds.JSON:
         return (b"[%b]" % checked(body), b"") if body else (b"", b"")
@@ -96,7 +94,7 @@ def unpack(message: Message) -> Parts:
 
 
 def written(value: Any) -> Any:
-    """``value`` with strings for its bytes, as JSON needs it."""
+    """Replace the bytes in ``value`` with WAMP's JSON string representation."""
     if isinstance(value, bytes):
         return "\0" + base64.b64encode(value).decode()
     if isinstance(value, dict):
@@ -107,13 +105,13 @@ def written(value: Any) -> Any:
 
 
 def restored(value: Any) -> Any:
-    """``value``, read from JSON, with bytes for the strings that mean them."""
+    """Replace the strings that represent bytes in a decoded JSON ``value`` with bytes."""
     if isinstance(value, str):
         if value.startswith("\0"):
             try:
                 return base64.b64decode(value[1:], validate=True)
             except ValueError:
-                pass  # a string that only begins so
+                pass  # An ordinary string that happens to start with U+0000.
         return value
     if isinstance(value, dict):
         return {key: each if type(each) in NUMBERS else restored(each) for key, each in value.items()}

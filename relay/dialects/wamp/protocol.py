@@ -1,7 +1,7 @@
-"""One WAMP client's connection: the handshake, then each message to the part that it is for.
+"""The state machine of a WAMP client connection.
 
     waiting ──HELLO──▶ challenged ──AUTHENTICATE──▶ checking ──welcome──▶ open ──GOODBYE──▶ closed
-                └────────── anonymous ────────────────▲          (ABORT from everywhere but open)
+                └────────── anonymous ────────────────▲          (ABORT is allowed before open)
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class WampProtocol(DialectProtocol):
     """Whether pings are WAMP messages instead of the transport's."""
 
     def __init_subclass__(cls) -> None:
-        """Those with the same ``encode`` share what it makes."""
+        """Give subclasses that inherit ``encode`` the same encoding number, so they share encoded messages."""
         inherited = cls.encoding
         super().__init_subclass__()
         if "encode" not in cls.__dict__:
@@ -77,7 +77,7 @@ class WampProtocol(DialectProtocol):
         """The features that the client announced, which determine the opaque payloads that it accepts."""
         self.state = WAITING
         self.pings = True
-        """The client answers them; else it may be silent for ever."""
+        """Whether the client answers pings. If it does not, it has no idle timeout."""
         self.broker = Broker(self)
         self.dealer = Dealer(self)
         self.own = SessionProcedures(self)
@@ -89,7 +89,7 @@ class WampProtocol(DialectProtocol):
     # --- from the client ------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """One message."""
+        """Handle one serialized message."""
         try:
             if len(data) > self.frame_bytes_max:
                 raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
@@ -105,7 +105,7 @@ class WampProtocol(DialectProtocol):
             return NOTHING
 
     def _greet(self, message: object) -> Requested:
-        """Before there is a session, or after it."""
+        """Handle a message that arrives while no session is open."""
         if self.state == CLOSED:
             return NOTHING
         try:
@@ -152,7 +152,6 @@ class WampProtocol(DialectProtocol):
     # --- to the client --------------------------------------------------------------------------------------------
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         kind = message.kind
@@ -183,7 +182,7 @@ class WampProtocol(DialectProtocol):
             self.ping()
 
     def _welcome(self, welcome: Welcome) -> None:
-        """The session begins, or goes on."""
+        """Send WELCOME for a new or resumed session."""
         self.state = OPEN
         details = self._handshake.details(welcome, self.identity)
         if self.kept is not None:
@@ -192,7 +191,6 @@ class WampProtocol(DialectProtocol):
         self.say(2, number(welcome.session), details)
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
-        """As ``Machine``."""
         if isinstance(memory, WampSessionState):
             self.kept = memory
             self.broker, self.dealer, self.own, self.requests = (
@@ -206,11 +204,10 @@ class WampProtocol(DialectProtocol):
         return self.kept
 
     def knows(self, memory: SessionState) -> bool:
-        """As ``Machine``."""
         return self._resumable and isinstance(memory, WampSessionState)
 
     def _farewell(self, goodbye: Goodbye) -> None:
-        """A client that is told so does not come back by itself: one that should is told nothing."""
+        """Send GOODBYE or ABORT, unless the client should reconnect: either message would stop it from doing so."""
         if goodbye.reconnect or self._refusal == SILENCE or self.state == CLOSED:
             return
         text = goodbye.text
@@ -222,7 +219,7 @@ class WampProtocol(DialectProtocol):
         self.say(3 if aborted else 6, {"message": text or goodbye.name}, uri)
 
     def _answer(self, parcel: EncodedMessage) -> None:
-        """To a request of the client."""
+        """Send the core's response to one of the client's requests."""
         message = parcel.message
         more = message.flags & kinds.MORE
         asked = self.requests.look(message.seq) if more else self.requests.end(message.seq)
@@ -255,26 +252,25 @@ class WampProtocol(DialectProtocol):
             self.say(CODES[what] + 1, request)
 
     def silenced(self) -> None:
-        """The client hears nothing any more."""
+        """Suppress the GOODBYE or ABORT when the connection closes."""
         self._refusal = SILENCE
 
     def challenge(self, question: AuthChallenge) -> None:
-        """As ``Machine``: for an authenticator that has the client's secret, or its public key."""
+        """Send CHALLENGE on behalf of an authenticator that has the client's secret or public key."""
         self._handshake.question = question
         self.say(4, question.method, question.extra)
 
     def unable(self, message: Message) -> str:
-        """As ``Machine``."""
         if message.flags & kinds.MORE and not self.dealer.takes_parts:
-            return "takes a call as a whole"
-        return "" if self.takes(seal_of(message)) else "does not take payloads that are sealed so"
+            return "takes no streamed calls"
+        return "" if self.takes(seal_of(message)) else "does not support this payload passthru mode"
 
     def last_words(self) -> Iterable[tuple[float, Message]]:
-        """As ``Machine``: also after a GOODBYE."""
+        """Return the client's testaments, which are published even after a GOODBYE."""
         return self.own.last_words()
 
     def close_code(self, reason: int) -> int:
-        """Clients come back by themselves after 1001."""
+        """Return 1001 if the client should reconnect, which it does automatically for that code, or else 1000."""
         return GOING_AWAY if kinds.CLOSE_REASONS[reason][1] else 1000
 
     # --- writing ----------------------------------------------------------------------------------------------------

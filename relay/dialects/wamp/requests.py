@@ -1,4 +1,4 @@
-"""Requests of one client that the core has not answered yet."""
+"""Tracks a WAMP client's requests until the core answers them."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Any
 from relay.dialects.wamp import messages as m
 
 Asked = tuple[type, int, Any]
-"""Which message it was, the client's number, and what the answer needs (Any: each has its own)."""
+"""The message type, the client's request ID, and type-specific data for building the response."""
 
 CODES: defaultdict[type, int] = defaultdict(lambda: 48, {
     m.Publish: 16, m.Subscribe: 32, m.Unsubscribe: 34, m.Call: 48, m.Register: 64, m.Unregister: 66,
 })  # fmt: skip
-"""Of the messages; what else is asked of the core is a call."""
+"""The WAMP type code of each request. Any other request to the core is reported as a CALL."""
 
 
 class PendingRequests:
-    """The core knows them by numbers of their own, as clients repeat theirs."""
+    """Pending requests, keyed by sequence numbers of their own because clients may reuse request IDs."""
 
     __slots__ = ("_asked", "_seq")
 
@@ -26,15 +26,15 @@ class PendingRequests:
         self._asked: dict[int, Asked] = {}
 
     def ask(self, what: type, request: int, more: Any = None) -> int:
-        """The number for one that is about to be sent to the core."""
+        """Record a request and return its sequence number for the core."""
         self._seq += 1
         self._asked[self._seq] = (what, request, more)
         return self._seq
 
     def look(self, seq: int) -> Asked | None:
-        """One that goes on."""
+        """Return a pending request without removing it, or None."""
         return self._asked.get(seq)
 
     def end(self, seq: int) -> Asked | None:
-        """One that has its answer, or wants none any more."""
+        """Remove and return a pending request, or return None."""
         return self._asked.pop(seq, None)

@@ -1,7 +1,7 @@
-"""The forms of a WAMP message: JSON text, MessagePack and CBOR.
+"""The WAMP serializers: JSON, MessagePack and CBOR.
 
-    bytes ─▶ read ─▶ a message of ``messages`` ─▶ body ─▶ body and codec of a relay message
-    a relay message ─▶ tail, once for all receivers ─▶ write: what is the receiver's own before it
+    inbound:   bytes ─▶ read ─▶ a type from ``messages`` ─▶ body ─▶ a relay body and codec
+    outbound:  a relay message ─▶ tail (once for all recipients) ─▶ write (adds the per-recipient elements)
 """
 
 from __future__ import annotations
@@ -20,38 +20,39 @@ from relay.errors import RemoteProtocolError
 from relay.wire.message import Message
 
 Tail = tuple[int, bytes]
-"""The end of a message: how many elements (args, kwargs), and their bytes."""
+"""The serialized args and kwargs that end a message: the number of elements, and their bytes."""
 NO_TAIL: Final[Tail] = (0, b"")
 
 _FAULTS: Final = (msgspec.MsgspecError, UnicodeError, ValueError, OverflowError, RecursionError, TypeError)
-"""``TypeError``: keys of a map that are no text."""
+"""Errors caused by malformed input. ``TypeError`` comes from map keys that are not strings."""
 
 
 class Serializer(Protocol):
-    """One form: bytes to messages, and back."""
+    """Encodes and decodes WAMP messages in one format."""
 
     text: bool
 
     def read(self, data: bytes) -> Any:
-        """The message that ``data`` is. Raises ``RemoteProtocolError``."""
+        """Decode a message. Raises ``RemoteProtocolError`` if it is invalid."""
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
-        """Body and codec for these; ``bare``: ``args`` is no list, but what would be its only element. Raises
-        ``RemoteProtocolError``."""
+        """Convert args and kwargs to a relay body and codec. Raises ``RemoteProtocolError`` if they are invalid.
+
+        With ``bare``, ``args`` is a single value instead of a list.
+        """
 
     def parts(self, args: Raw, kwargs: Raw) -> payload.Parts:
-        """args and kwargs as JSON. Raises ``RemoteProtocolError``."""
+        """Convert args and kwargs to JSON. Raises ``RemoteProtocolError`` if they are invalid."""
 
     def tail(self, parts: payload.Parts) -> Tail:
-        """args and kwargs, as JSON, in this form."""
+        """Convert JSON args and kwargs to this format."""
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
-        """A whole message."""
+        """Encode a complete message from its leading elements and its tail."""
 
 
 class _Newest:
-    """The newest body that came as JSON, with its codec and the end of the message that it came in: mostly that is
-    written again at once, and needs no second look."""
+    """Caches the most recent JSON body with its codec and tail. It is usually sent right away, without reparsing."""
 
     __slots__ = ("body", "codec", "tail")
 
@@ -65,22 +66,20 @@ NEWEST: Final = _Newest()
 
 
 class JsonSerializer:
-    """``wamp.2.json``: args and kwargs are never looked into."""
+    """The ``wamp.2.json`` serializer. It passes args and kwargs through without decoding their values."""
 
     text = True
     _decode = staticmethod(msgspec.json.Decoder(Incoming).decode)
 
     def read(self, data: bytes) -> Any:
-        """As ``Serializer``."""
         try:
             if not data.isascii():
                 data.decode()
             return self._decode(data)
         except _FAULTS as error:
-            raise RemoteProtocolError(f"no WAMP message: {error}") from None
+            raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
-        """As ``Serializer``."""
         try:
             one, more = b"[%b]" % args if bare else bytes(args), bytes(kwargs)
             found = payload.pack(one, more)
@@ -98,18 +97,15 @@ class JsonSerializer:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
 
     def parts(self, args: Raw, kwargs: Raw) -> payload.Parts:
-        """As ``Serializer``."""
         return bytes(args), bytes(kwargs)
 
     def tail(self, parts: payload.Parts) -> Tail:
-        """As ``Serializer``."""
         args, kwargs = parts
         if kwargs:
             return 2, b",%b,%b" % (args or b"[]", kwargs)
         return (1, b"," + args) if args else NO_TAIL
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
-        """As ``Serializer``."""
         return msgspec.json.encode(elements)[:-1] + tail[1] + b"]"
 
 
@@ -117,14 +113,17 @@ JSON: Final = JsonSerializer()
 
 
 SCALARS: Final = frozenset((int, str, bool, type(None)))
-"""Types of values that nothing has to be done to: large arrays have many."""
+"""Types that need no conversion. Skipping them speeds up large arrays."""
 FLOAT_IDS_FROM: Final = 2**32
-"""wampy.js writes larger whole numbers as floats."""
+"""wampy.js encodes integers from this value upwards as floats."""
 
 
 def tail_of(form: Serializer, message: Message, bare: bool = False) -> Tail:
-    """The end of a message of any client in ``form``; ``bare``: its body stands for the args. Raises ``BadBody``."""
-    # Fast path: it has just come from another client of this form.
+    """Serialize any message's body as args and kwargs. Raises ``BadBody`` if it does not match its codec.
+
+    With ``bare``, the body is sent as args itself instead of inside a list.
+    """
+    # Fast path: the body has just arrived from another JSON client.
     if message.body is NEWEST.body and form is JSON and message.codec == NEWEST.codec and not bare:
         return NEWEST.tail
     if not message.body and not message.codec:
@@ -134,32 +133,31 @@ def tail_of(form: Serializer, message: Message, bare: bool = False) -> Tail:
 
 
 class MsgPackSerializer:
-    """``wamp.2.msgpack``. Missing values of wampy.js (an extension of its own) count as null, and its large ids, which
-    are floats, as whole numbers."""
+    """The ``wamp.2.msgpack`` serializer.
+
+    For wampy.js, it reads the extension type for undefined values as null, and large IDs sent as floats as integers.
+    """
 
     text = False
     _decode = staticmethod(msgspec.msgpack.Decoder(Incoming).decode)
     _loosely = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
 
     def read(self, data: bytes) -> Any:
-        """As ``Serializer``."""
         try:
             try:
                 return self._decode(data)
             except msgspec.ValidationError:
                 return self._decode(msgspec.msgpack.encode(_plain(self._loosely(data))))
         except _FAULTS as error:
-            raise RemoteProtocolError(f"no WAMP message: {error}") from None
+            raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
     def parts(self, args: Raw, kwargs: Raw) -> payload.Parts:
-        """As ``Serializer``."""
         try:
             return self._json(bytes(args)), self._json(bytes(kwargs))
         except _FAULTS as error:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
-        """As ``Serializer``."""
         one, more = self.parts(args, kwargs)
         try:
             return payload.pack(b"[%b]" % one if bare else one, more)
@@ -167,7 +165,6 @@ class MsgPackSerializer:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
 
     def tail(self, parts: payload.Parts) -> Tail:
-        """As ``Serializer``."""
         args, kwargs = parts
         if not args and not kwargs:
             return NO_TAIL
@@ -177,43 +174,42 @@ class MsgPackSerializer:
         return len(found), b"".join(map(self.encode, found))
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
-        """As ``Serializer``: an array of at most 15 begins with 0x90 + its length."""
+        """Encode a message. An array of up to 15 elements starts with 0x90 plus its length."""
         return bytes((0x90 + len(elements) + tail[0],)) + self.encode(elements)[1:] + tail[1]
 
     def encode(self, value: object) -> bytes:
-        """``value`` alone."""
+        """Encode a single value."""
         return msgspec.msgpack.encode(value)
 
     def _json(self, data: bytes) -> bytes:
         if not data:
             return b""
         value = self._loosely(data)
-        # The first bytes of what has to be written in another way; in texts they may stand, too.
+        # These bytes mark binary values, which need converting. A false match inside a string is harmless.
         if b"\xc4" in data or b"\xc5" in data or b"\xc6" in data:
             value = payload.written(value)
         return msgspec.json.encode(value)
 
 
 class CborSerializer(MsgPackSerializer):
-    """``wamp.2.cbor``."""
+    """The ``wamp.2.cbor`` serializer."""
 
     def read(self, data: bytes) -> Any:
-        """As ``Serializer``."""
         try:
             value = cbor2.loads(data)
-            # Fast path: no byte that begins a float.
+            # Skip the conversion unless some byte could start a float.
             if b"\xfb" in data or b"\xfa" in data:
                 value = _plain(value)
             return self._decode(msgspec.msgpack.encode(value, enc_hook=_nothing))
         except (cbor2.CBORError, EOFError, NotImplementedError, *_FAULTS) as error:
-            raise RemoteProtocolError(f"no WAMP message: {error}") from None
+            raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
-        """As ``Serializer``: an array of at most 23 begins with 0x80 + its length."""
+        """Encode a message. An array of up to 23 elements starts with 0x80 plus its length."""
         return bytes((0x80 + len(elements) + tail[0],)) + self.encode(elements)[1:] + tail[1]
 
     def encode(self, value: object) -> bytes:
-        """``value`` alone."""
+        """Encode a single value."""
         return bytes(cbor2.dumps(value))
 
 
@@ -222,13 +218,13 @@ CBOR: Final = CborSerializer()
 
 
 def _values(data: bytes) -> Any:
-    """JSON as values; strings that stand for bytes as those."""
+    """Decode JSON, restoring the strings that represent bytes."""
     value = msgspec.json.decode(data)
     return payload.restored(value) if b"\\u0000" in data else value
 
 
 def _plain(value: Any) -> Any:
-    """``value`` with whole numbers for those that some clients write as floats."""
+    """Convert large IDs that some clients send as floats back to integers."""
     if isinstance(value, dict):
         return {key: each if type(each) in SCALARS else _plain(each) for key, each in value.items()}
     if isinstance(value, list):
@@ -239,6 +235,6 @@ def _plain(value: Any) -> Any:
 
 
 def _nothing(value: object) -> None:
-    """What only CBOR has: ``undefined`` is null."""
+    """Encode CBOR's ``undefined`` as null, and reject other CBOR-only types."""
     if value is not cbor2.undefined:
         raise NotImplementedError(f"a value of type {type(value).__name__}")

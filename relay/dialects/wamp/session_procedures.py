@@ -1,7 +1,8 @@
-"""Procedures of the router's own that concern one client alone: its testaments, and what its topics have kept.
+"""The WAMP meta procedures that concern a single session: testaments and event history.
 
-wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)      wamp.session.flush_testaments(scope=)
-wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
+    wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
+    wamp.session.flush_testaments(scope=)
+    wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ FLUSH_TESTAMENTS: Final = "wamp.session.flush_testaments"
 GET_EVENTS: Final = "wamp.subscription.get_events"
 DESTROYED: Final = "destroyed"
 LOOKED_AT: Final = 10_000
-"""Publications at most, where some of them are left out by their time."""
+"""The maximum number of publications to scan when filtering by end time."""
 SCOPES: Final = {DESTROYED: math.inf, "detached": 0.0}
-"""With the seconds that each waits: for ever is until the session ends."""
+"""The delay in seconds for each testament scope. Infinity means the end of the session."""
 
 
 class Testament(msgspec.Struct):
@@ -48,13 +49,13 @@ class Testament(msgspec.Struct):
 
 
 class FlushTestaments(msgspec.Struct):
-    """Those of FLUSH_TESTAMENTS."""
+    """The parameters of FLUSH_TESTAMENTS."""
 
     scope: str = DESTROYED
 
 
 class GetEvents(msgspec.Struct):
-    """Those of GET_EVENTS. Times are texts, ``2026-05-01T12:00:00Z``."""
+    """The parameters of GET_EVENTS. Times are strings such as ``2026-05-01T12:00:00Z``."""
 
     subscription: int
     limit: int = 10
@@ -71,7 +72,7 @@ class GetEvents(msgspec.Struct):
 
 
 class EventHistoryResult(msgspec.Struct):
-    """An answer to GET_EVENTS that is being collected."""
+    """The result of a GET_EVENTS call while its events are being collected."""
 
     request: int
     entry: MatchEntry
@@ -82,7 +83,12 @@ class EventHistoryResult(msgspec.Struct):
 
 
 class SessionProcedures:
-    """One client's. ``testaments``: what is published when it is gone, by scope; ``_sizes``: of what they came with."""
+    """Implements the session meta procedures for one client.
+
+    Attributes:
+        testaments: The scope and message of each event to publish when the client is gone.
+        _sizes: The size of the arguments of each testament.
+    """
 
     __slots__ = ("_sizes", "testaments", "wamp")
 
@@ -92,7 +98,7 @@ class SessionProcedures:
         self._sizes: list[int] = []
 
     def call(self, message: Call) -> Requested | None:
-        """A call of one of them; None: it is none."""
+        """Handle a call to one of these procedures. Return None for any other procedure."""
         handle = {ADD_TESTAMENT: self._add, FLUSH_TESTAMENTS: self._flush, GET_EVENTS: self._events}
         own = handle.get(message.procedure)
         if own is None:
@@ -104,7 +110,7 @@ class SessionProcedures:
             return NOTHING
 
     def last_words(self) -> list[tuple[float, Message]]:
-        """As ``Machine`` has it."""
+        """Return each testament with its delay in seconds."""
         return [(SCOPES[scope], message) for scope, message in self.testaments]
 
     def _add(self, message: Call) -> Requested:
@@ -143,10 +149,10 @@ class SessionProcedures:
         given = self._parameters(message, GetEvents)
         entry = self.wamp.broker.topics.get(given.subscription)
         if entry is None:
-            self.wamp.refuse(Call, message.request, errors.NO_SUCH_SUBSCRIPTION, "not one of this session's")
+            self.wamp.refuse(Call, message.request, errors.NO_SUCH_SUBSCRIPTION, "no such subscription")
             return NOTHING
         if entry.match != EXACT and not given.topic:
-            raise BadBody(f"{entry.uri!r} is a pattern, and each of its topics has a history: say which, by topic=")
+            raise BadBody(f"{entry.uri!r} is a pattern, but history is kept per topic; select one with topic=")
         name = name_of(given.topic) if given.topic else entry.name
         if not entry.takes(name):
             raise BadBody(f"topic: {given.topic!r} is not one of {entry.uri!r}")
@@ -167,7 +173,7 @@ class SessionProcedures:
         )
 
     def event(self, events: EventHistoryResult, parcel: EncodedMessage) -> None:
-        """One of the replies to the request for a history: a publication, or the end."""
+        """Collect one publication from a history response, or send the result when the response ends."""
         message = parcel.message
         if not message.flags & kinds.MORE:
             text = msgspec.json.encode([events.found])
@@ -184,7 +190,7 @@ class SessionProcedures:
         })  # fmt: skip
 
     def _parameters(self, message: Call, type_: Any) -> Any:
-        """Positional ones by their order. Raises ``BadBody``."""
+        """Bind a call's positional and keyword arguments to the fields of ``type_``. Raises ``BadBody``."""
         args, kwargs = self.wamp.form.parts(message.args, message.kwargs)
         try:
             values = msgspec.json.decode(args or b"[]", type=list[Raw])
@@ -196,12 +202,12 @@ class SessionProcedures:
 
 
 def iso(unix_ms: float) -> str:
-    """A time as WAMP writes it."""
+    """Format a Unix time in milliseconds as WAMP's ISO 8601 timestamp."""
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _ms(time: datetime | None, otherwise: float) -> float:
-    """Unix time of a parameter; without a zone it is UTC."""
+    """Convert a time to Unix milliseconds, assuming UTC if it has no time zone."""
     if time is None:
         return otherwise
     return (time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000

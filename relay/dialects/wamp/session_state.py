@@ -1,12 +1,12 @@
-"""What a session that may be resumed keeps over its connections.
+"""The state that a resumable WAMP session keeps across connections.
 
-WAMP's clients do not acknowledge. They answer pings, and who answers one has all that was written before it:
+WAMP clients do not acknowledge messages. Instead, a pong proves that everything sent before its ping has arrived::
 
-    frames ─▶ ping ─▶ frames …          one ping is under way at a time, the next follows its answer
-    ◀── pong ── all up to the ping count as received
+    frames ─▶ ping ─▶ frames …          only one ping is in flight at a time
+    ◀── pong                            all frames before the ping now count as received
 
-What came after the last answered ping is written again after a resume: events, that is. An answer or a call that comes
-twice is a violation for clients; these are written once, and lost with the connection that broke under them.
+After a resume, the events sent since the last answered ping are replayed. Clients treat a duplicate result or
+invocation as a protocol violation, so those are sent only once and may be lost with the connection.
 """
 
 from __future__ import annotations
@@ -24,9 +24,12 @@ if TYPE_CHECKING:
 
 
 class WampSessionState:
-    """A ``Memory``, with the parts of the machine that go on. ``token``: what the client shows to come back.
+    """The ``SessionState`` of a WAMP client, including the handlers that move to its next connection.
 
-    ``place``: of the newest frame written on this connection, among all of the session; ``seen``: on any.
+    Attributes:
+        token: The token with which the client resumes.
+        place: The position within the session of the last frame written on this connection.
+        _seen: The highest position written on any connection.
     """
 
     __slots__ = ("_asked", "_received", "_seen", "broker", "dealer", "own", "place", "requests", "token")
@@ -44,16 +47,16 @@ class WampSessionState:
 
     @property
     def received(self) -> int:
-        """As ``Memory``."""
+        """The number of session frames that a pong has confirmed."""
         return self._received
 
     def resumed(self) -> None:
-        """There is another connection, and the next frame is the first that ``received`` does not count."""
+        """Prepare for a replay that starts at the first frame that ``received`` does not count."""
         self.place = self._received
         self._asked = None
 
     def takes(self, message: Message) -> bool:
-        """Whether the next frame of the session is to be written."""
+        """Count the next session frame, and return whether it should be written."""
         self.place += 1
         if self.place > self._seen:
             self._seen = self.place
@@ -61,19 +64,19 @@ class WampSessionState:
         return message.kind == kinds.EVENT
 
     def skip(self, frames: int) -> None:
-        """So many have no form here."""
+        """Count ``frames`` session frames that could not be encoded for WAMP."""
         self.place += frames
         self._seen = max(self._seen, self.place)
 
     def ask(self) -> bool:
-        """Whether to write a ping now; its answer counts for all before it."""
+        """Return whether to send a ping now, and if so record the position that its pong will confirm."""
         if self._asked is not None:
             return False
         self._asked = self.place
         return True
 
     def answered(self) -> bool:
-        """A ping was answered; True: there is more to ask for."""
+        """Record a pong. Return True if later frames still need confirming."""
         if self._asked is not None:
             self._received, self._asked = self._asked, None
         return self.place > self._received

@@ -1,9 +1,9 @@
-"""The rows of the table: each form on a WebSocket, alone or batched, and on RawSocket.
+"""The WAMP protocol classes for each transport and serializer.
 
-    WebSocket   wamp.2.json, wamp.2.msgpack, wamp.2.cbor             a message is a frame
-                wamp.2.json.batched                                  messages with 0x18 or 0x1e behind each
-                wamp.2.msgpack.batched, wamp.2.cbor.batched          messages with their length (4 bytes) before each
-    RawSocket   7f LS 00 00, both ways                               then frames: u8 type, u24 length, payload
+    WebSocket   wamp.2.json, wamp.2.msgpack, wamp.2.cbor        one message per frame
+                wamp.2.json.batched                             each message ends with 0x18 or 0x1e
+                wamp.2.msgpack.batched, wamp.2.cbor.batched     each message has a 4-byte length prefix
+    RawSocket   handshake 7f LS 00 00 in both directions        then frames: u8 type, u24 length, payload
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from relay.wire.message import Message
 
 LENGTH_BYTES: Final = 4
 CANCEL: Final = b"\x18"
-"""What Autobahn writes behind a message of a batch; the specification has 0x1e. Neither can be in JSON."""
+"""Autobahn's batch separator. The specification uses 0x1e. Neither byte can occur in JSON."""
 RECORD: Final = b"\x1e"
 
 BATCH_MAX: Final = 4000
-"""Messages of one frame: about as many small ones as are read from a stream in one turn of the reactor. A frame of the
-largest size has 70 000, which would keep everybody else waiting for seconds."""
+"""The maximum number of messages per frame, about as many small ones as a stream yields per reactor iteration. A
+maximum-size frame could hold 70,000, which would block other clients for seconds.
+"""
 
 MAGIC: Final = 0x7F
 SERIALIZERS: Final = {"json": 1, "msgpack": 2, "cbor": 3}
@@ -38,29 +39,29 @@ MESSAGE: Final = 0
 PING: Final = 1
 PONG: Final = 2
 WHOLE: Final = 8
-"""Set in the type of a frame of exactly ``LONGEST`` bytes."""
+"""A flag in the frame type that marks a payload of exactly ``LONGEST`` bytes."""
 
 
 class JsonMessage(EncodedMessage):
-    """For JSON."""
+    """An outgoing message serialized as JSON."""
 
     form = serializers.JSON
 
 
 class MsgPackMessage(EncodedMessage):
-    """For MessagePack."""
+    """An outgoing message serialized as MessagePack."""
 
     form = serializers.MSGPACK
 
 
 class CborMessage(EncodedMessage):
-    """For CBOR."""
+    """An outgoing message serialized as CBOR."""
 
     form = serializers.CBOR
 
 
 class WampJson(WampProtocol):
-    """A message is a text frame."""
+    """JSON over WebSocket, with one message per text frame."""
 
     name = "wamp.json"
     text = True
@@ -69,7 +70,7 @@ class WampJson(WampProtocol):
 
 
 class WampMsgPack(WampProtocol):
-    """A message is a binary frame."""
+    """MessagePack over WebSocket, with one message per binary frame."""
 
     name = "wamp.msgpack"
     form = serializers.MSGPACK
@@ -77,7 +78,7 @@ class WampMsgPack(WampProtocol):
 
 
 class WampCbor(WampProtocol):
-    """A message is a binary frame."""
+    """CBOR over WebSocket, with one message per binary frame."""
 
     name = "wamp.cbor"
     form = serializers.CBOR
@@ -85,12 +86,12 @@ class WampCbor(WampProtocol):
 
 
 class Batched(WampProtocol):
-    """Messages with their lengths."""
+    """Batched WebSocket mode, in which a frame holds several length-prefixed messages."""
 
     common = 0
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """All that are in a frame."""
+        """Handle all messages in a frame."""
         try:
             batch = list(self.split(data))
             if len(batch) > BATCH_MAX:
@@ -103,7 +104,7 @@ class Batched(WampProtocol):
             self.failed = error
 
     def split(self, data: bytes) -> Iterator[bytes]:
-        """The messages in a frame. Raises ``RemoteProtocolError``."""
+        """Split a frame into messages. Raises ``RemoteProtocolError`` if it is empty or truncated."""
         if not data:
             raise RemoteProtocolError("an empty batch")
         at = 0
@@ -111,16 +112,16 @@ class Batched(WampProtocol):
             start = at + LENGTH_BYTES
             at = start + int.from_bytes(data[at:start])
             if start > len(data) or at > len(data):
-                raise RemoteProtocolError("a batch that ends in the middle of a message")
+                raise RemoteProtocolError("the batch ends in the middle of a message")
             yield data[start:at]
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
-        """A batch of one."""
+        """Send a message as a batch of one."""
         return super().write(len(data).to_bytes(LENGTH_BYTES) + data, key, flags)
 
 
 class WampJsonBatched(Batched, WampJson):
-    """Messages with a separator behind each: the one that the client uses."""
+    """Batched JSON. Each message ends with a separator, and replies use the same one as the client."""
 
     name = "wamp.json.batched"
 
@@ -129,32 +130,31 @@ class WampJsonBatched(Batched, WampJson):
         self._separator = CANCEL
 
     def split(self, data: bytes) -> Iterator[bytes]:
-        """As ``Batched``."""
         last = data[-1:]
         if last not in (CANCEL, RECORD):
-            raise RemoteProtocolError("a batch that ends in the middle of a message")
+            raise RemoteProtocolError("the batch ends in the middle of a message")
         self._separator = last
         yield from data[:-1].split(last)
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
-        """A batch of one."""
+        """Send a message as a batch of one."""
         return WampProtocol.write(self, data + self._separator, key, flags)
 
 
 class WampMsgPackBatched(Batched, WampMsgPack):
-    """See ``Batched``."""
+    """Batched MessagePack over WebSocket."""
 
     name = "wamp.msgpack.batched"
 
 
 class WampCborBatched(Batched, WampCbor):
-    """See ``Batched``."""
+    """Batched CBOR over WebSocket."""
 
     name = "wamp.cbor.batched"
 
 
 class RawSocket(WampProtocol):
-    """A stream of frames. ``serializer``: its number in the handshake."""
+    """The WAMP RawSocket transport. ``serializer`` is the serializer's number in the handshake."""
 
     serializer = 0
     own_pings = True
@@ -167,11 +167,11 @@ class RawSocket(WampProtocol):
         self._limit = 0
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """The handshake, then all messages that ``data`` completes."""
+        """Handle the RawSocket handshake, and then every message that ``data`` completes."""
         waiting = self._data
         at, size = 0, len(data)
         try:
-            # Fast path: whole messages, as they mostly come.
+            # Fast path: messages usually arrive complete.
             while not waiting and self._shaken and size - at > 4 and not data[at]:
                 end = at + 4 + int.from_bytes(data[at + 1 : at + 4])
                 if end > size or end - at > self.frame_bytes_max:
@@ -214,7 +214,7 @@ class RawSocket(WampProtocol):
         size = len(data)
         if size > self._limit:
             return False
-        # Fast path: the type of a message is 0, so its length is the whole head.
+        # Fast path: a message has type 0, so the header is just its length.
         if size < LONGEST:
             self.line.write(size.to_bytes(4), data, key, flags)
         else:
@@ -222,7 +222,7 @@ class RawSocket(WampProtocol):
         return True
 
     def write_ping(self) -> None:
-        """As the protocol has it; autobahn-python hangs up then, and so is never asked."""
+        """Send a RawSocket PING, except to autobahn-python, which would disconnect."""
         if self.pings:
             self._frame(PING, b"")
 
@@ -232,7 +232,7 @@ class RawSocket(WampProtocol):
         self.line.write(head, data, key, flags)
 
     def _shake(self, head: bytes) -> None:
-        """Answer the handshake, or refuse it. Raises ``RemoteProtocolError``."""
+        """Accept the RawSocket handshake, or reject it and raise ``RemoteProtocolError``."""
         self._limit = 2 ** (9 + (head[1] >> 4))
         refusal = 0
         if head[2:] != b"\0\0":
@@ -244,37 +244,37 @@ class RawSocket(WampProtocol):
         if refusal:
             self.silenced()
             self.line.write(bytes((MAGIC, refusal << 4, 0, 0)))
-            raise RemoteProtocolError(f"a RawSocket handshake that is refused: {refusal}")
+            raise RemoteProtocolError(f"RawSocket handshake rejected with error code {refusal}")
         self._shaken = True
         if self._limit == LONGEST and self.setting.limits.frame_bytes_max * 2 < LONGEST:
-            self.common = FRAME  # it takes whatever there may be
+            self.common = FRAME  # No message can exceed the client's limit.
         most = min(self.setting.limits.frame_bytes_max, LONGEST).bit_length() - 1
         self.line.write(bytes((MAGIC, (most - 9) << 4 | self.serializer, 0, 0)))
 
 
 class RawJson(RawSocket, WampJson):
-    """JSON."""
+    """JSON over RawSocket."""
 
     name = "wamp.raw.json"
     serializer = SERIALIZERS["json"]
 
 
 class RawMsgPack(RawSocket, WampMsgPack):
-    """MessagePack."""
+    """MessagePack over RawSocket."""
 
     name = "wamp.raw.msgpack"
     serializer = SERIALIZERS["msgpack"]
 
 
 class RawCbor(RawSocket, WampCbor):
-    """CBOR."""
+    """CBOR over RawSocket."""
 
     name = "wamp.raw.cbor"
     serializer = SERIALIZERS["cbor"]
 
 
 class RawUnsupported(RawSocket, WampJson):
-    """A serializer that is none of these: refused."""
+    """Rejects a RawSocket handshake that requests an unsupported serializer."""
 
     name = "wamp.raw"
 
@@ -289,5 +289,5 @@ MACHINES: Final[dict[str, type[WampProtocol]]] = {
 
 
 def machine(name: str, setting: ListenerSettings) -> WampProtocol:
-    """The machine of the row ``name`` for one connection."""
+    """Create the protocol object for a connection that uses the registry entry ``name``."""
     return MACHINES[name](setting)

@@ -1,8 +1,9 @@
-"""URIs as relay's names, and the numbers that WAMP has for things that relay names.
+"""Maps WAMP URIs to relay names, and derives WAMP's numeric IDs.
 
-    com.example.a%b  ◀─▶  com.example.a%25b         relay.wire.names; what begins with ``wamp.`` is the router's own
+    com.example.a%b  ◀─▶  com.example.a%25b         escaped by relay.wire.names
 
-A number is made of what it stands for: every node of a cluster gives the same one, and none has to be remembered.
+URIs that start with ``wamp.`` are reserved for the router. An ID is computed from the name that it identifies, so all
+nodes of a cluster agree on it without storing it.
 """
 
 from __future__ import annotations
@@ -19,26 +20,26 @@ OWN: Final = "wamp."
 EXACT: Final = "exact"
 
 number: Final = number_of
-"""The id of a session, or of a subscription or registration."""
+"""Computes the ID of a session, subscription or registration."""
 
 _URI: Final = re.compile(r"(?:[^\s.#]+\.)*[^\s.#]+")
 
 
 def is_uri(text: str) -> bool:
-    """Components joined by dots, none empty, without spaces and #."""
+    """Return whether ``text`` consists of non-empty, dot-separated components without whitespace or #."""
     return _URI.fullmatch(text) is not None
 
 
 @lru_cache(maxsize=16_384)
 def name_of(uri: str) -> str:
-    """The name of the topic or procedure ``uri``. Raises ``BadName``."""
+    """Convert a topic or procedure URI to a relay name. Raises ``BadName`` if it is invalid or reserved."""
     if not is_uri(uri):
-        raise BadName(f"{uri!r} is no URI: components joined by dots, none empty, without spaces and #")
+        raise BadName(f"{uri!r} is not a valid URI: use non-empty components joined by dots, without spaces or #")
     if uri.startswith(OWN):
-        raise BadName(f"{uri!r}: what begins with {OWN} is the router's own")
+        raise BadName(f"{uri!r}: URIs that begin with {OWN} are reserved for the router")
     return names.to_name(uri)
 
 
 def uri_of(name: str) -> str:
-    """The URI of a topic or procedure."""
+    """Convert a relay name to a topic or procedure URI."""
     return names.to_text(name)

@@ -109,7 +109,7 @@ class CableTests(FramedCase):
         ann, bob = self.client("ann"), self.client("bob")
         self.assertEqual(self.said(ann, HELLO, LARGE, TO_CHANNEL, b"\x20\x02\x05\0"), HELLO + LARGE)
         self.assertEqual(self.said(bob), HELLO + LARGE)
-        self.assert_logged("the kind 1 names no user")
+        self.assert_logged("dropped a message of kind 1 that names no user")
 
     def test_requests(self) -> None:
         """Both ways. Those with the same id get an answer each."""

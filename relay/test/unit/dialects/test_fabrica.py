@@ -88,7 +88,7 @@ class FabricaTests(FramedCase):
         for name in ("fabrica.2.0", "other"):
             self.native.send(kinds.PUSH, name, b"news", session=self.session(), metadata={"obj": "1"})
         self.assertEqual(self.said(client), example(2, 5, b"Hello Bob!") + example(2, 0, b"news"))
-        self.assert_logged("'other' is no packet")
+        self.assert_logged("'other' is not a packet name")
 
     def test_login_decides(self) -> None:
         """An error ends the connection, and so does a pack that does not wait for the answer."""
@@ -109,7 +109,7 @@ class FabricaTests(FramedCase):
             client.feed(framed(b"hi"))
             self.assertEqual(self.reply(answer).name, name)
         self.assertEqual(self.said(client), framed(b"yes"))
-        self.assert_logged("a pack of 16385 bytes is not sent")
+        self.assert_logged("a pack of 16385 bytes was dropped")
         self.core.pass_time(59)
         self.assertEqual(client.ended, "")
         self.core.pass_time(14)

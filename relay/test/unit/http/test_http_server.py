@@ -118,7 +118,7 @@ class RequestTests(SynchronousTestCase):
     def test_bare_line_feeds(self):
         """Who ends lines with LF alone is told so, and does not wait for ever."""
         (answer,) = Talk().ask(b"GET / HTTP/1.1\nHost: x\n\n")
-        self.assertEqual((answer.status, answer.body), (400, b"the lines of a request end with CR LF\n"))
+        self.assertEqual((answer.status, answer.body), (400, b"request lines must end with CR LF\n"))
 
     def test_continue(self):
         """ "100 Continue" is sent once the function wants the body, and not for one that is refused anyway."""
