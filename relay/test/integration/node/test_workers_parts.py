@@ -27,8 +27,7 @@ from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.peek import outlives
 from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
-from relay.node.workers import control_channel
-from relay.node.workers import supervisor as crews
+from relay.node.workers import control_channel, supervisor
 from relay.node.workers.control_channel import ControlMessage
 from relay.node.workers.http_handoff import LENGTH, TAKE_S, ClientEnd, HandoffHeader, HandoffReceiver, HttpHandoff
 from relay.node.workers.shared_tables import WorkerTables
@@ -353,10 +352,10 @@ class CrewTests(SynchronousTestCase):
         crew: Any = SimpleNamespace(reactor=Clock(), stopping=False)
         worker = Worker(1, crew)
         tried: list[int] = []
-        self.patch(crews, "pair", full)
+        self.patch(supervisor, "pair", full)
         worker.start()
         self.patch(worker, "_run", lambda: tried.append(1))
-        crew.reactor.advance(crews.AGAIN_S / 2)
+        crew.reactor.advance(supervisor.RESTART_S / 2)
         self.assertEqual(tried, [])
-        crew.reactor.advance(crews.AGAIN_S / 2)
+        crew.reactor.advance(supervisor.RESTART_S / 2)
         self.assertEqual(tried, [1])
