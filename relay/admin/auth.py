@@ -51,7 +51,7 @@ THIS_MACHINE: Final = b"this machine"
 """The ``Caller.source`` of local requests without credentials."""
 TOKEN_DOTS: Final = 2
 """The number of dots in a JSON Web Token. API keys contain none."""
-USED: Final = "the ticket has expired or was already used; get a new one with POST /api/v1/ticket"
+TICKET_INVALID: Final = "the ticket has expired or was already used; get a new one with POST /api/v1/ticket"
 UNKNOWN: Final = "unknown API key (api.keys)"
 TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
@@ -94,8 +94,8 @@ class ApiKeyAuthenticator:
     """Identifies the caller of an HTTP or gRPC request.
 
     Args:
-        tried_out: Whether the node was started without a configuration file.
-        refused: Called with the client's address and the reason whenever a key is rejected.
+        unconfigured: Whether the node was started without a configuration file.
+        on_rejected: Called with the client's address and the reason whenever a key is rejected.
         identify: Verifies a JSON Web Token and returns its identity, or raises ``RelayError``.
     """
 
@@ -103,14 +103,14 @@ class ApiKeyAuthenticator:
         self,
         config: Api,
         wheel: TimerWheel,
-        tried_out: bool = False,
-        refused: Callable[[str, str], object] = lambda address, sentence: None,
+        unconfigured: bool = False,
+        on_rejected: Callable[[str, str], object] = lambda address, reason: None,
         identify: Callable[[str], Identity | Awaitable[Identity]] = no_tokens,
     ) -> None:
         self._identify = identify
-        self._refused = refused
+        self._on_rejected = on_rejected
         self._wheel = wheel
-        self._tried_out = tried_out
+        self._unconfigured = unconfigured
         self._waiting = 0
         self._issued: dict[bytes, TemporaryKey] = {}
         self.configure(config)
@@ -124,30 +124,32 @@ class ApiKeyAuthenticator:
             for each in config.certificates
         ]
         self._known = {each.source: each for each in (*keys, *certificates)}
-        wanted = config.this_machine
-        if wanted == "auto":
-            wanted = "publish" if self._tried_out else "nobody"
-        self._here: Role | None = None if wanted == "nobody" else wanted
-        if self._here is not None:
+        local_role = config.this_machine
+        if local_role == "auto":
+            local_role = "publish" if self._unconfigured else "nobody"
+        self._local_role: Role | None = None if local_role == "nobody" else local_role
+        if self._local_role is not None:
             self._known[THIS_MACHINE] = Caller(
-                who="a program", realm="default", permissions=PERMISSIONS[self._here], source=THIS_MACHINE
+                who="a program", realm="default", permissions=PERMISSIONS[self._local_role], source=THIS_MACHINE
             )
 
-    def issue(self, caller: Caller, lasts_s: float | None = None, once: bool = False) -> str:
+    def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller`` that is valid on this node only.
 
         Args:
-            lasts_s: The key's lifetime. Defaults to ``api.login_s``.
+            lifetime_s: The key's lifetime. Defaults to ``api.login_s``.
             once: Make the key valid for a single request, which may be a login.
         """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
         name = hash_of(key).encode()
-        self._make_room(caller, once)
-        end = self._wheel.after(self._config.login_s if lasts_s is None else lasts_s, lambda: self._issued.pop(name))
+        self._evict_oldest(caller, once)
+        end = self._wheel.after(
+            self._config.login_s if lifetime_s is None else lifetime_s, lambda: self._issued.pop(name)
+        )
         self._issued[name] = TemporaryKey(caller, end, once)
         return key
 
-    def _make_room(self, caller: Caller, once: bool) -> None:
+    def _evict_oldest(self, caller: Caller, once: bool) -> None:
         """Evict the oldest temporary key of the same kind if the limit is reached, preferring the caller's own.
 
         Anyone with a client token can obtain tickets, and must not be able to log an operator out that way.
@@ -165,11 +167,11 @@ class ApiKeyAuthenticator:
 
         A temporary key or a token is returned unchanged, so that logging in again cannot extend its lifetime.
         """
-        _, sent = _key_in(request.get(b"authorization") or b"")
-        runs_out = _name_of(sent) in self._issued or sent.count(b".") == TOKEN_DOTS
-        return sent.decode("latin-1") if runs_out else self.issue(caller)
+        _, sent = _split_authorization(request.get(b"authorization") or b"")
+        expires = _hash_of_bytes(sent) in self._issued or sent.count(b".") == TOKEN_DOTS
+        return sent.decode("latin-1") if expires else self.issue(caller)
 
-    def _issued_to(self, name: bytes, only_once: bool = False) -> Caller | None:
+    def _temporary_caller(self, name: bytes, only_once: bool = False) -> Caller | None:
         issued = self._issued.get(name)
         if issued is None or (only_once and not issued.once):
             return None
@@ -189,19 +191,19 @@ class ApiKeyAuthenticator:
         Raises:
             HttpError: If the key is invalid or lacks the permission.
         """
-        scheme, key = _key_in(request.get(b"authorization") or b"")
+        scheme, key = _split_authorization(request.get(b"authorization") or b"")
         if scheme == b"bearer" and key.count(b".") == TOKEN_DOTS:
             return key.decode("ascii", "replace")
         if scheme or TICKET in request.query:
             found = self.caller(request)
-            return _heard(found) if isinstance(found, Caller) else self._heard_later(found)
+            return _as_subscriber(found) if isinstance(found, Caller) else self._as_subscriber_later(found)
         known = self._with_certificate(request) if request.client.certificate else None
         if known is None and request.caller.local:
             known = self._known.get(THIS_MACHINE)
-        return _heard(known) if known is not None and "read" in known.permissions else ""
+        return _as_subscriber(known) if known is not None and "read" in known.permissions else ""
 
-    async def _heard_later(self, found: Awaitable[Caller]) -> Identity | str:
-        return _heard(await found)
+    async def _as_subscriber_later(self, found: Awaitable[Caller]) -> Identity | str:
+        return _as_subscriber(await found)
 
     def caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
         """Identify the caller of ``request``.
@@ -219,12 +221,12 @@ class ApiKeyAuthenticator:
         authorization = request.get(b"authorization")
         if authorization is None:
             return self._without_key(request)
-        scheme, key = _key_in(authorization)
-        name = _name_of(key)
+        scheme, key = _split_authorization(authorization)
+        name = _hash_of_bytes(key)
         known = self._known.get(name)
         if known is not None and scheme == b"bearer":
             return self._remember(request, known)
-        known = known or self._issued_to(name)
+        known = known or self._temporary_caller(name)
         if known is None and key.count(b".") == TOKEN_DOTS and scheme == b"bearer":
             return self._with_token(key.decode("ascii", "replace"), request.caller.address, client)
         if known is None or scheme != b"bearer":
@@ -238,14 +240,14 @@ class ApiKeyAuthenticator:
         The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If there is none,
         this falls back to ``caller``.
         """
-        scheme, key = _key_in(request.get(b"authorization") or b"")
+        scheme, key = _split_authorization(request.get(b"authorization") or b"")
         if scheme != b"apikey":
             key = request.get(b"x-api-key") or b""
             if not key and "api_key=" in request.query:
                 key = dict(parse_qsl(request.query)).get("api_key", "").encode()
         if not key:
             return self.caller(request)
-        known, address = self._known.get(_name_of(key)), request.caller.address
+        known, address = self._known.get(_hash_of_bytes(key)), request.caller.address
         return self._refuse(address) if known is None else attrs.evolve(known, address=address)
 
     async def _with_token(self, token: str, address: str, client: bool) -> Caller:
@@ -259,8 +261,8 @@ class ApiKeyAuthenticator:
         if permissions is None and client:
             permissions = frozenset()
         if permissions is None:
-            sentence = "the token has no API role (role_claim of auth.jwt); it needs read, publish, operate or admin"
-            raise HttpError(HTTPStatus.FORBIDDEN, sentence)
+            reason = "the token has no API role (role_claim of auth.jwt); it needs read, publish, operate or admin"
+            raise HttpError(HTTPStatus.FORBIDDEN, reason)
         who = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
             who=who, address=address, realm=identity.realm, permissions=permissions, may=identity.permissions,
@@ -282,16 +284,20 @@ class ApiKeyAuthenticator:
         caller = request.caller
         ticket = _TICKET.search(request.query) if TICKET in request.query else None
         if ticket is not None:
-            known = self._issued_to(hash_of(ticket[1]).encode(), only_once=True)
-            return self._refuse(caller.address, USED) if known is None else attrs.evolve(known, address=caller.address)
+            known = self._temporary_caller(hash_of(ticket[1]).encode(), only_once=True)
+            return (
+                self._refuse(caller.address, TICKET_INVALID)
+                if known is None
+                else attrs.evolve(known, address=caller.address)
+            )
         certified = self._with_certificate(request) if request.client.certificate else None
         if certified is not None:
             return certified
-        if self._here is None or not caller.local:
-            sentence = "an API key is needed (Authorization: Bearer KEY); create one with `relay key api`"
+        if self._local_role is None or not caller.local:
+            reason = "an API key is needed (Authorization: Bearer KEY); create one with `relay key api`"
             if caller.local:
-                sentence += ". To allow local programs without a key, set api.this_machine"
-            raise HttpError(HTTPStatus.UNAUTHORIZED, sentence, CHALLENGE)
+                reason += ". To allow local programs without a key, set api.this_machine"
+            raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
         return self._remember(request, self._known[THIS_MACHINE])
 
     def _remember(self, request: Request, known: Caller) -> Caller:
@@ -300,9 +306,9 @@ class ApiKeyAuthenticator:
         request.known.who = self._known, found
         return found
 
-    async def _refuse(self, address: str, sentence: str = UNKNOWN) -> Caller:
+    async def _refuse(self, address: str, reason: str = UNKNOWN) -> Caller:
         """Reject an invalid key after a delay."""
-        self._refused(address, sentence)
+        self._on_rejected(address, reason)
         if self._waiting >= WRONG_KEYS_MAX:
             raise HttpError(
                 HTTPStatus.TOO_MANY_REQUESTS,
@@ -310,14 +316,14 @@ class ApiKeyAuthenticator:
                 [(b"Retry-After", b"1")],
             )
         self._waiting += 1
-        late: Deferred[None] = Deferred()
-        call = self._wheel.after(WRONG_KEY_S, lambda: late.callback(None))
+        delay: Deferred[None] = Deferred()
+        call = self._wheel.after(WRONG_KEY_S, lambda: delay.callback(None))
         try:
-            await late
+            await delay
         finally:
             call.cancel()
             self._waiting -= 1
-        raise HttpError(HTTPStatus.UNAUTHORIZED, sentence, CHALLENGE)
+        raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
 
 
 def traced(caller: Caller, request: Request) -> Caller:
@@ -328,13 +334,13 @@ def traced(caller: Caller, request: Request) -> Caller:
     return attrs.evolve(caller, trace=trace)
 
 
-def _heard(caller: Caller) -> Identity | str:
+def _as_subscriber(caller: Caller) -> Identity | str:
     """Convert ``caller`` to the result of ``ApiKeyAuthenticator.listener``."""
     if caller.token:
         return caller.token  # The core verifies it again, because it may have been revoked since.
     if "read" not in caller.permissions:
-        sentence = f"{caller.who} may not read: /events needs a key with the role read, operate or admin"
-        raise HttpError(HTTPStatus.FORBIDDEN, sentence)
+        reason = f"{caller.who} may not read: /events needs a key with the role read, operate or admin"
+        raise HttpError(HTTPStatus.FORBIDDEN, reason)
     return Identity("", caller.realm or "default", caller.may, METHOD)
 
 
@@ -343,13 +349,13 @@ def _caller(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
     return Caller(who=who, realm=config.realm, permissions=PERMISSIONS[config.role], may=may, source=source)
 
 
-def _key_in(authorization: bytes) -> tuple[bytes, bytes]:
+def _split_authorization(authorization: bytes) -> tuple[bytes, bytes]:
     """Split an ``Authorization`` header into its lower-cased scheme and its key."""
     scheme, _, key = authorization.partition(b" ")
     return scheme.lower(), key.strip()
 
 
-def _name_of(key: bytes) -> bytes:
+def _hash_of_bytes(key: bytes) -> bytes:
     """Hash a key from a request, like ``hash_of`` but in bytes."""
     return b"sha256$" + sha256(key).hexdigest().encode()
 

@@ -27,10 +27,10 @@ from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.message import Fields
 
-Asked = TypeVar("Asked", bound=Request)
-Answered = TypeVar("Answered", bound=Reply)
+RequestT = TypeVar("RequestT", bound=Request)
+ReplyT = TypeVar("ReplyT", bound=Reply)
 
-REQUEST_LETTERS_MAX: Final = 500
+REQUEST_CHARS_MAX: Final = 500
 """Requests are truncated to this many characters in the log."""
 EVERY_NAME: Final = Permissions(EVERY_PATTERN)
 EVERYTHING: Final[frozenset[Permission]] = frozenset(("read", "publish", "operate", "admin"))
@@ -84,9 +84,13 @@ class RemoteDispatcher(Protocol):
         """Return True if this process can handle the request on its own."""
 
     def carry_out(
-        self, operation: Operation[Asked, Answered], request: Asked, caller: Caller, part: Callable[[Any, Caller], Any]
-    ) -> Awaitable[Answered]:
-        """Run the operation on every target node and merge the replies. ``part`` is the local handler."""
+        self,
+        operation: Operation[RequestT, ReplyT],
+        request: RequestT,
+        caller: Caller,
+        handler: Callable[[Any, Caller], Any],
+    ) -> Awaitable[ReplyT]:
+        """Run the operation on every target node and merge the replies. ``handler`` is the local handler."""
 
 
 class AdminDispatcher:
@@ -96,40 +100,42 @@ class AdminDispatcher:
     """
 
     def __init__(self, clock: IReactorTime) -> None:
-        self._seldom = LogThrottle(clock)
-        self._others: RemoteDispatcher | None = None
-        self._taken: dict[str, Callable[[Any, Caller], Any]] = {}
+        self._throttle = LogThrottle(clock)
+        self._remote: RemoteDispatcher | None = None
+        self._handlers: dict[str, Callable[[Any, Caller], Any]] = {}
 
     def join(self, others: RemoteDispatcher) -> None:
         """Use ``others`` for operations that involve other nodes."""
-        self._others = others
+        self._remote = others
 
     def take(
-        self, operation: Operation[Asked, Answered], function: Callable[[Asked, Caller], Answered | Awaitable[Answered]]
+        self, operation: Operation[RequestT, ReplyT], function: Callable[[RequestT, Caller], ReplyT | Awaitable[ReplyT]]
     ) -> None:
         """Register ``function`` as the handler of ``operation``."""
-        assert operation.name not in self._taken, operation.name
-        self._taken[operation.name] = function
+        assert operation.name not in self._handlers, operation.name
+        self._handlers[operation.name] = function
 
     def take_stream(
-        self, operation: Operation[Asked, Answered], function: Callable[[Asked, Caller], AsyncGenerator[Answered, None]]
+        self,
+        operation: Operation[RequestT, ReplyT],
+        function: Callable[[RequestT, Caller], AsyncGenerator[ReplyT, None]],
     ) -> None:
         """Register ``function`` as the handler of a streaming operation."""
         assert operation.follows
-        self._taken[operation.name] = function
+        self._handlers[operation.name] = function
 
     def follow(
-        self, operation: Operation[Asked, Answered], request: Asked, caller: Caller
-    ) -> AsyncGenerator[Answered, None]:
+        self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller
+    ) -> AsyncGenerator[ReplyT, None]:
         """Start a streaming operation and return its replies. The caller must close the generator.
 
         Raises the same errors as ``carry_out``.
         """
         _check(operation, request, caller)
-        found: AsyncGenerator[Answered, None] = self._taken[operation.name](request, caller)
+        found: AsyncGenerator[ReplyT, None] = self._handlers[operation.name](request, caller)
         return found
 
-    async def carry_out(self, operation: Operation[Asked, Answered], request: Asked, caller: Caller) -> Answered:
+    async def carry_out(self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller) -> ReplyT:
         """Run an operation and return its reply.
 
         Raises:
@@ -140,17 +146,17 @@ class AdminDispatcher:
             _check(operation, request, caller)
             if operation.follows:
                 raise errors.Unsupported(f"{operation.name} is a stream; request it over HTTP or from a client")
-            part = self._taken[operation.name]
-            if caller.relayed or self._others is None or self._others.alone(operation, request):
-                found = part(request, caller)
+            handler = self._handlers[operation.name]
+            if caller.relayed or self._remote is None or self._remote.alone(operation, request):
+                found = handler(request, caller)
             else:
-                found = self._others.carry_out(operation, request, caller, part)
+                found = self._remote.carry_out(operation, request, caller, handler)
             # Test for the reply type, because testing a struct against ``Awaitable`` adds 10% to the cost.
-            reply: Answered = found if isinstance(found, operation.reply) else await found
+            reply: ReplyT = found if isinstance(found, operation.reply) else await found
         except errors.RelayError as error:
-            self._note(operation, request, caller, f"{error.label}: {error}")
+            self._audit(operation, request, caller, f"{error.label}: {error}")
             raise
-        self._note(operation, request, caller, "done")
+        self._audit(operation, request, caller, "done")
         return reply
 
     async def ask(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:
@@ -163,26 +169,26 @@ class AdminDispatcher:
         if operation is None:
             raise errors.NotFound(f"there is no operation {name!r}")
         try:
-            wanted = msgspec.convert(request, operation.request)
+            parsed = msgspec.convert(request, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(f"{name}: {error}") from None
-        reply: Reply = await self.carry_out(operation, wanted, Caller(who="the node", realm=realm))
+        reply: Reply = await self.carry_out(operation, parsed, Caller(who="the node", realm=realm))
         return reply
 
-    def _note(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
+    def _audit(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
         """Write an audit log line, unless the operation is read-only."""
         if operation.reads:
             return
         if caller.trace:
-            within(caller.trace[kinds.TRACEPARENT], self._tell, operation, request, caller, outcome)
+            within(caller.trace[kinds.TRACEPARENT], self._log, operation, request, caller, outcome)
         else:
-            self._tell(operation, request, caller, outcome)
+            self._log(operation, request, caller, outcome)
 
-    def _tell(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
+    def _log(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
         others = 0
         if operation.permission == "publish":
             # There can be thousands of these per second, so the log is rate-limited.
-            due = self._seldom.due(f"{caller.who} {operation.name} {outcome}")
+            due = self._throttle.due(f"{caller.who} {operation.name} {outcome}")
             if due is None:
                 return
             others = due
@@ -190,7 +196,7 @@ class AdminDispatcher:
             "{who} from {address}{way}: {operation} {request}: {outcome}{more}",
             who=caller.who, address=caller.address or "this machine", operation=operation.name,
             way=", via another node" if caller.relayed else "",
-            request=msgspec.json.encode(request.shown()).decode()[:REQUEST_LETTERS_MAX], outcome=outcome,
+            request=msgspec.json.encode(request.shown()).decode()[:REQUEST_CHARS_MAX], outcome=outcome,
             more=f" ({others} more like it)" if others else "",
         )  # fmt: skip
 
@@ -198,11 +204,11 @@ class AdminDispatcher:
 def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:
     """Raise ``Denied`` unless the caller has the permissions that the operation and the request require."""
     if operation.permission not in caller.permissions:
-        raise errors.Denied(f"{operation.name} needs {_with_cure(operation.permission)}")
+        raise errors.Denied(f"{operation.name} needs {_permission_hint(operation.permission)}")
     more = request.needs()
     if more is not None and more not in caller.permissions:
-        raise errors.Denied(f"{operation.name} with this request needs {_with_cure(more)}")
+        raise errors.Denied(f"{operation.name} with this request needs {_permission_hint(more)}")
 
 
-def _with_cure(permission: Permission) -> str:
+def _permission_hint(permission: Permission) -> str:
     return f"the permission {permission}; create a key that has it with `relay key api NAME --role {permission}`"

@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 GZIP_LEVEL: Final = 1
 """Level 1 shrinks 100 KB of metrics to a tenth in 1 ms. Higher levels save little more."""
 
-Doors = Callable[[], Iterable[tuple[str, dict[str, int]]]]
+DropCounts = Callable[[], Iterable[tuple[str, dict[str, int]]]]
 """Returns each listener's name and its counts, by reason, of connections dropped before protocol detection."""
 
 
-Everywhere = Callable[[], Awaitable[Iterable[Metric]]]
-Figures = Callable[[], dict[str, int]]
+WorkerMetrics = Callable[[], Awaitable[Iterable[Metric]]]
+StoreStats = Callable[[], dict[str, int]]
 """Returns store statistics, keyed by names from ``STORE_COUNTERS`` and ``STORE_GAUGES``."""
 
 STORE_COUNTERS: Final = {
@@ -55,15 +55,17 @@ STORE_GAUGES: Final = {
 class NodeCollector(Collector):
     """Collects metrics from a node's live state."""
 
-    def __init__(self, gate: ConnectionAdmission, started_at: float, doors: Doors, figures: Figures = dict) -> None:
-        self._figures = figures
-        self._gate = gate
-        self._doors = doors
+    def __init__(
+        self, admission: ConnectionAdmission, started_at: float, drop_counts: DropCounts, store_stats: StoreStats = dict
+    ) -> None:
+        self._store_stats = store_stats
+        self._admission = admission
+        self._drop_counts = drop_counts
         self._started_at = started_at
 
     def collect(self) -> Iterator[Metric]:
         """Yield all of the node's metric families."""
-        metrics = self._gate.metrics
+        metrics = self._admission.metrics
         yield from self._frames(metrics)
         yield from self._sessions(metrics)
         yield from self._work(metrics)
@@ -98,11 +100,11 @@ class NodeCollector(Collector):
         )  # fmt: skip
 
     def _sessions(self, metrics: Metrics) -> Iterator[Metric]:
-        gate = self._gate
-        hub = gate.hub
+        admission = self._admission
+        hub = admission.hub
         live: dict[tuple[str, str], int] = {}
         queued = 0
-        for connection in gate.connections:
+        for connection in admission.connections:
             peer = connection.peer
             if connection.session is not None:
                 labels = (peer.transport, peer.dialect)
@@ -115,10 +117,10 @@ class NodeCollector(Collector):
             sessions.add_metric(pair, count)
         yield sessions
         yield GaugeMetricFamily(
-            "relay_sessions_detached", "Disconnected sessions that can be resumed.", value=gate.sessions.detached
+            "relay_sessions_detached", "Disconnected sessions that can be resumed.", value=admission.sessions.detached
         )
         yield GaugeMetricFamily(
-            "relay_connections", "Open connections, with or without a session.", len(gate.connections)
+            "relay_connections", "Open connections, with or without a session.", len(admission.connections)
         )
         yield GaugeMetricFamily("relay_queue_bytes", "Bytes in connections' send buffers.", value=queued)
         users = GaugeMetricFamily("relay_users", "Users with a session, by realm.", labels=["realm"])
@@ -142,7 +144,7 @@ class NodeCollector(Collector):
         dropped = CounterMetricFamily(
             "relay_dropped", "Connections closed before a protocol was detected.", labels=["listener", "reason"]
         )
-        for listener, counts in self._doors():
+        for listener, counts in self._drop_counts():
             for reason, count in counts.items():
                 dropped.add_metric([listener, reason], count)
         yield dropped
@@ -171,7 +173,7 @@ class NodeCollector(Collector):
         )
 
     def _history(self, metrics: Metrics) -> Iterator[Metric]:
-        waiting = self._gate.router.histories.waiting_bytes
+        waiting = self._admission.router.histories.waiting_bytes
         yield GaugeMetricFamily(
             "relay_history_waiting_bytes", "Bytes of publications waiting to be stored.", value=waiting
         )
@@ -181,12 +183,12 @@ class NodeCollector(Collector):
         for result, count in sorted(metrics.recovered.items()):
             recovered.add_metric([result], count)
         yield recovered
-        table = self._gate.router.last_values
+        table = self._admission.router.last_values
         yield GaugeMetricFamily(
             "relay_last_values", "Channels with a last value (retained message).", value=table.count
         )
         yield GaugeMetricFamily("relay_last_value_bytes", "Memory used by last values.", value=table.bytes)
-        stored = self._gate.sessions.stored
+        stored = self._admission.sessions.stored
         yield GaugeMetricFamily("relay_stored_sessions", "Sessions that survive a restart.", value=len(stored))
 
     def _webhooks(self, metrics: Metrics) -> Iterator[Metric]:
@@ -207,14 +209,14 @@ class NodeCollector(Collector):
         yield from (delivered, failed, waiting, dropped)
 
     def _queues(self, metrics: Metrics) -> Iterator[Metric]:
-        desk = self._gate.router.queues.desk
-        yield GaugeMetricFamily("relay_queues", "Queues with messages or consumers.", len(desk.queues))
-        waiting = sum(queue.waiting for queue in desk.queues.values())
+        registry = self._admission.router.queues.desk
+        yield GaugeMetricFamily("relay_queues", "Queues with messages or consumers.", len(registry.queues))
+        waiting = sum(queue.waiting for queue in registry.queues.values())
         yield GaugeMetricFamily("relay_queue_waiting", "Queued messages, including unacknowledged ones.", waiting)
-        dead = sum(queue.dead for queue in desk.queues.values())
+        dead = sum(queue.dead for queue in registry.queues.values())
         yield GaugeMetricFamily("relay_queue_dead_now", "Dead letters currently in queues.", dead)
-        yield GaugeMetricFamily("relay_queue_putting", "Enqueued messages waiting to be stored.", desk.putting)
-        yield GaugeMetricFamily("relay_queue_settling", "Acks and nacks waiting to be stored.", desk.settling)
+        yield GaugeMetricFamily("relay_queue_putting", "Enqueued messages waiting to be stored.", registry.putting)
+        yield GaugeMetricFamily("relay_queue_settling", "Acks and nacks waiting to be stored.", registry.settling)
         for name, text, value in (
             ("relay_queue_put", "Messages enqueued.", metrics.queue_put),
             ("relay_queue_delivered", "Deliveries to consumers.", metrics.queue_delivered),
@@ -224,39 +226,39 @@ class NodeCollector(Collector):
             ("relay_queue_expired", "Messages that expired in queues.", metrics.queue_expired),
         ):
             yield CounterMetricFamily(name, text, value=value)
-        yield from self._each_queue(desk)
+        yield from self._each_queue(registry)
 
-    def _each_queue(self, desk: QueueRegistry) -> Iterator[Metric]:
+    def _each_queue(self, registry: QueueRegistry) -> Iterator[Metric]:
         """Yield per-queue metrics, for at most ``queue_limits.metrics_max`` queues."""
         events = CounterMetricFamily(
             "relay_queue_events", "Message events, by queue.", labels=["realm", "queue", "event"]
         )
-        for (realm, name), counts in sorted(desk.counts.lines.items()):
+        for (realm, name), counts in sorted(registry.counts.lines.items()):
             for event in EVENTS:
                 events.add_metric([realm, name, event], getattr(counts, event))
         yield events
-        now = {label: [0, 0, 0] for label in desk.counts.lines}
-        for (realm, name), queue in desk.queues.items():
-            found = now.setdefault(desk.counts.label(realm, name), [0, 0, 0])
+        now = {label: [0, 0, 0] for label in registry.counts.lines}
+        for (realm, name), queue in registry.queues.items():
+            found = now.setdefault(registry.counts.label(realm, name), [0, 0, 0])
             found[0] += queue.waiting
             found[1] += queue.dead
             found[2] += len(queue.consumers or ())
-        for place, (name, text) in enumerate((
+        for index, (name, text) in enumerate((
             ("size", "Queued messages, including unacknowledged ones, by queue."),
             ("dead_size", "Dead letters, by queue."),
             ("consumers", "Consumers, by queue."),
         )):  # fmt: skip
             family = GaugeMetricFamily(f"relay_queue_{name}", text, labels=["realm", "queue"])
             for label, found in sorted(now.items()):
-                family.add_metric(label, found[place])
+                family.add_metric(label, found[index])
             yield family
 
     def _stores(self) -> Iterator[Metric]:
-        figures = self._figures()
+        store_stats = self._store_stats()
         for family, texts in ((CounterMetricFamily, STORE_COUNTERS), (GaugeMetricFamily, STORE_GAUGES)):
             for name, text in texts.items():
-                if name in figures:
-                    yield family(f"relay_store_{name}", text, value=figures[name])
+                if name in store_stats:
+                    yield family(f"relay_store_{name}", text, value=store_stats[name])
 
     def _process(self) -> Iterator[Metric]:
         usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -304,19 +306,19 @@ class MetricsEndpoint:
     """Serves ``/metrics`` in the format that the client requests.
 
     Args:
-        everywhere: Returns the combined families of all workers, if the node has several.
+        worker_metrics: Returns the combined families of all workers, if the node has several.
     """
 
     def __init__(
         self,
-        gate: ConnectionAdmission,
-        doors: Doors = tuple,
-        figures: Figures = dict,
-        everywhere: Everywhere | None = None,
+        admission: ConnectionAdmission,
+        drop_counts: DropCounts = tuple,
+        store_stats: StoreStats = dict,
+        worker_metrics: WorkerMetrics | None = None,
     ) -> None:
-        self._everywhere = everywhere
+        self._worker_metrics = worker_metrics
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(NodeCollector(gate, time.time(), doors, figures))
+        self._registry.register(NodeCollector(admission, time.time(), drop_counts, store_stats))
 
     def add(self, collector: Collector) -> None:
         """Register another service's collector. Its metric names must be unique."""
@@ -333,16 +335,16 @@ class MetricsEndpoint:
 
     async def serve(self, request: Request) -> Response:
         """Handle a scrape."""
-        families = None if self._everywhere is None else await self._everywhere()
+        families = None if self._worker_metrics is None else await self._worker_metrics()
         text, content_type = self.text(request.all(b"accept").decode("latin-1"), families)
         headers = [(b"Content-Type", content_type.encode()), (b"Vary", b"Accept, Accept-Encoding")]
-        if takes_gzip(request.all(b"accept-encoding")):
+        if accepts_gzip(request.all(b"accept-encoding")):
             headers.append((b"Content-Encoding", b"gzip"))
             text = gzip.compress(text, GZIP_LEVEL, mtime=0)
         return Response(text, headers=headers)
 
 
-def takes_gzip(accepted: bytes) -> bool:
+def accepts_gzip(accepted: bytes) -> bool:
     """Return True if an ``Accept-Encoding`` header allows gzip."""
     for each in accepted.lower().split(b","):
         name, _, weight = each.replace(b" ", b"").partition(b";q=")

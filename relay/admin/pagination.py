@@ -15,10 +15,10 @@ from twisted.internet.task import deferLater
 from relay.config.types import WHOLE_MAX
 from relay.wire.names import is_pattern, matches
 
-LOOKED_AT_MAX: Final = 1000
+SCAN_BATCH_SIZE: Final = 1000
 """The number of names to scan before yielding to the reactor. Searching them all takes half a millisecond."""
 
-Place = tuple[int, Any]
+SortKey = tuple[int, Any]
 """A row's sort key: its negated rank, so that the highest comes first, and then its name."""
 
 
@@ -59,37 +59,39 @@ async def page(
     or removed.
     """
     keys = list(known)
-    last = place_after(after, rank is not None)
-    found: list[Place] = []
-    for start in range(0, len(keys), LOOKED_AT_MAX):
+    last = decode_cursor(after, rank is not None)
+    found: list[SortKey] = []
+    for start in range(0, len(keys), SCAN_BATCH_SIZE):
         if start:
             await deferLater(clock, 0)
-        names = names_of(keys[start : start + LOOKED_AT_MAX])
+        names = names_of(keys[start : start + SCAN_BATCH_SIZE])
         full = found[limit] if len(found) > limit else None
-        places: list[Place]
+        candidates: list[SortKey]
         if rank is not None:
-            places = [place for name in names if last < (place := (-rank(name), name)) and (not full or place < full)]
+            candidates = [
+                rank_key for name in names if last < (rank_key := (-rank(name), name)) and (not full or rank_key < full)
+            ]
         elif full is not None:
             end = full[1]
-            places = [(0, name) for name in names if after < name < end]
+            candidates = [(0, name) for name in names if after < name < end]
         else:
-            places = [(0, name) for name in names if after < name]
-        more = [place for place in places if fits(place[1])]
+            candidates = [(0, name) for name in names if after < name]
+        more = [rank_key for rank_key in candidates if fits(rank_key[1])]
         if more:
             found = sorted([*found, *more])[: limit + 1]
     next_ = ""
     if len(found) > limit:
-        place = found[limit - 1]
-        next_ = written(place, place[1], rank is not None)
+        rank_key = found[limit - 1]
+        next_ = encode_cursor(rank_key, rank_key[1], rank is not None)
     return [name for _, name in found[:limit]], next_
 
 
-def written(place: Place, name: str, ranked: bool) -> str:
+def encode_cursor(rank_key: SortKey, name: str, ranked: bool) -> str:
     """Encode a cursor, such as ``room.1``, or ``5 room.1`` for a ranked list."""
-    return f"{-place[0]} {name}" if ranked else name
+    return f"{-rank_key[0]} {name}" if ranked else name
 
 
-def place_after(after: str, ranked: bool, tie: Callable[[str], Any] = str) -> Place:
+def decode_cursor(after: str, ranked: bool, tie: Callable[[str], Any] = str) -> SortKey:
     """Decode a cursor into a sort key. A malformed cursor sorts after every row with a non-zero rank.
 
     ``tie`` is described in ``relay.admin.schema.base.Pages``.

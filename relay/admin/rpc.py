@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
 
-def add_procedures(application: Application, desk: AdminDispatcher) -> None:
+def add_procedures(application: Application, dispatcher: AdminDispatcher) -> None:
     """Register a procedure for each operation. The hub must have an access check for ``PREFIX``."""
     for operation in OPERATIONS.values():
-        made = _stream(desk, operation) if operation.follows else _procedure(desk, operation)
-        application.add_own(f"{PREFIX}.{operation.name}", made)
+        handler = _stream(dispatcher, operation) if operation.follows else _procedure(dispatcher, operation)
+        application.add_own(f"{PREFIX}.{operation.name}", handler)
 
 
 def _procedure(
-    desk: AdminDispatcher, operation: Operation[Any, Any]
+    dispatcher: AdminDispatcher, operation: Operation[Any, Any]
 ) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
-        reply: Reply = await desk.carry_out(operation, request, _caller(ctx))
+        reply: Reply = await dispatcher.carry_out(operation, request, _caller(ctx))
         return reply
 
     # The application decodes the body according to these annotations.
@@ -40,10 +40,10 @@ def _procedure(
 
 
 def _stream(
-    desk: AdminDispatcher, operation: Operation[Any, Any]
+    dispatcher: AdminDispatcher, operation: Operation[Any, Any]
 ) -> Callable[..., AsyncGenerator[Reply, None]]:
     async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
-        async with aclosing(desk.follow(operation, request, _caller(ctx))) as replies:
+        async with aclosing(dispatcher.follow(operation, request, _caller(ctx))) as replies:
             async for reply in replies:
                 yield reply
 

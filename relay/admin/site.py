@@ -75,11 +75,11 @@ def local_only(handler: Handler) -> Handler:
 
     async def serve(request: Request) -> Response:
         if not request.caller.local:
-            sentence = (
+            message = (
                 "only available to clients on this machine that request localhost without a proxy; set "
                 "http.metrics: public to serve it to everyone"
             )
-            raise HttpError(403, sentence)
+            raise HttpError(403, message)
         return await handler(request)
 
     return serve

@@ -19,9 +19,9 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.admin.fanout.merge import merged, placed
+from relay.admin.fanout.merge import merged, set_origin
 from relay.admin.fanout.merge_pages import join
-from relay.admin.fanout.remote_requests import ask, question, tell_older
+from relay.admin.fanout.remote_requests import ask, ask_legacy_node, encode_request
 from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
 from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
 
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from relay.config.api import Api
     from relay.core.hub import Hub
 
-Asked = TypeVar("Asked", bound=Request)
-Answered = TypeVar("Answered", bound=Reply)
-Part = Callable[[Any, "Caller"], Any]
+RequestT = TypeVar("RequestT", bound=Request)
+ReplyT = TypeVar("ReplyT", bound=Reply)
+Handler = Callable[[Any, "Caller"], Any]
 Answers = dict[int, Reply | errors.RelayError]
 """Replies by node number. ``NotFound`` means that the node has no matching data; other errors, that it failed."""
 
@@ -80,40 +80,40 @@ class FanoutCoordinator:
         if operation.nodes == LEADER:
             elsewhere = self._hub.elsewhere
             return elsewhere is None or self._leader() in (0, elsewhere.node)
-        return operation.nodes == HERE and (operation.permission == "publish" or not self._passes())
+        return operation.nodes == HERE and (operation.permission == "publish" or not self._is_secondary_worker())
 
-    def _passes(self) -> bool:
+    def _is_secondary_worker(self) -> bool:
         """Return True if this process is a worker and another worker represents the node."""
         elsewhere = self._hub.elsewhere
         return self._first > 0 and elsewhere is not None and elsewhere.node != self._first
 
     async def carry_out(
-        self, operation: Operation[Asked, Answered], request: Asked, caller: Caller, part: Part
-    ) -> Answered:
+        self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller, handler: Handler
+    ) -> ReplyT:
         """Run the operation on every target node and return the merged reply, or raise ``RelayError``.
 
-        ``part`` is the local handler.
+        ``handler`` is the local handler.
         """
-        own, nodes = self.chosen(operation, request)
-        errand = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, part, own)
-        answers = await errand.ask(nodes, request)
+        own, nodes = self.select_nodes(operation, request)
+        pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, own)
+        answers = await pending.ask(nodes, request)
         replies = _replies(answers, own)
         reply: Any  # The operation's reply type.
         if operation.pages is None or len(replies) == 1:
             reply = merged(replies)
         else:
             reply = await join(
-                operation.pages, request, answers, errand.ask_again, lambda: deferLater(self._hub.clock, 0)
+                operation.pages, request, answers, pending.ask_again, lambda: deferLater(self._hub.clock, 0)
             )
         if isinstance(reply, FromNodes):
             missing = tuple(
                 Missing(node=str(node), why=why) for node, why in _missing(answers).items()
             )  # fmt: skip
             reply = structs.replace(reply, answered=len(set(map(node_of, answers))) - len(missing), missing=missing)
-        settled: Answered = reply.settled()
+        settled: ReplyT = reply.settled()
         return settled
 
-    def chosen(self, operation: Operation[Any, Any], request: Request) -> tuple[int, dict[int, NodeInfo | None]]:
+    def select_nodes(self, operation: Operation[Any, Any], request: Request) -> tuple[int, dict[int, NodeInfo | None]]:
         """Select the nodes that a request is for.
 
         Returns:
@@ -134,7 +134,7 @@ class FanoutCoordinator:
         if self._first and not named and together and operation.nodes in ("one", PROCESS):
             named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all workers
         known: dict[int, NodeInfo | None] = {}
-        if elsewhere is not None and not named and operation.nodes in (HERE, "one") and self._passes():
+        if elsewhere is not None and not named and operation.nodes in (HERE, "one") and self._is_secondary_worker():
             found = next((each for each in elsewhere.others() if each.node == self._first), None)
             return own, {self._first: found or NodeInfo(self._first, 0, ())}
         if elsewhere is not None and (named or operation.nodes in (ALL, PROCESS)):
@@ -158,13 +158,13 @@ class FanoutRequest:
     """One caller's operation in progress on a set of nodes. ``own`` is this node's number."""
 
     def __init__(
-        self, hub: Hub, timeout_s: float, operation: Operation[Any, Any], caller: Caller, part: Part, own: int
+        self, hub: Hub, timeout_s: float, operation: Operation[Any, Any], caller: Caller, handler: Handler, own: int
     ) -> None:
         self._hub = hub
         self._timeout_s = timeout_s
         self._operation = operation
         self._caller = caller
-        self._part = part
+        self._handler = handler
         self._own = own
         self._nodes: Mapping[int, NodeInfo | None] = {}
 
@@ -182,39 +182,39 @@ class FanoutRequest:
         Each request is paired with the names of the list rows to return. An empty tuple does not restrict them.
         """
         waiting = {
-            node: self._begin(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None
+            node: self._send(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None
         }
         answers: Answers = {}
         try:
             if self._own in requests:
-                answers[self._own] = await self._here(*requests[self._own])
+                answers[self._own] = await self._run_locally(*requests[self._own])
             for node, deferred in waiting.items():
-                answers[node] = await self._answer(node, deferred)
+                answers[node] = await self._decode_reply(node, deferred)
         finally:
             for deferred in waiting.values():
                 # If the local handler failed, the remaining replies and errors are no longer needed.
                 deferred.addErrback(lambda failure: None).cancel()
         return answers
 
-    async def _here(self, request: Request, only: tuple[str, ...]) -> Reply | errors.RelayError:
+    async def _run_locally(self, request: Request, only: tuple[str, ...]) -> Reply | errors.RelayError:
         caller = attrs.evolve(self._caller, only=only) if only else self._caller
         try:
-            found = self._part(request, caller)
+            found = self._handler(request, caller)
             reply: Reply = found if isinstance(found, self._operation.reply) else await found
         except errors.NotFound as error:
             return error
-        return placed(reply, str(node_of(self._own))) if self._own else reply
+        return set_origin(reply, str(node_of(self._own))) if self._own else reply
 
-    def _begin(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:
+    def _send(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:
         operation, caller = self._operation, self._caller
         if not other.bit:
             return fail(errors.Unavailable("this node has no link to it"))
         if ERRANDS not in other.knows:
-            return tell_older(self._hub, other.bit, operation, request, caller.realm)
-        asked = question(operation, request, caller, only)
-        return ask(self._hub, other.bit, asked, self._timeout_s, not operation.reads)
+            return ask_legacy_node(self._hub, other.bit, operation, request, caller.realm)
+        message = encode_request(operation, request, caller, only)
+        return ask(self._hub, other.bit, message, self._timeout_s, not operation.reads)
 
-    async def _answer(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:
+    async def _decode_reply(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:
             found = await deferred
             reply: Reply = found
@@ -224,7 +224,7 @@ class FanoutRequest:
             return error
         except msgspec.MsgspecError as error:
             return errors.Unsupported(f"it runs a different version, and its reply cannot be decoded: {error}")
-        return placed(reply, str(node_of(node)))
+        return set_origin(reply, str(node_of(node)))
 
 
 def _replies(answers: Answers, own: int) -> list[Reply]:

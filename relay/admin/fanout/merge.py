@@ -25,20 +25,20 @@ def merged(replies: Sequence[R]) -> R:
     return type(first)(**{name: rule([getattr(each, name) for each in replies]) for name, rule in _rules(type(first))})
 
 
-def placed(reply: R, node: str) -> R:
+def set_origin(reply: R, node: str) -> R:
     """Record ``node`` as the origin of ``reply`` and its rows.
 
     The frozen struct is modified in place, so it must not be shared.
     """
-    for name, inner in _places(type(reply)):
+    for name, inner in _node_fields(type(reply)):
         value = getattr(reply, name)
         if inner is None:
             force_setattr(reply, name, node if isinstance(value, str) else (node,))
         elif isinstance(value, Reply):
-            placed(value, node)
+            set_origin(value, node)
         else:
             for each in value:
-                placed(each, node)
+                set_origin(each, node)
     return reply
 
 
@@ -48,7 +48,7 @@ def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
 
 
 @functools.cache
-def _places(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
+def _node_fields(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
     """Return the fields that hold a node number (paired with None) or contain structs that do (with their type)."""
     found: list[tuple[str, type[Reply] | None]] = []
     for each in _fields(kind):
@@ -62,7 +62,7 @@ def _places(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
                 break
         else:
             kind_of_row: Any = shape.cls
-            if _places(kind_of_row):
+            if _node_fields(kind_of_row):
                 found.append((each.name, kind_of_row))
     return tuple(found)
 

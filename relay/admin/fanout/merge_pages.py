@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from relay.admin.fanout.merge import Key, key, merged, same_rows
-from relay.admin.pagination import Place, place_after, written
+from relay.admin.pagination import SortKey, decode_cursor, encode_cursor
 from relay.admin.schema.base import PAGE_MAX, Pages, Reply
 from relay.errors import RelayError
 
@@ -32,56 +32,56 @@ Ask = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
 
 
 async def join(
-    pages: Pages, request: Any, answers: Answers, ask: Ask, turn: Callable[[], Awaitable[object]]
+    pages: Pages, request: Any, answers: Answers, ask: Ask, cooperate: Callable[[], Awaitable[object]]
 ) -> Any:
     """Return one reply containing at most a page of the rows in ``answers``, in order.
 
     Args:
         ask: Sends follow-up requests to the nodes.
-        turn: Yields to the reactor.
+        cooperate: Yields to the reactor.
     """
     order = getattr(request, "order", "")
     column = pages.ranks.get(order, "")
 
-    def place(row: Any) -> Place:
+    def position_of(row: Any) -> SortKey:
         name = key(row)[0]
         return (-getattr(row, column), pages.tie(name)) if column else (0, name)
 
     replies: list[Any] = [each for each in answers.values() if isinstance(each, Reply)]
     if not hasattr(replies[0], "next"):
         reply = merged(replies)
-        return structs.replace(reply, **{pages.rows: tuple(sorted(getattr(reply, pages.rows), key=place))})
+        return structs.replace(reply, **{pages.rows: tuple(sorted(getattr(reply, pages.rows), key=position_of))})
     # Leave out the rows here. Only those that fit on the page are merged, below.
     reply = merged([structs.replace(each, **{pages.rows: ()}) for each in replies])
-    after = place_after(request.after, bool(column), pages.tie)
+    after = decode_cursor(request.after, bool(column), pages.tie)
     if column and not after[0]:
-        after = place_after("", True, pages.tie)  # An older version's cursor; the nodes interpret it.
+        after = decode_cursor("", True, pages.tie)  # An older version's cursor; the nodes interpret it.
     spread = bool(column) and same_rows(type(reply), pages.rows)
     for number in range(ROUNDS_MAX):
-        rows, places, end = await _read(pages, answers, place, turn)
+        rows, positions, end = await _read(pages, answers, position_of, cooperate)
         if end is not None:
-            places = {each: at for each, at in places.items() if at <= end[0]}
+            positions = {each: at for each, at in positions.items() if at <= end[0]}
         if spread:
-            await _look_up(pages, request, rows, places, ask)
-            wanted, places = places, {}
+            await _look_up(pages, request, rows, positions, ask)
+            wanted, positions = positions, {}
             for table in rows.values():
-                _stand(places, table, place)
-            places = {each: places[each] for each in wanted}
-        await turn()
-        keys = sorted((each for each, at in places.items() if after < at), key=places.__getitem__)
+                _record_positions(positions, table, position_of)
+            positions = {each: positions[each] for each in wanted}
+        await cooperate()
+        keys = sorted((each for each, at in positions.items() if after < at), key=positions.__getitem__)
         if keys or end is None or number == ROUNDS_MAX - 1:
             break
-        onward = structs.replace(request, after=written(end[0], key(end[1])[0], bool(column)), limit=PAGE_MAX)
+        onward = structs.replace(request, after=encode_cursor(end[0], key(end[1])[0], bool(column)), limit=PAGE_MAX)
         answers = await ask(dict.fromkeys(rows, (onward, ())))
     chosen = keys[: request.limit]
     next_ = ""
     if order in pages.whole:
         pass
     elif len(keys) > len(chosen):
-        next_ = written(places[chosen[-1]], chosen[-1][0], bool(column))
+        next_ = encode_cursor(positions[chosen[-1]], chosen[-1][0], bool(column))
     elif end is not None:
-        next_ = written(end[0], key(end[1])[0], bool(column))
-    await turn()
+        next_ = encode_cursor(end[0], key(end[1])[0], bool(column))
+    await cooperate()
     shown = [merged([each[name] for each in rows.values() if name in each]) for name in chosen]
     if spread:
         shown.sort(key=lambda row: -getattr(row, column))
@@ -89,8 +89,8 @@ async def join(
 
 
 async def _read(
-    pages: Pages, answers: Answers, place: Callable[[Any], Place], turn: Callable[[], Awaitable[object]]
-) -> tuple[dict[int, dict[Key, Any]], dict[Key, Place], tuple[Place, Any] | None]:
+    pages: Pages, answers: Answers, position_of: Callable[[Any], SortKey], cooperate: Callable[[], Awaitable[object]]
+) -> tuple[dict[int, dict[Key, Any]], dict[Key, SortKey], tuple[SortKey, Any] | None]:
     """Index the rows of each node's page.
 
     Returns:
@@ -98,26 +98,28 @@ async def _read(
         earliest, or None if no node has more rows.
     """
     rows: dict[int, dict[Key, Any]] = {}
-    places: dict[Key, Place] = {}
-    last: list[tuple[Place, Any]] = []
+    positions: dict[Key, SortKey] = {}
+    last: list[tuple[SortKey, Any]] = []
     for node, each in answers.items():
         if isinstance(each, Reply):
-            await turn()
+            await cooperate()
             reply: Any = each
             rows[node] = {key(row): row for row in getattr(reply, pages.rows)}
-            _stand(places, rows[node], place)
+            _record_positions(positions, rows[node], position_of)
             if reply.next:
                 row = getattr(reply, pages.rows)[-1]
-                last.append((place(row), row))
-    return rows, places, min(last, key=itemgetter(0), default=None)
+                last.append((position_of(row), row))
+    return rows, positions, min(last, key=itemgetter(0), default=None)
 
 
-def _stand(places: dict[Key, Place], table: Mapping[Key, Any], place: Callable[[Any], Place]) -> None:
-    """Record the earliest position of each row in ``places``."""
+def _record_positions(
+    positions: dict[Key, SortKey], table: Mapping[Key, Any], position_of: Callable[[Any], SortKey]
+) -> None:
+    """Record the earliest position of each row in ``positions``."""
     for name, row in table.items():
-        at = place(row)
-        if name not in places or at < places[name]:
-            places[name] = at
+        at = position_of(row)
+        if name not in positions or at < positions[name]:
+            positions[name] = at
 
 
 async def _look_up(

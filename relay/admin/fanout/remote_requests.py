@@ -37,12 +37,12 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.admin.errands")
 
-PIECE_BYTES: Final = 131_072
+CHUNK_BYTES: Final = 131_072
 """The maximum size of a reply chunk. Client messages share the link and have to wait for each chunk."""
 REALM: Final = "-"
 """A placeholder, because links require a realm. The caller's realm is in the request body and may be empty."""
 
-Heard = Callable[[Message], object]
+OnReply = Callable[[Message], object]
 
 
 class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
@@ -63,33 +63,35 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
     only: tuple[str, ...] = ()
 
 
-_ERRAND: Final = msgspec.msgpack.Decoder(RemoteRequest)
+_DECODER: Final = msgspec.msgpack.Decoder(RemoteRequest)
 _encode: Final = msgspec.msgpack.encode
 
 
-def question(operation: Operation[Any, Any], request: Request, caller: Caller, only: tuple[str, ...] = ()) -> Message:
+def encode_request(
+    operation: Operation[Any, Any], request: Request, caller: Caller, only: tuple[str, ...] = ()
+) -> Message:
     """Encode a request as a message for other nodes."""
     permit, user = caller.may.permit, caller.may.user
     may: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
-    errand = RemoteRequest(msgspec.Raw(_encode(request)), caller.who, caller.address, caller.realm, may, user, only)
-    return Message(kinds.PULL, operation.name, _encode(errand), kinds.MSGPACK)
+    forwarded = RemoteRequest(msgspec.Raw(_encode(request)), caller.who, caller.address, caller.realm, may, user, only)
+    return Message(kinds.PULL, operation.name, _encode(forwarded), kinds.MSGPACK)
 
 
-def ask(hub: Hub, node: int, message: Message, timeout_s: float, whole: bool) -> Deferred[bytes]:
+def ask(hub: Hub, node: int, message: Message, timeout_s: float, run_to_completion: bool) -> Deferred[bytes]:
     """Send a request to another node.
 
     Args:
         node: The node's bit in a node bitmask.
-        whole: Let the operation run to completion even after a timeout or cancellation.
+        run_to_completion: Let the operation run to completion even after a timeout or cancellation.
 
     Returns:
         A Deferred that fires with the encoded reply or fails with a ``RelayError``.
     """
     elsewhere = hub.elsewhere
     assert elsewhere is not None
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
 
-    def heard(answer: Message | None) -> None:
+    def on_reply(answer: Message | None) -> None:
         if found.called:
             return
         if answer is None:
@@ -97,28 +99,28 @@ def ask(hub: Hub, node: int, message: Message, timeout_s: float, whole: bool) ->
         elif answer.kind == kinds.ERROR:
             fail(error_in(answer))
         else:
-            pieces.append(answer.body)
+            chunks.append(answer.body)
             if not answer.flags & kinds.MORE:
-                late.cancel()
-                found.callback(b"".join(pieces))
+                timeout.cancel()
+                found.callback(b"".join(chunks))
 
     def fail(error: errors.RelayError) -> None:
-        late.cancel()
+        timeout.cancel()
         found.errback(error)
 
-    def give_up() -> None:
-        if not whole:
+    def timed_out() -> None:
+        if not run_to_completion:
             stop()
         found.errback(errors.DeadlineExceeded(f"no answer within {timeout_s:g} s (api.nodes_timeout_s)"))
 
     def cancelled(_: Deferred[bytes]) -> None:
-        late.cancel()
-        if not whole:
+        timeout.cancel()
+        if not run_to_completion:
             stop()
 
     found: Deferred[bytes] = Deferred(cancelled)
-    late = hub.wheel.after(timeout_s, give_up)
-    stop = elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, heard)
+    timeout = hub.wheel.after(timeout_s, timed_out)
+    stop = elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
     return found
 
 
@@ -137,7 +139,7 @@ def follow(
         ended: Called with the error that ended the stream, or with None if the link was lost.
     """
 
-    def heard(answer: Message | None) -> None:
+    def on_reply(answer: Message | None) -> None:
         if answer is None:
             ended(None)
         elif answer.kind == kinds.ERROR:
@@ -146,7 +148,7 @@ def follow(
             each(answer.body)
 
     assert hub.elsewhere is not None
-    return hub.elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, heard)
+    return hub.elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
 
 
 def error_in(answer: Message) -> errors.RelayError:
@@ -161,38 +163,38 @@ def error_in(answer: Message) -> errors.RelayError:
 class RemoteRequestHandler:
     """Runs admin requests forwarded by other nodes. ``workers`` is True if they are workers of the same node."""
 
-    def __init__(self, desk: AdminDispatcher, workers: bool = False) -> None:
-        self._desk = desk
+    def __init__(self, dispatcher: AdminDispatcher, workers: bool = False) -> None:
+        self._dispatcher = dispatcher
         self._workers = workers
 
-    def pull(self, message: Message, reply: Heard) -> Callable[[], None]:
+    def pull(self, message: Message, reply: OnReply) -> Callable[[], None]:
         """Start a forwarded operation and return a function that cancels it. Raise ``RelayError`` if it is invalid."""
         operation = OPERATIONS.get(message.name)
         if operation is None or (operation.nodes == "here" and not self._workers):
             raise errors.Unsupported(f"this node's version does not support {message.name!r} from other nodes")
         try:
-            errand = _ERRAND.decode(message.body)
-            request = msgspec.msgpack.decode(errand.request, type=operation.request)
+            forwarded = _DECODER.decode(message.body)
+            request = msgspec.msgpack.decode(forwarded.request, type=operation.request)
         except msgspec.MsgspecError as error:
             raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
         caller = Caller(
-            who=errand.who, address=errand.address, realm=errand.realm, relayed=True, only=errand.only,
-            may=permissions_for(Permit(**{each: errand.may.get(each, ()) for each in ACTIONS}), errand.user),
+            who=forwarded.who, address=forwarded.address, realm=forwarded.realm, relayed=True, only=forwarded.only,
+            may=permissions_for(Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user),
         )  # fmt: skip
-        work: Deferred[None] = Deferred.fromCoroutine(self._carry_out(operation, request, caller, reply))
-        return work.cancel if operation.reads else _nothing
+        work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
+        return work.cancel if operation.reads else _ignore_cancel
 
-    async def _carry_out(
-        self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: Heard
+    async def _execute(
+        self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: OnReply
     ) -> None:
         try:
             if operation.follows:
                 # Stream replies until the requesting node cancels.
-                async with aclosing(self._desk.follow(operation, request, caller)) as replies:
+                async with aclosing(self._dispatcher.follow(operation, request, caller)) as replies:
                     async for each in replies:
                         reply(Message(kinds.REPLY, "", _encode(each), kinds.MSGPACK, kinds.MORE))
                 return
-            body = _encode(await self._desk.carry_out(operation, request, caller))
+            body = _encode(await self._dispatcher.carry_out(operation, request, caller))
         except errors.RelayError as error:
             reply(error_message(error, 0))
         except CancelledError:
@@ -201,10 +203,10 @@ class RemoteRequestHandler:
             log.failure("{operation} failed for another node", operation=operation.name)
             reply(error_message(errors.InternalError(), 0))
         else:
-            last = max(0, len(body) - 1) // PIECE_BYTES * PIECE_BYTES
-            for at in range(0, last + 1, PIECE_BYTES):
+            last = max(0, len(body) - 1) // CHUNK_BYTES * CHUNK_BYTES
+            for at in range(0, last + 1, CHUNK_BYTES):
                 flags = kinds.MORE if at < last else 0
-                reply(Message(kinds.REPLY, "", body[at : at + PIECE_BYTES], kinds.MSGPACK, flags))
+                reply(Message(kinds.REPLY, "", body[at : at + CHUNK_BYTES], kinds.MSGPACK, flags))
 
     def tell(self, realm: str, name: str, text: str) -> Deferred[int]:
         """Run a request from an older node, and return the number of sessions changed."""
@@ -214,7 +216,7 @@ class RemoteRequestHandler:
             if operation is None or operation.reply is not SessionsChanged:
                 raise errors.Unsupported(f"this node's version does not support {name!r} from other nodes")
             request = msgspec.json.decode(text, type=operation.request)
-            reply: SessionsChanged = await self._desk.carry_out(
+            reply: SessionsChanged = await self._dispatcher.carry_out(
                 operation, request, Caller(who="another node", realm=realm, relayed=True)
             )
             return reply.sessions
@@ -222,7 +224,7 @@ class RemoteRequestHandler:
         return Deferred.fromCoroutine(change())
 
 
-def tell_older(
+def ask_legacy_node(
     hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
 ) -> Deferred[Reply]:
     """Ask an older node to change sessions. If ``realm`` is "", send one request per realm."""
@@ -234,16 +236,16 @@ def tell_older(
             )
         text, changed = msgspec.json.encode(request).decode(), 0
         for each in [realm] if realm else {"default", *hub.realms}:
-            changed += await _tell(hub, each, Target(internode.OPERATE, operation.name, text=text, node=node))
+            changed += await _send_legacy(hub, each, Target(internode.OPERATE, operation.name, text=text, node=node))
         return SessionsChanged(sessions=changed)
 
     return Deferred.fromCoroutine(change())
 
 
-def _tell(hub: Hub, realm: str, target: Target) -> Deferred[int]:
+def _send_legacy(hub: Hub, realm: str, target: Target) -> Deferred[int]:
     found: Deferred[int] = Deferred()
 
-    def heard(tally: internode.DeliveryTally) -> None:
+    def on_reply(tally: internode.DeliveryTally) -> None:
         if tally.error is not None:
             found.errback(tally.error)
         elif tally.unsure:
@@ -253,10 +255,10 @@ def _tell(hub: Hub, realm: str, target: Target) -> Deferred[int]:
 
     assert hub.elsewhere is not None
     # Sent as a push, because an overloaded node rejects pushes but silently drops other kinds.
-    if not hub.elsewhere.tell(realm, target, Message(kinds.PUSH, target.name), None, heard):
+    if not hub.elsewhere.tell(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
         found.errback(errors.Unavailable("it cannot be reached"))
     return found
 
 
-def _nothing() -> None:
+def _ignore_cancel() -> None:
     """Ignore a cancellation: operations that change state always run to completion."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.admin.fanout.remote_requests import follow, question
+from relay.admin.fanout.remote_requests import encode_request, follow
 from relay.admin.schema.base import Operation, Request
 from relay.errors import NotFound, RelayError
 from relay.wire.internode import ERRANDS, NodeInfo
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.util.timer_wheel import TimerCall
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 
 
 class FanoutStream:
     """Keeps a streaming operation running on the other nodes.
 
     Args:
-        heard: Called with the node number and each encoded reply.
+        on_reply: Called with the node number and each encoded reply.
 
     Attributes:
         missing: The nodes that are not currently delivering replies.
@@ -35,32 +35,32 @@ class FanoutStream:
     def __init__(
         self,
         hub: Hub,
-        everywhere: FanoutCoordinator,
+        coordinator: FanoutCoordinator,
         operation: Operation[Any, Any],
         request: Request,
         caller: Caller,
-        heard: Callable[[int, bytes], object],
+        on_reply: Callable[[int, bytes], object],
     ) -> None:
         self._hub = hub
-        self._everywhere = everywhere
+        self._coordinator = coordinator
         self._operation = operation
         self._request = request
-        self._message = question(operation, request, caller)
-        self._heard = heard
+        self._message = encode_request(operation, request, caller)
+        self._on_reply = on_reply
         self._running: dict[int, Callable[[], None]] = {}
         self._failed: set[int] = set()
         """Nodes that rejected the request, or whose replies this version cannot decode."""
         self._call: TimerCall | None = None
         self.missing: tuple[str, ...] = ()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start the stream on each node where it is not running, and schedule the next check.
 
         The first call raises ``NotFound`` if the request names an unknown node.
         """
         nodes, missing = dict[int, NodeInfo | None](), list[str]()
         try:
-            _, nodes = self._everywhere.chosen(self._operation, self._request)
+            _, nodes = self._coordinator.select_nodes(self._operation, self._request)
         except NotFound:
             if self._call is None:
                 raise
@@ -68,25 +68,25 @@ class FanoutStream:
         for node, other in nodes.items():
             if other is None:
                 continue
-            heard = node not in self._failed
+            responding = node not in self._failed
             if node not in self._running:
                 if other.bit and ERRANDS in other.knows:
-                    self._begin(node, other.bit)
+                    self._start(node, other.bit)
                 else:
-                    heard = False
-            if not heard:
+                    responding = False
+            if not responding:
                 missing.append(str(node))
         self.missing = tuple(missing)
-        self._call = self._hub.wheel.after(LOOK_S, self.look)
+        self._call = self._hub.wheel.after(POLL_S, self.poll)
 
-    def _begin(self, node: int, bit: int) -> None:
+    def _start(self, node: int, bit: int) -> None:
         self._failed.discard(node)
-        heard, ended = partial(self._take, node), partial(self._ended, node)
-        self._running[node] = follow(self._hub, bit, self._message, heard, ended)
+        on_reply, ended = partial(self._received, node), partial(self._ended, node)
+        self._running[node] = follow(self._hub, bit, self._message, on_reply, ended)
 
-    def _take(self, node: int, reply: bytes) -> None:
+    def _received(self, node: int, reply: bytes) -> None:
         try:
-            self._heard(node, reply)
+            self._on_reply(node, reply)
         except msgspec.MsgspecError:
             self._failed.add(node)  # Do not let the error close the link.
 

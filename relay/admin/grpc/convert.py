@@ -22,7 +22,7 @@ from relay.errors import BadBody
 from relay.wire.protobuf import GeneratedClasses
 
 Plain = dict[str, Any]
-Turn = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 
 
 class ProtobufConverter:
@@ -30,49 +30,49 @@ class ProtobufConverter:
 
     def __init__(self, classes: GeneratedClasses) -> None:
         self._classes = classes
-        self._reading: dict[type, Turn] = {}
-        self._writing: dict[type, Turn] = {}
+        self._reading: dict[type, Converter] = {}
+        self._writing: dict[type, Converter] = {}
 
     def reader(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:
         """Return a function that decodes a message into ``struct``.
 
         The function raises ``BadBody`` for a malformed message and ``msgspec.ValidationError`` for invalid values.
         """
-        made, turn = self._classes[struct.__name__], self._from(struct)
+        message_class, converter = self._classes[struct.__name__], self._from(struct)
 
         def read(data: bytes) -> Any:
             try:
-                message = made.FromString(data)
+                message = message_class.FromString(data)
             except DecodeError as error:
-                raise BadBody(f"not a message of the type {made.DESCRIPTOR.full_name}: {error}") from None
-            return msgspec.convert(turn(message), struct)
+                raise BadBody(f"not a message of the type {message_class.DESCRIPTOR.full_name}: {error}") from None
+            return msgspec.convert(converter(message), struct)
 
         return read
 
     def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
         """Return a function that encodes ``struct`` as a message."""
-        made, turn = self._classes[struct.__name__], self._to(struct)
+        message_class, converter = self._classes[struct.__name__], self._to(struct)
 
         def write(reply: Any) -> bytes:
-            data: bytes = made(**turn(reply)).SerializeToString()
+            data: bytes = message_class(**converter(reply)).SerializeToString()
             return data
 
         return write
 
     # --- messages to plain values ---------------------------------------------------------------------------------
 
-    def _from(self, struct: type) -> Turn:
+    def _from(self, struct: type) -> Converter:
         """Return a function that converts the message for ``struct`` to plain values."""
         if struct in self._reading:
             return self._reading[struct]
-        turns: dict[int, tuple[str, Turn | None]] = {}
+        converters: dict[int, tuple[str, Converter | None]] = {}
         absent: Plain = {}
 
         def read(message: Any) -> Plain:
             found = dict(absent)
             for field, value in message.ListFields():
-                name, turn = turns[field.number]
-                found[name] = value if turn is None else turn(value)
+                name, converter = converters[field.number]
+                found[name] = value if converter is None else converter(value)
             if len(unknown := UnknownFieldSet(message)):
                 numbers = ", ".join(str(each.field_number) for each in unknown)
                 raise BadBody(f"{struct.__name__} has no field {numbers}; is the client newer than this node?")
@@ -81,7 +81,7 @@ class ProtobufConverter:
         self._reading[struct] = read
         for field, written in fields_of(struct):
             shape = bare(field.type)
-            turns[written.number] = field.name, self._turn_from(field.name, shape)
+            converters[written.number] = field.name, self._decoder_for(field.name, shape)
             # Protocol Buffers omits empty lists and zeros, so fill them in. A missing string or message is an error.
             if field.required and written.label in ("repeated", "map"):
                 absent[field.name] = {} if written.label == "map" else []
@@ -89,7 +89,7 @@ class ProtobufConverter:
                 absent[field.name] = False if isinstance(shape, inspect.BoolType) else 0
         return read
 
-    def _turn_from(self, name: str, shape: inspect.Type) -> Turn | None:
+    def _decoder_for(self, name: str, shape: inspect.Type) -> Converter | None:
         """Return the converter for incoming values of type ``shape``, or None if they need no conversion."""
         match shape:
             case inspect.AnyType():
@@ -97,36 +97,36 @@ class ProtobufConverter:
             case inspect.StructType():
                 return self._from(shape.cls)
             case inspect.VarTupleType():
-                turn = self._turn_from(name, bare(shape.item_type))
-                return list if turn is None else partial(_all, turn)
+                converter = self._decoder_for(name, bare(shape.item_type))
+                return list if converter is None else partial(_all, converter)
             case inspect.DictType():
                 if type_of(shape)[0] == LIST:
                     return lambda value: {key: list(each.texts) for key, each in value.items()}
-                turn = self._turn_from(name, bare(shape.value_type))
-                return dict if turn is None else partial(_each, turn)
+                converter = self._decoder_for(name, bare(shape.value_type))
+                return dict if converter is None else partial(_each, converter)
         return None
 
     # --- structs to message arguments ----------------------------------------------------------------------------
 
-    def _to(self, struct: type) -> Turn:
+    def _to(self, struct: type) -> Converter:
         """Return a function that converts ``struct`` to keyword arguments for its message class."""
         if struct in self._writing:
             return self._writing[struct]
-        turns: list[tuple[str, Turn | None]] = []
+        converters: list[tuple[str, Converter | None]] = []
 
         def write(value: Any) -> Plain:
             found = {}
-            for name, turn in turns:
+            for name, converter in converters:
                 each = getattr(value, name)
                 if each is not UNSET and each is not None:
-                    found[name] = each if turn is None else turn(each)
+                    found[name] = each if converter is None else converter(each)
             return found
 
         self._writing[struct] = write
-        turns += [(field.name, self._turn_to(bare(field.type))) for field, _ in fields_of(struct)]
+        converters += [(field.name, self._encoder_for(bare(field.type))) for field, _ in fields_of(struct)]
         return write
 
-    def _turn_to(self, shape: inspect.Type) -> Turn | None:
+    def _encoder_for(self, shape: inspect.Type) -> Converter | None:
         """Return the converter for outgoing values of type ``shape``, or None if they need no conversion."""
         match shape:
             case inspect.AnyType():
@@ -134,22 +134,22 @@ class ProtobufConverter:
             case inspect.StructType():
                 return self._to(shape.cls)
             case inspect.VarTupleType():
-                turn = self._turn_to(bare(shape.item_type))
-                return None if turn is None else partial(_all, turn)
+                converter = self._encoder_for(bare(shape.item_type))
+                return None if converter is None else partial(_all, converter)
             case inspect.DictType():
                 if type_of(shape)[0] == LIST:
                     return lambda value: {key: {"texts": each} for key, each in value.items()}
-                turn = self._turn_to(bare(shape.value_type))
-                return None if turn is None else partial(_each, turn)
+                converter = self._encoder_for(bare(shape.value_type))
+                return None if converter is None else partial(_each, converter)
         return None
 
 
-def _all(turn: Turn, found: Any) -> list[Any]:
-    return [turn(each) for each in found]
+def _all(converter: Converter, found: Any) -> list[Any]:
+    return [converter(each) for each in found]
 
 
-def _each(turn: Turn, found: Any) -> Plain:
-    return {key: turn(each) for key, each in found.items()}
+def _each(converter: Converter, found: Any) -> Plain:
+    return {key: converter(each) for key, each in found.items()}
 
 
 def _json_text(value: Any) -> str:

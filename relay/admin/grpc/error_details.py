@@ -45,15 +45,15 @@ def ended(problem: Problem) -> status.GrpcError:
     """Convert a problem to a gRPC error with details."""
     name = problem.type.removeprefix(problems.ERROR)
     code = CODES.get(name) or status.OF_HTTP.get(problem.status, status.INTERNAL)
-    said = {
+    metadata = {
         "code": str(problem.code or ""), "temporary": "true" * problem.temporary, "outcome": problem.outcome,
         "at": problem.at,
     }  # fmt: skip
-    said = {key: value for key, value in said.items() if value}
-    info = _classes["ErrorInfo"](reason=name.upper(), domain=DOMAIN, metadata=said).SerializeToString()
+    metadata = {key: value for key, value in metadata.items() if value}
+    info = _classes["ErrorInfo"](reason=name.upper(), domain=DOMAIN, metadata=metadata).SerializeToString()
     whole = _classes["Status"](code=code, message=problem.detail, details=[{"type_url": INFO, "value": info}])
     return status.GrpcError(code, problem.detail, [
         (b"relay-error", name.encode()),
-        *((f"relay-{key}".encode(), status.escaped(value)) for key, value in said.items()),
+        *((f"relay-{key}".encode(), status.escaped(value)) for key, value in metadata.items()),
         (b"grpc-status-details-bin", b64encode(whole.SerializeToString())),
     ])  # fmt: skip

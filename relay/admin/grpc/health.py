@@ -17,7 +17,7 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.protobuf import Enumeration, Field, File, GeneratedClasses, MessageDefinition, Method, Service
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """The poll interval of ``Watch``."""
 
 FILE: Final = File(
@@ -80,7 +80,7 @@ class Health:
                 last = state
             later: Deferred[None] = Deferred()
             # mypy cannot infer the lambda
-            call = self._wheel.after(LOOK_S, lambda later=later: later.callback(None))  # type: ignore[misc]
+            call = self._wheel.after(POLL_S, lambda later=later: later.callback(None))  # type: ignore[misc]
             try:
                 await later
             finally:

@@ -73,22 +73,22 @@ class Reflection:
     def answer(self, request: Request, message: bytes) -> bytes:
         """Return the encoded response to a reflection request."""
         try:
-            asked = self._classes[_REQUEST].FromString(message)
+            query = self._classes[_REQUEST].FromString(message)
         except DecodeError:
             raise status.GrpcError(status.INVALID_ARGUMENT, f"not a {_REQUEST}") from None
-        found = self._found(asked)
+        found = self._found(query)
         data: bytes = self._classes[_RESPONSE](
-            valid_host=asked.host, original_request=asked, **found
+            valid_host=query.host, original_request=query, **found
         ).SerializeToString()
         return data
 
-    def _found(self, asked: Any) -> dict[str, Any]:
-        if asked.HasField("list_services"):
+    def _found(self, query: Any) -> dict[str, Any]:
+        if query.HasField("list_services"):
             return {"list_services_response": {"service": [{"name": each} for each in self._services]}}
-        name = asked.file_by_filename or asked.file_containing_symbol
+        name = query.file_by_filename or query.file_containing_symbol
         # For a field, look up the message that contains it.
         data = self._written.get(name) or self._written.get(name.rpartition(".")[0])
         if data is not None:
             return {"file_descriptor_response": {"file_descriptor_proto": [data]}}
-        sentence = f"unknown file or symbol: {name}" if name else "this server has no extensions"
-        return {"error_response": {"error_code": status.NOT_FOUND, "error_message": sentence}}
+        error_message = f"unknown file or symbol: {name}" if name else "this server has no extensions"
+        return {"error_response": {"error_code": status.NOT_FOUND, "error_message": error_message}}

@@ -99,15 +99,15 @@ def _label(kind: str, label: Label) -> Label:
 def _about(field: inspect.Field, kind: str) -> str:
     """Return a field's description, adapted for gRPC."""
     assert isinstance(field.type, inspect.Metadata)
-    said = str((field.type.extra_json_schema or {}).get("description", "")).replace("; base64 in JSON", "")
+    description = str((field.type.extra_json_schema or {}).get("description", "")).replace("; base64 in JSON", "")
     found = bare(field.type)
     if kind == JSON:
-        said += ", as JSON text"
+        description += ", as JSON text"
     elif isinstance(found, inspect.LiteralType):
-        said += f": {', '.join(str(each) for each in found.values if each)}"
+        description += f": {', '.join(str(each) for each in found.values if each)}"
     if not field.required and isinstance(field.default, str | int | float) and field.default:
-        said += f" (default: {str(field.default).lower() if field.default is True else field.default})"
-    return said[:1].upper() + said[1:]
+        description += f" (default: {str(field.default).lower() if field.default is True else field.default})"
+    return description[:1].upper() + description[1:]
 
 
 @cache

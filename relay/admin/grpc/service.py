@@ -36,7 +36,7 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.grpc_shapes import SESSION
 from relay.wire.protobuf import GeneratedClasses
 
-Making = Callable[[GrpcCall], MessageReceiver]
+HandlerFactory = Callable[[GrpcCall], MessageReceiver]
 Read = Callable[[bytes], Any]
 Write = Callable[[Any], bytes]
 
@@ -50,11 +50,11 @@ class GrpcAdminService:
     """
 
     def __init__(
-        self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, bytes_max: int, ready: Callable[[], bool],
+        self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, bytes_max: int, ready: Callable[[], bool],
         wheel: TimerWheel,
         more: Mapping[str, Callable[[Request, bytes], Coroutine[object, object, bytes]]],
     ) -> None:  # fmt: skip
-        self._desk = desk
+        self._dispatcher = dispatcher
         self._keys = keys
         file = schema.file()
         others = [HEALTH, *map(reflection.file, reflection.VERSIONS)]
@@ -66,7 +66,7 @@ class GrpcAdminService:
             written |= GeneratedClasses(each).written
         self.session = file.path(SESSION.name)
         """The path of the method that carries a client session. The listener handles that method itself."""
-        self.made: dict[str, Making] = {}
+        self.methods: dict[str, HandlerFactory] = {}
         """Handler factories for the admin operations, by path."""
         for operation in OPERATIONS.values():
             read, write = values.reader(operation.request), values.writer(operation.reply)
@@ -74,10 +74,10 @@ class GrpcAdminService:
             kind: Any = (
                 ServerStreamingMethod if operation.follows else UnaryMethod
             )
-            self.made[file.path(schema.method_name(operation))] = partial(kind, function, bytes_max=bytes_max)
-        self.made |= {path: partial(UnaryMethod, each, bytes_max=bytes_max) for path, each in more.items()}
+            self.methods[file.path(schema.method_name(operation))] = partial(kind, function, bytes_max=bytes_max)
+        self.methods |= {path: partial(UnaryMethod, each, bytes_max=bytes_max) for path, each in more.items()}
         health, reflected = Health(ready, services, wheel), Reflection(services, written)
-        self.others: dict[str, Making] = {
+        self.others: dict[str, HandlerFactory] = {
             HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
             HEALTH.path("Watch"): partial(ServerStreamingMethod, health.watch, bytes_max=bytes_max),
         }
@@ -92,13 +92,13 @@ class GrpcAdminService:
         ``operations`` says whether the listener serves the admin operations.
         """
         path = call.request.path
-        made = self.made.get(path) if operations else None
-        made = made or self.others.get(path)
-        if made is not None:
-            return made(call)
-        if path in self.made:
+        factory = self.methods.get(path) if operations else None
+        factory = factory or self.others.get(path)
+        if factory is not None:
+            return factory(call)
+        if path in self.methods:
             raise status.GrpcError(status.UNIMPLEMENTED, "the API is not enabled on this listener (grpc.api)")
-        close = difflib.get_close_matches(path, self.made, 1)
+        close = difflib.get_close_matches(path, self.methods, 1)
         hint = f"; did you mean {close[0]}?" if close else "; see docs/relay.proto or use server reflection"
         raise status.GrpcError(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
 
@@ -111,12 +111,12 @@ class GrpcAdminService:
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)
         try:
-            wanted = read(message)
-            if isinstance(wanted, CallRequest) and not wanted.deadline_ms:
-                wanted = _in_time(wanted, request)
-            return write(await self._desk.carry_out(operation, wanted, caller))
+            parsed = read(message)
+            if isinstance(parsed, CallRequest) and not parsed.deadline_ms:
+                parsed = _with_deadline(parsed, request)
+            return write(await self._dispatcher.carry_out(operation, parsed, caller))
         except msgspec.ValidationError as error:
-            raise ended(problems.mistake(error, operation.request)) from None
+            raise ended(problems.validation_problem(error, operation.request)) from None
         except errors.RelayError as error:
             raise ended(problems.problem_of(error)) from None
 
@@ -127,18 +127,18 @@ class GrpcAdminService:
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)
         try:
-            async with aclosing(self._desk.follow(operation, read(message), caller)) as replies:
+            async with aclosing(self._dispatcher.follow(operation, read(message), caller)) as replies:
                 async for reply in replies:
                     yield write(reply)
         except msgspec.ValidationError as error:
-            raise ended(problems.mistake(error, operation.request)) from None
+            raise ended(problems.validation_problem(error, operation.request)) from None
         except errors.RelayError as error:
             raise ended(problems.problem_of(error)) from None
 
 
-def _in_time(wanted: CallRequest, request: Request) -> CallRequest:
+def _with_deadline(parsed: CallRequest, request: Request) -> CallRequest:
     """Copy the gRPC timeout into the call's deadline, so that the provider knows how long the caller will wait."""
     timeout = request.get(b"grpc-timeout")
     if timeout is None:
-        return wanted
-    return msgspec.structs.replace(wanted, deadline_ms=max(1, round(timeout_s(timeout) * 1000)))
+        return parsed
+    return msgspec.structs.replace(parsed, deadline_ms=max(1, round(timeout_s(timeout) * 1000)))

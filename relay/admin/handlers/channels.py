@@ -48,41 +48,46 @@ class ChannelOperations:
     """Handles the ``channel.*`` operations."""
 
     def __init__(
-        self, desk: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships, asking: RouterRequester
+        self,
+        dispatcher: AdminDispatcher,
+        hub: Hub,
+        router: Router,
+        memberships: Memberships,
+        requester: RouterRequester,
     ) -> None:
         self._hub = hub
         self._router = router
         self._memberships = memberships
-        self._asking = asking
-        desk.take(table.LIST_CHANNELS, self._list)
-        desk.take(table.SHOW_CHANNEL, self._show)
-        desk.take(table.PRESENCE, self._presence)
-        desk.take(table.HISTORY, self._history)
-        desk.take(table.PURGE, self._purge)
-        desk.take(table.SUBSCRIBE, self._subscribe)
-        desk.take(table.UNSUBSCRIBE, self._unsubscribe)
-        desk.take(table.REMOVE, self._remove)
+        self._requester = requester
+        dispatcher.take(table.LIST_CHANNELS, self._list)
+        dispatcher.take(table.SHOW_CHANNEL, self._show)
+        dispatcher.take(table.PRESENCE, self._presence)
+        dispatcher.take(table.HISTORY, self._history)
+        dispatcher.take(table.PURGE, self._purge)
+        dispatcher.take(table.SUBSCRIBE, self._subscribe)
+        dispatcher.take(table.UNSUBSCRIBE, self._unsubscribe)
+        dispatcher.take(table.REMOVE, self._remove)
 
-    async def _list(self, wanted: ListChannels, caller: Caller) -> ChannelPage:
+    async def _list(self, request: ListChannels, caller: Caller) -> ChannelPage:
         realm = self._hub.realms.get(caller.realm or "default")
         known = {} if realm is None else realm.channels
 
-        fits = chosen(wanted.pattern, wanted.search)
+        fits = chosen(request.pattern, request.search)
 
         def members(name: str) -> int:
             channel = known.get(name)
             return 0 if channel is None else len(channel.members)
 
         found, after = await page(
-            self._hub.clock, named(known, wanted.pattern, caller.only),
-            lambda name: fits(name) and caller.may.allows("subscribe", name), wanted.after,
-            wanted.limit, members if wanted.order == "members" else None,
+            self._hub.clock, named(known, request.pattern, caller.only),
+            lambda name: fits(name) and caller.may.allows("subscribe", name), request.after,
+            request.limit, members if request.order == "members" else None,
         )  # fmt: skip
         shown = [ChannelShown(channel=each, members=len(known[each].members)) for each in found if each in known]
         return ChannelPage(channels=tuple(shown), next=after)
 
-    def _show(self, wanted: AskChannel, caller: Caller) -> ChannelSeen:
-        name = wanted.channel
+    def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
+        name = request.channel
         _check(caller, "subscribe", name)
         realm = self._hub.realms.get(caller.realm or "default")
         channel = None if realm is None else realm.channels.get(name)
@@ -94,26 +99,26 @@ class ChannelOperations:
             members=members, history="" if rule.history is None else rule.history.kind, presence=rule.presence
         )
 
-    async def _presence(self, wanted: AskPresence, caller: Caller) -> MembersShown:
-        asked = write(kinds.PRESENCE, PresenceOptions(wanted.count_only), SEQ)
-        asked.name = wanted.channel
-        answer = self._asking.ask(caller, self._router.presence.ask, asked)
+    async def _presence(self, request: AskPresence, caller: Caller) -> MembersShown:
+        frame = write(kinds.PRESENCE, PresenceOptions(request.count_only), SEQ)
+        frame.name = request.channel
+        answer = self._requester.ask(caller, self._router.presence.ask, frame)
         found = read(answer if isinstance(answer, Message) else await answer, Members)
         return msgspec.convert(found, MembersShown, from_attributes=True)
 
-    async def _history(self, wanted: AskHistory, caller: Caller) -> HistoryPage:
-        options = HistoryOptions(wanted.after, wanted.before, wanted.since_time, wanted.limit, wanted.backwards)
-        asked = write(kinds.HISTORY, options, SEQ)
-        asked.name = wanted.channel
+    async def _history(self, request: AskHistory, caller: Caller) -> HistoryPage:
+        options = HistoryOptions(request.after, request.before, request.since_time, request.limit, request.backwards)
+        frame = write(kinds.HISTORY, options, SEQ)
+        frame.name = request.channel
         parts: list[Message] = []
-        answer = self._asking.ask(caller, self._router.table[kinds.HISTORY], asked, parts)
+        answer = self._requester.ask(caller, self._router.table[kinds.HISTORY], frame, parts)
         end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
         return HistoryPage(
             messages=tuple(map(self._shown, parts)), epoch=end.epoch, first=end.first, last=end.last, next=end.next
         )
 
-    async def _purge(self, wanted: PurgeHistory, caller: Caller) -> HistoryPurged:
-        name = wanted.channel
+    async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
+        name = request.channel
         _check(caller, "manage", name)
         histories = self._router.histories
         plan = histories.plan(name)
@@ -140,27 +145,29 @@ class ChannelOperations:
             session=get(kinds.FROM_SESSION, ""), metadata=get(kinds.METADATA, {}), tags=get(kinds.TAGS, {}), **value,
         )  # fmt: skip
 
-    def _subscribe(self, wanted: Subscribe, caller: Caller) -> MembershipChanged:
+    def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
-        _check(caller, "subscribe", wanted.channel)
+        _check(caller, "subscribe", request.channel)
         realm = caller.realm or "default"
-        before = self._memberships.kept(realm, wanted.user).get(wanted.channel)
-        self._memberships.join(realm, wanted.user, wanted.channel, wanted.role)
-        return MembershipChanged(changed=before != wanted.role)
+        before = self._memberships.kept(realm, request.user).get(request.channel)
+        self._memberships.join(realm, request.user, request.channel, request.role)
+        return MembershipChanged(changed=before != request.role)
 
-    def _unsubscribe(self, wanted: Member, caller: Caller) -> MembershipChanged:
-        _check(caller, "subscribe", wanted.channel)
-        return MembershipChanged(changed=self._memberships.part(caller.realm or "default", wanted.user, wanted.channel))
+    def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
+        _check(caller, "subscribe", request.channel)
+        return MembershipChanged(
+            changed=self._memberships.part(caller.realm or "default", request.user, request.channel)
+        )
 
-    def _remove(self, wanted: Remove, caller: Caller) -> Removed:
+    def _remove(self, request: Remove, caller: Caller) -> Removed:
         """Unsubscribe a user's sessions and notify their clients."""
-        _check(caller, "subscribe", wanted.channel)
+        _check(caller, "subscribe", request.channel)
         realm = self._hub.realms.get(caller.realm or "default")
-        found = [] if realm is None else list(realm.users.get(wanted.user, ()))
+        found = [] if realm is None else list(realm.users.get(request.user, ()))
         why = Denied("unsubscribed by the server")
         revoke = self._router.channels.revoke
         return Removed(sessions=sum(
-            revoke(each, wanted.channel, why) for each in found if wanted.session in ("", each.id)
+            revoke(each, request.channel, why) for each in found if request.session in ("", each.id)
         ))  # fmt: skip
 
 

@@ -40,27 +40,27 @@ class ClusterBackend(Protocol):
 class ClusterOperations:
     """Handles the ``cluster.*`` operations. ``member`` is None on a standalone node."""
 
-    def __init__(self, desk: AdminDispatcher, member: ClusterBackend | None) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, member: ClusterBackend | None) -> None:
         self._member = member
-        desk.take(table.SHOW_CLUSTER, self._show)
-        desk.take(STATUS, self._status)
-        desk.take(table.TRANSFER, self._transfer)
-        desk.take(table.ADD_MEMBER, partial(self._change, "add"))
-        desk.take(table.PROMOTE_MEMBER, partial(self._change, "promote"))
-        desk.take(table.REMOVE_MEMBER, partial(self._change, "remove"))
+        dispatcher.take(table.SHOW_CLUSTER, self._show)
+        dispatcher.take(STATUS, self._status)
+        dispatcher.take(table.TRANSFER, self._transfer)
+        dispatcher.take(table.ADD_MEMBER, partial(self._change, "add"))
+        dispatcher.take(table.PROMOTE_MEMBER, partial(self._change, "promote"))
+        dispatcher.take(table.REMOVE_MEMBER, partial(self._change, "remove"))
 
-    def _show(self, wanted: ShowCluster, caller: Caller) -> ClusterShown:
+    def _show(self, request: ShowCluster, caller: Caller) -> ClusterShown:
         caller.check_of_node()
         return ClusterShown(by="alone") if self._member is None else self._member.seen()
 
-    def _status(self, wanted: AskStatus, caller: Caller) -> ClusterStatus:
+    def _status(self, request: AskStatus, caller: Caller) -> ClusterStatus:
         return ClusterStatus(views=(View(sees=self._show(ShowCluster(), caller)),))
 
-    async def _transfer(self, wanted: HandOver, caller: Caller) -> HandedOver:
-        return HandedOver(leader=str(await self._in_cluster(caller).hand_over(wanted.node, wanted.group)))
+    async def _transfer(self, request: HandOver, caller: Caller) -> HandedOver:
+        return HandedOver(leader=str(await self._in_cluster(caller).hand_over(request.node, request.group)))
 
-    async def _change(self, change: Change, wanted: ChangeMember, caller: Caller) -> MembersChanged:
-        return await self._in_cluster(caller).change(change, wanted.node)
+    async def _change(self, change: Change, request: ChangeMember, caller: Caller) -> MembersChanged:
+        return await self._in_cluster(caller).change(change, request.node)
 
     def _in_cluster(self, caller: Caller) -> ClusterBackend:
         caller.check_of_node()

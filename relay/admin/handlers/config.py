@@ -34,25 +34,25 @@ class ConfigOperations:
     """Handles ``node.config``, ``node.check`` and ``node.reload``. ``settings`` returns the active settings."""
 
     def __init__(
-        self, desk: AdminDispatcher, settings: Callable[[], Iterable[SettingShown]], file: ConfigFile | None
+        self, dispatcher: AdminDispatcher, settings: Callable[[], Iterable[SettingShown]], file: ConfigFile | None
     ) -> None:
         self._settings = settings
         self._file = file
-        desk.take(table.CONFIG, self._show)
-        desk.take(table.CHECK, self._check)
-        desk.take(table.RELOAD, self._reload)
+        dispatcher.take(table.CONFIG, self._show)
+        dispatcher.take(table.CHECK, self._check)
+        dispatcher.take(table.RELOAD, self._reload)
 
-    def _show(self, wanted: ShowConfig, caller: Caller) -> ConfigShown:
+    def _show(self, request: ShowConfig, caller: Caller) -> ConfigShown:
         caller.check_of_node()
         path = None if self._file is None else self._file.path
         return ConfigShown(file=path or "", settings=tuple(self._settings()))
 
-    def _check(self, wanted: CheckConfig, caller: Caller) -> ConfigChanges:
-        if not wanted.text:
+    def _check(self, request: CheckConfig, caller: Caller) -> ConfigChanges:
+        if not request.text:
             return self._ask(caller, lambda file: file.changes())
-        return self._ask(caller, lambda file: file.changes(Sent(wanted.text, wanted.format)), sent=True)
+        return self._ask(caller, lambda file: file.changes(Sent(request.text, request.format)), sent=True)
 
-    def _reload(self, wanted: ReloadConfig, caller: Caller) -> ConfigChanges:
+    def _reload(self, request: ReloadConfig, caller: Caller) -> ConfigChanges:
         return self._ask(caller, lambda file: file.reload())
 
     def _ask(self, caller: Caller, what: Callable[[ConfigFile], Changes], sent: bool = False) -> ConfigChanges:

@@ -21,34 +21,34 @@ FOLLOW_S: Final = 1.0
 class DrainOperations:
     """Handles the ``drain.*`` operations."""
 
-    def __init__(self, desk: AdminDispatcher, gate: ConnectionAdmission) -> None:
-        self._hub = gate.hub
-        self._sessions = gate.sessions
-        self._drain = gate.draining
-        self._desk = desk
-        desk.take(table.START_DRAIN, self._start)
-        desk.take(table.SHOW_DRAIN, self._show)
-        desk.take(table.CANCEL_DRAIN, self._cancel)
-        desk.take_stream(table.FOLLOW_DRAIN, self._follow)
+    def __init__(self, dispatcher: AdminDispatcher, admission: ConnectionAdmission) -> None:
+        self._hub = admission.hub
+        self._sessions = admission.sessions
+        self._drain = admission.draining
+        self._dispatcher = dispatcher
+        dispatcher.take(table.START_DRAIN, self._start)
+        dispatcher.take(table.SHOW_DRAIN, self._show)
+        dispatcher.take(table.CANCEL_DRAIN, self._cancel)
+        dispatcher.take_stream(table.FOLLOW_DRAIN, self._follow)
 
-    def _start(self, wanted: StartDrain, caller: Caller) -> DrainShown:
+    def _start(self, request: StartDrain, caller: Caller) -> DrainShown:
         caller.check_of_node()
-        self._drain.start(wanted.over_s, wanted.to)
+        self._drain.start(request.over_s, request.to)
         return self._shown()
 
-    def _cancel(self, wanted: CancelDrain, caller: Caller) -> DrainShown:
+    def _cancel(self, request: CancelDrain, caller: Caller) -> DrainShown:
         caller.check_of_node()
         self._drain.cancel()
         return self._shown()
 
-    def _show(self, wanted: ShowDrain, caller: Caller) -> DrainShown:
+    def _show(self, request: ShowDrain, caller: Caller) -> DrainShown:
         caller.check_of_node()
         return self._shown()
 
-    async def _follow(self, wanted: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
+    async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
         caller.check_of_node()
         while True:
-            shown = await self._desk.carry_out(table.SHOW_DRAIN, wanted, caller)
+            shown = await self._dispatcher.carry_out(table.SHOW_DRAIN, request, caller)
             yield shown
             if shown.state != "draining":
                 return

@@ -27,20 +27,20 @@ class ListenerBackend(Protocol):
 class ListenerOperations:
     """Handles the ``listener.*`` operations."""
 
-    def __init__(self, desk: AdminDispatcher, listeners: ListenerBackend) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, listeners: ListenerBackend) -> None:
         self._listeners = listeners
-        desk.take(table.LIST_LISTENERS, self._list)
-        desk.take(table.START_LISTENER, self._start)
-        desk.take(table.STOP_LISTENER, self._stop)
+        dispatcher.take(table.LIST_LISTENERS, self._list)
+        dispatcher.take(table.START_LISTENER, self._start)
+        dispatcher.take(table.STOP_LISTENER, self._stop)
 
-    def _list(self, wanted: ListListeners, caller: Caller) -> ListenersShown:
+    def _list(self, request: ListListeners, caller: Caller) -> ListenersShown:
         caller.check_of_node()
         return ListenersShown(listeners=tuple(self._listeners.states()))
 
-    def _start(self, wanted: StartListener, caller: Caller) -> ListenerState:
+    def _start(self, request: StartListener, caller: Caller) -> ListenerState:
         caller.check_of_node()
-        return self._listeners.start(wanted.listener, whole(wanted.settings))
+        return self._listeners.start(request.listener, whole(request.settings))
 
-    async def _stop(self, wanted: StopListener, caller: Caller) -> ListenerState:
+    async def _stop(self, request: StopListener, caller: Caller) -> ListenerState:
         caller.check_of_node()
-        return await self._listeners.stop(wanted.listener, wanted.over_s)
+        return await self._listeners.stop(request.listener, request.over_s)

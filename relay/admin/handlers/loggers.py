@@ -51,30 +51,32 @@ class LoggerOperations:
     """Handles the ``logger.*`` operations."""
 
     def __init__(
-        self, desk: AdminDispatcher, levels: LogLevelBackend, clock: IReactorTime, wall: Callable[[], float]
+        self, dispatcher: AdminDispatcher, levels: LogLevelBackend, clock: IReactorTime, wall: Callable[[], float]
     ) -> None:
         self._levels = levels
         self._clock = clock
         self._wall = wall
-        desk.take(table.LIST_LOGGERS, self._list)
-        desk.take(table.SET_LOGGER, self._set)
-        desk.take(table.RESET_LOGGER, self._reset)
+        dispatcher.take(table.LIST_LOGGERS, self._list)
+        dispatcher.take(table.SET_LOGGER, self._set)
+        dispatcher.take(table.RESET_LOGGER, self._reset)
 
-    def _list(self, wanted: ListLoggers, caller: Caller) -> LoggersShown:
+    def _list(self, request: ListLoggers, caller: Caller) -> LoggersShown:
         caller.check_of_node()
         return self._shown()
 
-    def _set(self, wanted: SetLogger, caller: Caller) -> LoggersShown:
+    def _set(self, request: SetLogger, caller: Caller) -> LoggersShown:
         caller.check_of_node()
         changed = self._levels.changed
-        if len(changed) >= CHANGED_MAX and wanted.logger not in changed:
+        if len(changed) >= CHANGED_MAX and request.logger not in changed:
             raise LimitExceeded(f"the limit of {CHANGED_MAX} log level overrides is reached; reset some first")
-        self._levels.change(wanted.logger, wanted.level, self._clock.seconds() + wanted.for_s if wanted.for_s else None)
+        self._levels.change(
+            request.logger, request.level, self._clock.seconds() + request.for_s if request.for_s else None
+        )
         return self._shown()
 
-    def _reset(self, wanted: ResetLogger, caller: Caller) -> LoggersShown:
+    def _reset(self, request: ResetLogger, caller: Caller) -> LoggersShown:
         caller.check_of_node()
-        self._levels.change(wanted.logger, "")
+        self._levels.change(request.logger, "")
         return self._shown()
 
     def _shown(self) -> LoggersShown:

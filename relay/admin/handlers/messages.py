@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 R = TypeVar("R")
 
-TURN: Final = 50
+BATCH_SIZE: Final = 50
 """The number of messages to send before yielding to the reactor. They take about a millisecond."""
 
 Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
@@ -75,42 +75,42 @@ _CALL: Final = _table(("user", kinds.USER), ("session", kinds.SESSION), ("deadli
 class MessageOperations:
     """Handles the operations that send messages."""
 
-    def __init__(self, desk: AdminDispatcher, hub: Hub, router: Router, asking: RouterRequester) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, hub: Hub, router: Router, requester: RouterRequester) -> None:
         self._hub = hub
         self._router = router
-        self._asking = asking
-        desk.take(table.PUBLISH, self._publish)
-        desk.take(table.PUSH, self._push)
-        desk.take(table.CALL, self._call)
-        desk.take(table.BROADCAST, self._broadcast)
-        desk.take(table.BATCH, self._batch)
+        self._requester = requester
+        dispatcher.take(table.PUBLISH, self._publish)
+        dispatcher.take(table.PUSH, self._push)
+        dispatcher.take(table.CALL, self._call)
+        dispatcher.take(table.BROADCAST, self._broadcast)
+        dispatcher.take(table.BATCH, self._batch)
 
-    def _publish(self, wanted: Publish, caller: Caller) -> Published | Awaitable[Published]:
+    def _publish(self, request: Publish, caller: Caller) -> Published | Awaitable[Published]:
         """Publish a message to a channel."""
-        body, codec = content(wanted)
-        flags = kinds.RETAINED if wanted.retained else 0
-        asked = Message(kinds.PUBLISH, wanted.channel, body, codec, flags, SEQ, _fields(wanted, _PUBLISH))
-        found = self._asking.ask(caller, self._router.channels.publish, asked)
+        body, codec = content(request)
+        flags = kinds.RETAINED if request.retained else 0
+        frame = Message(kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _fields(request, _PUBLISH))
+        found = self._requester.ask(caller, self._router.channels.publish, frame)
         return _published(found) if isinstance(found, Message) else then(_published, found)
 
-    def _push(self, wanted: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
+    def _push(self, request: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Push a message to one target. Conflicting targets are rejected, because all but one would be ignored."""
-        if wanted.queue or wanted.everybody or wanted.device:
-            _check_target(wanted)
-        fields = _fields(wanted, _PUSH) or {}
-        for number, value in ((kinds.LEVEL, wanted.level), (kinds.PRIORITY, wanted.priority)):
+        if request.queue or request.everybody or request.device:
+            _check_target(request)
+        fields = _fields(request, _PUSH) or {}
+        for number, value in ((kinds.LEVEL, request.level), (kinds.PRIORITY, request.priority)):
             if value is not None:
                 fields[number] = value
-        body, codec = content(wanted)
-        asked = Message(kinds.PUSH, wanted.name, body, codec, 0, SEQ, fields or None)
-        found = self._asking.ask(caller, self._router.push, asked)
+        body, codec = content(request)
+        frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
+        found = self._requester.ask(caller, self._router.push, frame)
         return _pushed(found) if isinstance(found, Message) else then(_pushed, found)
 
-    def _call(self, wanted: Call, caller: Caller) -> Called | Awaitable[Called]:
+    def _call(self, request: Call, caller: Caller) -> Called | Awaitable[Called]:
         """Call a procedure and return its result."""
-        body, codec = content(wanted)
-        asked = Message(kinds.PULL, wanted.name, body, codec, 0, SEQ, _fields(wanted, _CALL))
-        found = self._asking.ask(caller, self._router.procedures.pull, asked)
+        body, codec = content(request)
+        frame = Message(kinds.PULL, request.name, body, codec, 0, SEQ, _fields(request, _CALL))
+        found = self._requester.ask(caller, self._router.procedures.pull, frame)
         return self._called(found) if isinstance(found, Message) else then(self._called, found)
 
     def _called(self, answer: Message) -> Called:
@@ -119,27 +119,27 @@ class MessageOperations:
 
     # --- broadcast and batch -------------------------------------------------------------------------------------
 
-    async def _broadcast(self, wanted: Broadcast, caller: Caller) -> Broadcasted:
+    async def _broadcast(self, request: Broadcast, caller: Caller) -> Broadcasted:
         """Publish one message to many channels. A rejection by one channel does not affect the others."""
-        body, codec = content(wanted)
-        fields = _fields(wanted, _COMMON)
+        body, codec = content(request)
+        fields = _fields(request, _COMMON)
 
         async def to(channel: str) -> int | Missed:
             # Copy the fields, because a hook or a history may add to them.
-            asked = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, None if fields is None else dict(fields))
+            frame = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, None if fields is None else dict(fields))
             try:
-                found = self._asking.ask(caller, self._router.channels.publish, asked)
+                found = self._requester.ask(caller, self._router.channels.publish, frame)
                 answer = found if isinstance(found, Message) else await found
             except errors.RelayError as error:
                 return Missed(channel=channel, error=failed(error))
             reached: int = answer.get(kinds.REACHED, 0)
             return reached
 
-        found = await self._all(to, wanted.channels)
+        found = await self._all(to, request.channels)
         missed = tuple(each for each in found if isinstance(each, Missed))
         return Broadcasted(reached=sum(each for each in found if isinstance(each, int)), missed=missed)
 
-    async def _batch(self, wanted: Batch, caller: Caller) -> Batched:
+    async def _batch(self, request: Batch, caller: Caller) -> Batched:
         """Start the steps in order, and return their replies in the same order."""
 
         async def one(step: Step) -> Stepped:
@@ -160,29 +160,29 @@ class MessageOperations:
             except errors.RelayError as error:
                 return Stepped(error=failed(error))
 
-        return Batched(replies=tuple(await self._all(one, wanted.steps)))
+        return Batched(replies=tuple(await self._all(one, request.steps)))
 
-    async def _all(self, function: Callable[[T], Coroutine[Any, Any, R]], wanted: Sequence[T]) -> list[R]:
+    async def _all(self, function: Callable[[T], Coroutine[Any, Any, R]], request: Sequence[T]) -> list[R]:
         """Run ``function`` concurrently on every item, and return the results in order."""
         found: list[R | Deferred[R]] = []
         try:
-            for number, each in enumerate(wanted):
-                if number and number % TURN == 0:
+            for number, each in enumerate(request):
+                if number and number % BATCH_SIZE == 0:
                     await deferLater(self._hub.clock, 0)
                 found.append(run(function(each)))
             return [await each if isinstance(each, Deferred) else each for each in found]
         finally:
             for answer in found:
                 if isinstance(answer, Deferred) and not answer.called:
-                    answer.addErrback(_forget).cancel()
+                    answer.addErrback(_ignore_cancelled).cancel()
 
 
-def _check_target(wanted: Push) -> None:
+def _check_target(request: Push) -> None:
     """Raise ``BadBody`` if a push has conflicting or incomplete targets."""
-    one = wanted.user or wanted.session or wanted.device
-    if (wanted.queue and (one or wanted.everybody)) or (wanted.everybody and one):
+    one = request.user or request.session or request.device
+    if (request.queue and (one or request.everybody)) or (request.everybody and one):
         raise errors.BadBody("give only one target: user, session, everybody or queue")
-    if wanted.device and not wanted.user:
+    if request.device and not request.user:
         raise errors.BadBody("device also requires user")
 
 
@@ -202,7 +202,7 @@ def _pushed(answer: Message) -> Pushed:
     )  # fmt: skip
 
 
-def _forget(failure: Failure) -> None:
+def _ignore_cancelled(failure: Failure) -> None:
     failure.trap(CancelledError)
 
 
@@ -214,20 +214,20 @@ def failed(error: errors.RelayError) -> Failed:
     )  # fmt: skip
 
 
-def content(wanted: Content) -> tuple[bytes, int]:
+def content(request: Content) -> tuple[bytes, int]:
     """Return a request's message body and codec. Raise ``BadBody`` if it has more than one body."""
-    data, text, body = wanted.data, wanted.text, wanted.body
+    data, text, body = request.data, request.text, request.body
     if (data is not UNSET) + (text is not UNSET) + (body is not UNSET) > 1:
         raise errors.BadBody("give only one of body, text and data")
     if not isinstance(data, UnsetType):
-        return data, kinds.CODEC_NUMBERS[wanted.codec]
+        return data, kinds.CODEC_NUMBERS[request.codec]
     if not isinstance(text, UnsetType):
         return text.encode(), kinds.TEXT
     return (b"", kinds.RAW) if body is UNSET else (msgspec.json.encode(body), kinds.JSON)
 
 
-def _fields(wanted: Content, table: Table) -> Fields | None:
+def _fields(request: Content, table: Table) -> Fields | None:
     numbers, values_of = table
-    values = values_of(wanted)
+    values = values_of(request)
     # Fast path: most messages set none of these fields.
     return {number: value for number, value in zip(numbers, values, strict=True) if value} if any(values) else None

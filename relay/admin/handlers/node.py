@@ -37,27 +37,27 @@ class NodeOperations:
 
     def __init__(
         self,
-        desk: AdminDispatcher,
-        gate: ConnectionAdmission,
+        dispatcher: AdminDispatcher,
+        admission: ConnectionAdmission,
         node: str,
         listeners: Listeners,
         draining: Callable[[], bool],
         refusals: RejectionLog,
         lines: LogBuffer,
     ) -> None:
-        self._gate = gate
-        self._hub = gate.hub
+        self._admission = admission
+        self._hub = admission.hub
         self._node = node
         self._listeners = listeners
         self._draining = draining
-        self._started_at = gate.hub.wall()
+        self._started_at = admission.hub.wall()
         self.figures = TimeSeries(self._sample)
         self._refusals = refusals
         self._lines = lines
-        desk.take(table.SHOW_NODE, self._show)
-        desk.take(table.FIGURES, self._figures)
-        desk.take(table.REFUSALS, self._refused)
-        desk.take(table.LOG, self._log)
+        dispatcher.take(table.SHOW_NODE, self._show)
+        dispatcher.take(table.FIGURES, self._figures)
+        dispatcher.take(table.REFUSALS, self._refused)
+        dispatcher.take(table.LOG, self._log)
 
     def _sample(self) -> Sample:
         hub = self._hub
@@ -66,12 +66,12 @@ class NodeOperations:
         waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
         return Sample(
             sum(metrics.frames_in), sum(metrics.frames_out), sum(metrics.errors.values()),
-            sum(metrics.refused.values()), len(hub.sessions), len(self._gate.connections), waiting,
+            sum(metrics.refused.values()), len(hub.sessions), len(self._admission.connections), waiting,
             metrics.lag_s * 1000,
         )  # fmt: skip
 
-    def _show(self, wanted: ShowNode, caller: Caller) -> NodeShown:
-        gate, hub = self._gate, self._hub
+    def _show(self, request: ShowNode, caller: Caller) -> NodeShown:
+        admission, hub = self._admission, self._hub
         realms = hub.realms.values()
         listeners = tuple(
             ListenerShown(
@@ -81,32 +81,32 @@ class NodeOperations:
         )
         return NodeShown(
             node=self._node, version=release(), started_at_ms=int(self._started_at * 1000), draining=self._draining(),
-            sessions=len(hub.sessions), detached=gate.sessions.detached, connections=len(gate.connections),
+            sessions=len(hub.sessions), detached=admission.sessions.detached, connections=len(admission.connections),
             users=sum(len(each.users) for each in realms), channels=sum(len(each.channels) for each in realms),
-            procedures=sum(len(each.procedures) for each in realms), queues=len(gate.router.queues.desk.queues),
+            procedures=sum(len(each.procedures) for each in realms), queues=len(admission.router.queues.desk.queues),
             resident_bytes=resident_bytes(), listeners=listeners,
         )  # fmt: skip
 
-    def _figures(self, wanted: AskFigures, caller: Caller) -> FiguresShown:
-        samples = list(self.figures.seconds if wanted.span == "minutes" else self.figures.minutes)
+    def _figures(self, request: AskFigures, caller: Caller) -> FiguresShown:
+        samples = list(self.figures.seconds if request.span == "minutes" else self.figures.minutes)
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
         rows: dict[str, Any] = {name: tuple(column) for name, column in zip(Sample._fields, columns, strict=True)}
         return FiguresShown(
-            step_s=1 if wanted.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), **rows
+            step_s=1 if request.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), **rows
         )
 
-    def _refused(self, wanted: AskRefusals, caller: Caller) -> RefusalsShown:
-        part = wanted.search.casefold()
+    def _refused(self, request: AskRefusals, caller: Caller) -> RefusalsShown:
+        part = request.search.casefold()
         found = (
             each
             for each in self._refusals
-            if wanted.what in ("", each.what)
+            if request.what in ("", each.what)
             and (caller.of_node if not each.realm else caller.realm in ("", each.realm))
             and part in f"{each.text}\n{each.error}\n{each.name}\n{each.user}\n{each.address}".casefold()
         )
         return RefusalsShown(refusals=tuple(found))
 
-    def _log(self, wanted: AskLog, caller: Caller) -> LogShown:
+    def _log(self, request: AskLog, caller: Caller) -> LogShown:
         caller.check_of_node()
-        lines = self._lines.find(wanted.level, wanted.search, wanted.after, wanted.limit)
+        lines = self._lines.find(request.level, request.search, request.after, request.limit)
         return LogShown(lines=lines, next=self._lines.count)

@@ -32,29 +32,29 @@ SHOWN_MAX: Final = 100
 class ProcedureOperations:
     """Handles the ``procedure.*`` operations."""
 
-    def __init__(self, desk: AdminDispatcher, hub: Hub) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, hub: Hub) -> None:
         self._hub = hub
-        desk.take(table.LIST_PROCEDURES, self._list)
-        desk.take(table.SHOW_PROCEDURE, self._show)
+        dispatcher.take(table.LIST_PROCEDURES, self._list)
+        dispatcher.take(table.SHOW_PROCEDURE, self._show)
 
     def _known(self, caller: Caller) -> dict[str, Procedure]:
         realm = self._hub.realms.get(caller.realm or "default")
         return {} if realm is None else realm.procedures
 
-    async def _list(self, wanted: ListProcedures, caller: Caller) -> ProcedurePage:
+    async def _list(self, request: ListProcedures, caller: Caller) -> ProcedurePage:
         known = self._known(caller)
-        fits = chosen(wanted.pattern, wanted.search)
+        fits = chosen(request.pattern, request.search)
 
         def rank(name: str) -> int:
             procedure = known.get(name)
             if procedure is None:
                 return 0
-            return len(procedure.providers) if wanted.order == "providers" else _pending(procedure)
+            return len(procedure.providers) if request.order == "providers" else _pending(procedure)
 
         found, after = await page(
-            self._hub.clock, named(known, wanted.pattern, caller.only),
-            lambda name: fits(name) and caller.may.allows("call", name), wanted.after,
-            wanted.limit, None if wanted.order == "name" else rank,
+            self._hub.clock, named(known, request.pattern, caller.only),
+            lambda name: fits(name) and caller.may.allows("call", name), request.after,
+            request.limit, None if request.order == "name" else rank,
         )  # fmt: skip
         shown = [
             ProcedureShown(
@@ -66,9 +66,9 @@ class ProcedureOperations:
         ]  # fmt: skip
         return ProcedurePage(procedures=tuple(shown), next=after)
 
-    def _show(self, wanted: AskProcedure, caller: Caller) -> ProcedureSeen:
-        procedure = self._known(caller).get(wanted.procedure)
-        if procedure is None or not caller.may.allows("call", wanted.procedure):
+    def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
+        procedure = self._known(caller).get(request.procedure)
+        if procedure is None or not caller.may.allows("call", request.procedure):
             return ProcedureSeen(policy="", providers=(), calls=())
         providers = procedure.providers[:SHOWN_MAX]
         return ProcedureSeen(

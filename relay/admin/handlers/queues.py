@@ -37,33 +37,33 @@ if TYPE_CHECKING:
 class QueueOperations:
     """Handles the ``queue.*`` operations."""
 
-    def __init__(self, desk: AdminDispatcher, hub: Hub, queues: Queues, asking: RouterRequester) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, hub: Hub, queues: Queues, requester: RouterRequester) -> None:
         self._hub = hub
         self._queues = queues
-        self._asking = asking
-        desk.take(table.LIST_QUEUES, self._list)
-        desk.take(table.PEEK, self._peek)
-        desk.take(table.REQUEUE, self._requeue)
-        desk.take(table.REMOVE, self._remove)
-        desk.take(table.PURGE, self._purge)
-        desk.take(table.PAUSE, self._pause)
-        desk.take(table.RESUME, self._resume)
+        self._requester = requester
+        dispatcher.take(table.LIST_QUEUES, self._list)
+        dispatcher.take(table.PEEK, self._peek)
+        dispatcher.take(table.REQUEUE, self._requeue)
+        dispatcher.take(table.REMOVE, self._remove)
+        dispatcher.take(table.PURGE, self._purge)
+        dispatcher.take(table.PAUSE, self._pause)
+        dispatcher.take(table.RESUME, self._resume)
 
-    async def _list(self, wanted: ListQueues, caller: Caller) -> QueuePage:
+    async def _list(self, request: ListQueues, caller: Caller) -> QueuePage:
         realm, known = caller.realm or "default", self._queues.desk.queues
-        fits = chosen(wanted.pattern, wanted.search)
+        fits = chosen(request.pattern, request.search)
 
         def names_of(keys: Sequence[tuple[str, str]]) -> list[str]:
-            return [name for place, name in keys if place == realm]
+            return [name for queue_realm, name in keys if queue_realm == realm]
 
         def rank(name: str) -> int:
             queue = known.get((realm, name))
-            return 0 if queue is None else queue.dead if wanted.order == "dead" else queue.waiting
+            return 0 if queue is None else queue.dead if request.order == "dead" else queue.waiting
 
         found, after = await page(
-            self._hub.clock, named(known, wanted.pattern, caller.only, lambda name: (realm, name)),
-            lambda name: fits(name) and caller.may.allows("manage", name), wanted.after, wanted.limit,
-            None if wanted.order == "name" else rank, names_of,
+            self._hub.clock, named(known, request.pattern, caller.only, lambda name: (realm, name)),
+            lambda name: fits(name) and caller.may.allows("manage", name), request.after, request.limit,
+            None if request.order == "name" else rank, names_of,
         )  # fmt: skip
         shown = tuple(
             QueueShown(
@@ -75,33 +75,33 @@ class QueueOperations:
         )  # fmt: skip
         return QueuePage(queues=shown, next=after)
 
-    async def _peek(self, wanted: Peek, caller: Caller) -> Peeked:
-        op = "dead" if wanted.dead else "peek"
-        found = await self._command(caller, wanted.queue, op, after=wanted.after, limit=wanted.limit)
+    async def _peek(self, request: Peek, caller: Caller) -> Peeked:
+        op = "dead" if request.dead else "peek"
+        found = await self._command(caller, request.queue, op, after=request.after, limit=request.limit)
         return Peeked(messages=tuple(map(_shown, found["messages"])), more=found["more"])
 
-    async def _requeue(self, wanted: DeadOnes, caller: Caller) -> MessagesChanged:
-        found = await self._command(caller, wanted.queue, "requeue", offsets=wanted.offsets)
+    async def _requeue(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
+        found = await self._command(caller, request.queue, "requeue", offsets=request.offsets)
         return MessagesChanged(messages=found["requeued"])
 
-    async def _remove(self, wanted: DeadOnes, caller: Caller) -> MessagesChanged:
-        found = await self._command(caller, wanted.queue, "remove", offsets=wanted.offsets)
+    async def _remove(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
+        found = await self._command(caller, request.queue, "remove", offsets=request.offsets)
         return MessagesChanged(messages=found["removed"])
 
-    async def _purge(self, wanted: OneQueue, caller: Caller) -> MessagesChanged:
-        return MessagesChanged(messages=(await self._command(caller, wanted.queue, "purge"))["removed"])
+    async def _purge(self, request: OneQueue, caller: Caller) -> MessagesChanged:
+        return MessagesChanged(messages=(await self._command(caller, request.queue, "purge"))["removed"])
 
-    async def _pause(self, wanted: OneQueue, caller: Caller) -> Paused:
-        return Paused(paused=(await self._command(caller, wanted.queue, "pause"))["paused"])
+    async def _pause(self, request: OneQueue, caller: Caller) -> Paused:
+        return Paused(paused=(await self._command(caller, request.queue, "pause"))["paused"])
 
-    async def _resume(self, wanted: OneQueue, caller: Caller) -> Paused:
-        return Paused(paused=(await self._command(caller, wanted.queue, "resume"))["paused"])
+    async def _resume(self, request: OneQueue, caller: Caller) -> Paused:
+        return Paused(paused=(await self._command(caller, request.queue, "resume"))["paused"])
 
     async def _command(self, caller: Caller, queue: str, op: str, **more: Any) -> dict[str, Any]:
         """Run a command of ``relay.core.queues.admin`` and return its decoded JSON reply."""
         body = msgspec.json.encode({"op": op, **more})
-        asked = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
-        found = self._asking.ask(caller, self._queues.handle, asked)
+        frame = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
+        found = self._requester.ask(caller, self._queues.handle, frame)
         answer = found if isinstance(found, Message) else await found
         reply: dict[str, Any] = msgspec.json.decode(answer.body)
         return reply

@@ -31,7 +31,7 @@ STATES: Final[dict[str, Test]] = {
 }
 
 
-def tests(wanted: Sessions, realm: str, connections: Connections) -> list[Test]:
+def tests(request: Sessions, realm: str, connections: Connections) -> list[Test]:
     """Return the predicates that a session must satisfy, cheapest first.
 
     ``realm`` is the caller's realm, or "" for all realms. Raise ``BadBody`` if a filter is invalid.
@@ -39,22 +39,22 @@ def tests(wanted: Sessions, realm: str, connections: Connections) -> list[Test]:
     found: list[Test] = []
     if realm:
         found.append(lambda each: each.realm.name == realm)
-    found += [_is(name, value) for name in ("user", "device") if (value := getattr(wanted, name))]
+    found += [_is(name, value) for name in ("user", "device") if (value := getattr(request, name))]
     found += [
         _is(f"identity.{name}", value)
-        for name, value in (("method", wanted.method), ("token_id", wanted.token))
+        for name, value in (("method", request.method), ("token_id", request.token))
         if value
     ]
     # A disconnected session has no peer, so it matches none of these.
     found += [
-        _of_peer(name, value) for name in ("listener", "dialect", "transport") if (value := getattr(wanted, name, ""))
+        _of_peer(name, value) for name in ("listener", "dialect", "transport") if (value := getattr(request, name, ""))
     ]
-    if client := wanted.client:
+    if client := request.client:
         found.append(lambda each: each in connections and connections[each].client.startswith(client))
-    if isinstance(wanted, ListSessions):
-        found += _listed(wanted, connections)
-    if wanted.address:
-        found.append(_from(wanted.address))
+    if isinstance(request, ListSessions):
+        found += _listed(request, connections)
+    if request.address:
+        found.append(_from(request.address))
     return found
 
 
@@ -68,13 +68,13 @@ def _of_peer(name: str, value: str) -> Test:
     return lambda each: each.peer is not None and get(each.peer) == value
 
 
-def _listed(wanted: ListSessions, connections: Connections) -> list[Test]:
+def _listed(request: ListSessions, connections: Connections) -> list[Test]:
     found: list[Test] = []
-    if wanted.state:
-        found.append(STATES[wanted.state])
-    if idle_s := wanted.idle_s:
+    if request.state:
+        found.append(STATES[request.state])
+    if idle_s := request.idle_s:
         found.append(lambda each: each in connections and connections[each].idle_s >= idle_s)
-    if part := wanted.search.casefold():
+    if part := request.search.casefold():
 
         def contains(each: Session) -> bool:
             address = "" if each.peer is None else each.peer.address

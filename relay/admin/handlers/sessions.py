@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers import session_filters
-from relay.admin.pagination import Place, place_after, written
+from relay.admin.pagination import SortKey, decode_cursor, encode_cursor
 from relay.admin.schema import sessions as table
 from relay.admin.schema.sessions import (
     AskSession,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-LOOKED_AT_MAX: Final = 500
+SCAN_BATCH_SIZE: Final = 500
 """The number of sessions to scan before yielding to the reactor. They take at most a millisecond."""
 SHOWN_MAX: Final = 250
 """The number of rows to build before yielding to the reactor."""
@@ -50,85 +50,87 @@ NAMES_MAX: Final = 100
 class SessionOperations:
     """Handles the ``session.*`` operations and ``token.revoke``."""
 
-    def __init__(self, desk: AdminDispatcher, hub: Hub, sessions: SessionManager, revocations: Revocations) -> None:
+    def __init__(
+        self, dispatcher: AdminDispatcher, hub: Hub, sessions: SessionManager, revocations: Revocations
+    ) -> None:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
-        desk.take(table.LIST_SESSIONS, self._list)
-        desk.take(table.SHOW_SESSION, self._show)
-        desk.take(table.END_SESSIONS, self._end)
-        desk.take(table.REFRESH_SESSIONS, self._refresh)
-        desk.take(table.REVOKE_TOKEN, self._revoke)
+        dispatcher.take(table.LIST_SESSIONS, self._list)
+        dispatcher.take(table.SHOW_SESSION, self._show)
+        dispatcher.take(table.END_SESSIONS, self._end)
+        dispatcher.take(table.REFRESH_SESSIONS, self._refresh)
+        dispatcher.take(table.REVOKE_TOKEN, self._revoke)
 
-    async def _list(self, wanted: ListSessions, caller: Caller) -> SessionPage:
+    async def _list(self, request: ListSessions, caller: Caller) -> SessionPage:
         """Return a page of sessions, newest first. The cursor stays valid even if its session has ended."""
-        newest = NewestSessionsPage(wanted.after, wanted.limit)
-        if wanted.order == "waiting":
+        newest = NewestSessionsPage(request.after, request.limit)
+        if request.order == "waiting":
             slow: list[Session] = []
-            async for found in self._find(wanted, caller):
-                slow = heapq.nlargest(wanted.limit, [*slow, *found], _waiting)
+            async for found in self._find(request, caller):
+                slow = heapq.nlargest(request.limit, [*slow, *found], _waiting)
             return SessionPage(sessions=await self._all_shown(slow))
-        async for found in self._find(wanted, caller, newest):
+        async for found in self._find(request, caller, newest):
             for session in found:
                 newest.take(session)
         return SessionPage(sessions=await self._all_shown(newest.page), next=newest.next)
 
-    def _show(self, wanted: AskSession, caller: Caller) -> SessionSeen:
-        session = self._hub.sessions.get(wanted.session)
+    def _show(self, request: AskSession, caller: Caller) -> SessionSeen:
+        session = self._hub.sessions.get(request.session)
         if session is None or (caller.realm and session.realm.name != caller.realm):
-            raise errors.NotFound(f"there is no session {wanted.session}, or it has ended")
+            raise errors.NotFound(f"there is no session {request.session}, or it has ended")
         return SessionSeen(
             session=self._shown(session), channels=tuple(islice(session.subscriptions, NAMES_MAX)),
             procedures=tuple(islice((each.procedure.name for each in session.registrations.values()), NAMES_MAX)),
             received=session.received, sent=session.sent, calls=len(session.calls), pending=len(session.pending),
         )  # fmt: skip
 
-    async def _end(self, wanted: EndSessions, caller: Caller) -> SessionsChanged:
+    async def _end(self, request: EndSessions, caller: Caller) -> SessionsChanged:
         """Close sessions with the reason ``kicked``."""
-        if wanted.code and wanted.code < table.CODE_MIN:
+        if request.code and request.code < table.CODE_MIN:
             raise errors.BadBody(f"code must be {table.CODE_MIN} to {table.CODE_MAX}")
-        sessions = await self._chosen(wanted, caller)
-        if wanted.code:
+        sessions = await self._chosen(request, caller)
+        if request.code:
             sessions = list(sessions)
             for session in sessions:
                 if session.peer is not None and session.peer.machine is not None:
-                    session.peer.machine.dismiss(wanted.code)
-        return await self._close(sessions, kinds.KICKED, wanted.text or "ended by an operator")
+                    session.peer.machine.dismiss(request.code)
+        return await self._close(sessions, kinds.KICKED, request.text or "ended by an operator")
 
-    async def _refresh(self, wanted: RefreshSessions, caller: Caller) -> SessionsChanged:
+    async def _refresh(self, request: RefreshSessions, caller: Caller) -> SessionsChanged:
         """Require sessions to present new credentials within a time limit."""
-        sessions = await self._chosen(wanted, caller)
+        sessions = await self._chosen(request, caller)
         changed = 0
         for number, session in enumerate(sessions, 1):
             if not session.ended:
-                self._sessions.proofs.expire(session, wanted.within_s)
+                self._sessions.proofs.expire(session, request.within_s)
                 changed += 1
             if number % CHANGED_MAX == 0:
-                await self._others_turn()
+                await self._cooperate()
         return SessionsChanged(sessions=changed)
 
-    async def _revoke(self, wanted: RevokeToken, caller: Caller) -> SessionsChanged:
+    async def _revoke(self, request: RevokeToken, caller: Caller) -> SessionsChanged:
         """Record a revocation, then close the affected sessions. Clients with a new token reconnect automatically."""
-        if bool(wanted.token) == bool(wanted.user):
+        if bool(request.token) == bool(request.user):
             raise errors.BadBody("give either token or user")
         realm = caller.realm or "default"
         count_max = self._hub.config.auth.revocations_max
-        if wanted.token:
-            sessions = self._sessions.proofs.of_token(realm, wanted.token)
+        if request.token:
+            sessions = self._sessions.proofs.of_token(realm, request.token)
             known = {each.identity.expires_at for each in sessions}
-            until = wanted.expires_at or (int(known.pop() or 0) + 1 if len(known) == 1 and None not in known else 0)
-            revocation = Revocation(realm=realm, token=wanted.token, until=until)
+            until = request.expires_at or (int(known.pop() or 0) + 1 if len(known) == 1 and None not in known else 0)
+            revocation = Revocation(realm=realm, token=request.token, until=until)
         else:
-            place = self._hub.realms.get(realm)
-            sessions = list(place.users.get(wanted.user, ())) if place is not None else []
-            revocation = Revocation(realm=realm, user=wanted.user, issued_before=int(self._hub.wall()))
+            state = self._hub.realms.get(realm)
+            sessions = list(state.users.get(request.user, ())) if state is not None else []
+            revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.wall()))
         try:
             if caller.relayed and self._hub.shared is not None:
                 pass  # The revocation reaches this node through replication, once a majority has stored it.
             else:
                 await self._revocations.add(revocation, count_max)
             if self._hub.shared is not None and not caller.relayed:
-                name = f"{realm}\0{wanted.token}\0{wanted.user}"
+                name = f"{realm}\0{request.token}\0{request.user}"
                 await self._hub.shared.put(TABLE, name, msgspec.json.encode(revocation))
         finally:
             changed = await self._close(sessions, kinds.REVOKED, "the token was revoked")
@@ -136,10 +138,10 @@ class SessionOperations:
 
     # --- helpers -------------------------------------------------------------------------------------------------
 
-    async def _chosen(self, wanted: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
-        if not wanted.everybody and not any(getattr(wanted, name) for name in table.Sessions.__struct_fields__):
+    async def _chosen(self, request: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
+        if not request.everybody and not any(getattr(request, name) for name in table.Sessions.__struct_fields__):
             raise errors.BadBody("select sessions with a filter, or set everybody")
-        return [each async for found in self._find(wanted, caller) for each in found]
+        return [each async for found in self._find(request, caller) for each in found]
 
     async def _close(self, sessions: Iterable[Session], reason: int, text: str) -> SessionsChanged:
         closed = 0
@@ -148,42 +150,42 @@ class SessionOperations:
                 self._sessions.close(session, reason, text)
                 closed += 1
             if number % CHANGED_MAX == 0:
-                await self._others_turn()
+                await self._cooperate()
         return SessionsChanged(sessions=closed)
 
     async def _find(
-        self, wanted: table.Sessions, caller: Caller, newest: NewestSessionsPage | None = None
+        self, request: table.Sessions, caller: Caller, newest: NewestSessionsPage | None = None
     ) -> AsyncIterator[Iterable[Session]]:
         """Yield the matching sessions in batches, letting the reactor run in between.
 
         If ``newest`` is given, skip sessions that cannot be on that page.
         """
-        passed = session_filters.tests(wanted, caller.realm, self._sessions.connections)
-        candidates = self._candidates(wanted, caller)
-        for start in range(0, len(candidates), LOOKED_AT_MAX):
+        passed = session_filters.tests(request, caller.realm, self._sessions.connections)
+        candidates = self._candidates(request, caller)
+        for start in range(0, len(candidates), SCAN_BATCH_SIZE):
             if start:
-                await self._others_turn()
-            found = candidates[start : start + LOOKED_AT_MAX]
+                await self._cooperate()
+            found = candidates[start : start + SCAN_BATCH_SIZE]
             if newest is not None:
-                found = newest.having_room(found)
+                found = newest.eligible(found)
             for test in passed:
                 found = [each for each in found if test(each)]
             yield [each for each in found if not each.ended]
 
-    def _candidates(self, wanted: table.Sessions, caller: Caller) -> list[Session]:
+    def _candidates(self, request: table.Sessions, caller: Caller) -> list[Session]:
         """Return the sessions that might match, newest first, using the most selective index."""
         hub = self._hub
-        if wanted.session:
-            session = hub.sessions.get(wanted.session)
+        if request.session:
+            session = hub.sessions.get(request.session)
             return [] if session is None else [session]
-        if wanted.user or wanted.token:
+        if request.user or request.token:
             found: list[Session] = []
             for name in [caller.realm] if caller.realm else list(hub.realms):
                 realm = hub.realms.get(name)
-                if wanted.user and realm is not None:
-                    found += realm.users.get(wanted.user, ())
-                elif not wanted.user:
-                    found += self._sessions.proofs.of_token(name, wanted.token)
+                if request.user and realm is not None:
+                    found += realm.users.get(request.user, ())
+                elif not request.user:
+                    found += self._sessions.proofs.of_token(name, request.token)
             return found[::-1]
         return list(hub.sessions.values())[::-1]
 
@@ -191,7 +193,7 @@ class SessionOperations:
         found: list[SessionShown] = []
         for start in range(0, len(sessions), SHOWN_MAX):
             if start:
-                await self._others_turn()
+                await self._cooperate()
             found += map(self._shown, sessions[start : start + SHOWN_MAX])
         return tuple(found)
 
@@ -209,7 +211,7 @@ class SessionOperations:
             subscriptions=len(session.subscriptions), registrations=len(session.registrations), **there,
         )  # fmt: skip
 
-    async def _others_turn(self) -> None:
+    async def _cooperate(self) -> None:
         await deferLater(self._hub.clock, 0)
 
 
@@ -222,9 +224,9 @@ class NewestSessionsPage:
 
     def __init__(self, after: str, limit: int) -> None:
         self._limit = limit
-        self._found: list[tuple[Place, str, Session]] = []
+        self._found: list[tuple[SortKey, str, Session]] = []
         self._oldest = -math.inf
-        self._behind = after != ""
+        self._has_cursor = after != ""
         self._number = 0
         if " " not in after and after:
             # Older versions used a session ID as the cursor.
@@ -232,22 +234,22 @@ class NewestSessionsPage:
             if not self._number:
                 raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
             after = ""
-        self._after = place_after(after, True, counted)
+        self._after = decode_cursor(after, True, counted)
 
-    def having_room(self, sessions: Iterable[Session]) -> list[Session]:
+    def eligible(self, sessions: Iterable[Session]) -> list[Session]:
         """Return the sessions that could be on the page, given those added so far."""
         oldest = self._oldest
         found = [each for each in sessions if each.started_at >= oldest]
-        if self._behind:
+        if self._has_cursor:
             found = [
                 each for each in found
-                if self._after < _place(each) and (not self._number or counted(each.id)[0] > self._number)
+                if self._after < _sort_key(each) and (not self._number or counted(each.id)[0] > self._number)
             ]  # fmt: skip
         return found
 
     def take(self, session: Session) -> None:
-        """Add a session that ``having_room`` returned."""
-        insort(self._found, (_place(session), session.id, session))
+        """Add a session that ``eligible`` returned."""
+        insort(self._found, (_sort_key(session), session.id, session))
         if len(self._found) > self._limit:
             del self._found[self._limit + 1 :]
             self._oldest = self._found[-1][2].started_at
@@ -262,11 +264,11 @@ class NewestSessionsPage:
         """The cursor for the next page, or "" if this is the last page."""
         if len(self._found) <= self._limit:
             return ""
-        place, name, _ = self._found[self._limit - 1]
-        return written(place, name, True)
+        sort_key, name, _ = self._found[self._limit - 1]
+        return encode_cursor(sort_key, name, True)
 
 
-def _place(session: Session) -> Place:
+def _sort_key(session: Session) -> SortKey:
     return -int(session.started_at * 1000), counted(session.id)
 
 

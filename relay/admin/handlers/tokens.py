@@ -26,7 +26,7 @@ class TokenOperations:
 
     def __init__(
         self,
-        desk: AdminDispatcher,
+        dispatcher: AdminDispatcher,
         issuers: Callable[[], tuple[Jwt, ...]],
         identify: Callable[[str], Awaitable[Identity]],
         wall: Callable[[], float],
@@ -34,23 +34,23 @@ class TokenOperations:
         self._issuers = issuers
         self._identify = identify
         self._wall = wall
-        desk.take(table.ISSUE_TOKEN, self._issue)
-        desk.take(table.CHECK_TOKEN, self._check)
+        dispatcher.take(table.ISSUE_TOKEN, self._issue)
+        dispatcher.take(table.CHECK_TOKEN, self._check)
 
-    def _issue(self, wanted: IssueToken, caller: Caller) -> TokenIssued:
+    def _issue(self, request: IssueToken, caller: Caller) -> TokenIssued:
         try:
-            entry = issuer(self._issuers(), wanted.issuer)
+            entry = issuer(self._issuers(), request.issuer)
         except ConfigError as error:
             raise Unsupported(str(error)) from None
         realm = "" if caller.realm in ("", "default") else caller.realm
         token, claims = make_token(
-            entry, wanted.user, wanted.permissions, wanted.lifetime_s, self._wall(), realm
+            entry, request.user, request.permissions, request.lifetime_s, self._wall(), realm
         )
         return TokenIssued(token=token, id=claims["jti"], expires_at_ms=claims["exp"] * 1000)
 
-    async def _check(self, wanted: CheckToken, caller: Caller) -> TokenSeen:
+    async def _check(self, request: CheckToken, caller: Caller) -> TokenSeen:
         try:
-            found = await self._identify(wanted.token)
+            found = await self._identify(request.token)
         except RelayError as error:
             return TokenSeen(valid=False, why=str(error))
         if caller.realm not in ("", found.realm):

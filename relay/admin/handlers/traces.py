@@ -27,78 +27,78 @@ if TYPE_CHECKING:
     from relay.config.api import Api
     from relay.core.hub import Hub
 
-_PART: Final = msgspec.msgpack.Decoder(TraceFragment)
+_FRAGMENT: Final = msgspec.msgpack.Decoder(TraceFragment)
 
 
 class TraceOperations:
     """Handles the ``trace`` operation. ``now`` is the high-resolution clock for ``MessageTracer``."""
 
     def __init__(
-        self, desk: AdminDispatcher, hub: Hub, config: Api, everywhere: FanoutCoordinator | None = None,
+        self, dispatcher: AdminDispatcher, hub: Hub, config: Api, coordinator: FanoutCoordinator | None = None,
         now: Callable[[], float] = time.perf_counter,
     ) -> None:  # fmt: skip
         self._hub = hub
-        self._everywhere = everywhere
-        self._ways = MessageTracer(hub, config, now)
+        self._coordinator = coordinator
+        self._tracer = MessageTracer(hub, config, now)
         self._number = 0
-        desk.take_stream(table.FOLLOW, self.follow)
+        dispatcher.take_stream(table.FOLLOW, self.follow)
 
     def configure(self, config: Api) -> None:
         """Apply new limits."""
-        self._ways.config = config
+        self._tracer.config = config
 
-    def follow(self, wanted: Follow, caller: Caller) -> AsyncGenerator[Any, None]:
+    def follow(self, request: Follow, caller: Caller) -> AsyncGenerator[Any, None]:
         """Start streaming traces, or this node's trace fragments if the caller is another node.
 
         Raise ``LimitExceeded`` if too many traces are running.
         """
-        self._ways.check()
+        self._tracer.check()
         if caller.relayed:
-            return self._parts(TraceSubscriber(wanted, caller, self._hub))
-        return self._follow(wanted, caller)
+            return self._fragments(TraceSubscriber(request, caller, self._hub))
+        return self._follow(request, caller)
 
-    async def _follow(self, wanted: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
+    async def _follow(self, request: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
         """Yield traces assembled from the fragments of all nodes."""
-        hub, everywhere = self._hub, self._everywhere
-        follower = TraceSubscriber(wanted, caller, hub)
-        if hub.elsewhere is None or everywhere is None:
-            async with aclosing(self._parts(follower)) as parts:
-                async for part in parts:
-                    yield self._numbered(part.shown)
+        hub, coordinator = self._hub, self._coordinator
+        subscriber = TraceSubscriber(request, caller, hub)
+        if hub.elsewhere is None or coordinator is None:
+            async with aclosing(self._fragments(subscriber)) as fragments:
+                async for fragment in fragments:
+                    yield self._numbered(fragment.shown)
             return
-        own, nodes = everywhere.chosen(table.FOLLOW, wanted)
-        together = TraceAssembler(hub.wheel, follower.wake)
+        own, nodes = coordinator.select_nodes(table.FOLLOW, request)
+        assembler = TraceAssembler(hub.wheel, subscriber.wake)
 
-        def heard(node: int, packed: bytes) -> None:
-            together.take(str(node_of(node)), _PART.decode(packed))
+        def on_reply(node: int, packed: bytes) -> None:
+            assembler.add(str(node_of(node)), _FRAGMENT.decode(packed))
 
-        streams = FanoutStream(hub, everywhere, table.FOLLOW, wanted, caller, heard)
+        streams = FanoutStream(hub, coordinator, table.FOLLOW, request, caller, on_reply)
         try:
-            self._ways.begin(follower)
-            streams.look()
+            self._tracer.add_subscriber(subscriber)
+            streams.poll()
             while True:
-                while follower.ways:
-                    part = self._ways.part(follower)
+                while subscriber.traces:
+                    fragment = self._tracer.next_fragment(subscriber)
                     if own in nodes:
-                        together.take(str(node_of(own)), part)
-                while together.ready:
-                    shown = together.ready.popleft()
-                    skipped, together.skipped = shown.skipped + together.skipped, 0
+                        assembler.add(str(node_of(own)), fragment)
+                while assembler.ready:
+                    shown = assembler.ready.popleft()
+                    skipped, assembler.skipped = shown.skipped + assembler.skipped, 0
                     yield self._numbered(structs.replace(shown, skipped=skipped, missing=streams.missing))
-                await follower.more()
+                await subscriber.more()
         finally:
             streams.stop()
-            self._ways.end(follower)
+            self._tracer.remove_subscriber(subscriber)
 
-    async def _parts(self, follower: TraceSubscriber) -> AsyncGenerator[TraceFragment, None]:
+    async def _fragments(self, subscriber: TraceSubscriber) -> AsyncGenerator[TraceFragment, None]:
         try:
-            self._ways.begin(follower)
+            self._tracer.add_subscriber(subscriber)
             while True:
-                while follower.ways:
-                    yield self._ways.part(follower)
-                await follower.more()
+                while subscriber.traces:
+                    yield self._tracer.next_fragment(subscriber)
+                await subscriber.more()
         finally:
-            self._ways.end(follower)
+            self._tracer.remove_subscriber(subscriber)
 
     def _numbered(self, shown: TraceShown) -> TraceShown:
         self._number += 1

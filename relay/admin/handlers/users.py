@@ -23,20 +23,25 @@ if TYPE_CHECKING:
 class UserOperations:
     """Handles the ``user.*`` operations."""
 
-    def __init__(self, desk: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships) -> None:
         self._hub = hub
         self._users = router.presence.users
         self._queues = router.queues.desk
         self._memberships = memberships
-        desk.take(table.LIST_USERS, self._list)
-        desk.take(table.SHOW_USER, self._show)
+        dispatcher.take(table.LIST_USERS, self._list)
+        dispatcher.take(table.SHOW_USER, self._show)
 
-    async def _list(self, wanted: ListUsers, caller: Caller) -> UserPage:
+    async def _list(self, request: ListUsers, caller: Caller) -> UserPage:
         realm = self._hub.realms.get(caller.realm or "default")
         known = {} if realm is None else realm.users
-        rank = (lambda user: len(known.get(user, ()))) if wanted.order == "sessions" else None
+        rank = (lambda user: len(known.get(user, ()))) if request.order == "sessions" else None
         found, after = await page(
-            self._hub.clock, named(known, "", caller.only), chosen("", wanted.search), wanted.after, wanted.limit, rank
+            self._hub.clock,
+            named(known, "", caller.only),
+            chosen("", request.search),
+            request.after,
+            request.limit,
+            rank,
         )
         shown = [
             UserShown(
@@ -48,15 +53,15 @@ class UserOperations:
         ]  # fmt: skip
         return UserPage(users=tuple(shown), next=after)
 
-    async def _show(self, wanted: AskUser, caller: Caller) -> UserSeen:
+    async def _show(self, request: AskUser, caller: Caller) -> UserSeen:
         realm = caller.realm or "default"
-        asked: Deferred[UserPresence | RelayError] = Deferred()
-        self._users.find(realm, wanted.user, asked.callback)
-        found = await asked
+        lookup: Deferred[UserPresence | RelayError] = Deferred()
+        self._users.find(realm, request.user, lookup.callback)
+        found = await lookup
         if isinstance(found, RelayError):
             raise found
-        inbox = self._queues.find(realm, inbox_of(wanted.user))
-        memberships = self._memberships.kept(realm, wanted.user)
+        inbox = self._queues.find(realm, inbox_of(request.user))
+        memberships = self._memberships.kept(realm, request.user)
         return UserSeen(
             online=found.online, sessions=found.sessions, last_seen_at_ms=found.last_seen,
             memberships=tuple(MembershipShown(channel=channel, role=role) for channel, role in memberships.items()),

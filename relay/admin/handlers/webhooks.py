@@ -25,18 +25,18 @@ class WebhookBackend(Protocol):
 class WebhookOperations:
     """Handles the ``webhook.*`` operations."""
 
-    def __init__(self, desk: AdminDispatcher, calls: WebhookBackend) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, calls: WebhookBackend) -> None:
         self._calls = calls
-        desk.take(table.LIST_WEBHOOKS, self._list)
-        desk.take(table.RETRY_WEBHOOK, self._retry)
+        dispatcher.take(table.LIST_WEBHOOKS, self._list)
+        dispatcher.take(table.RETRY_WEBHOOK, self._retry)
 
-    def _list(self, wanted: ListWebhooks, caller: Caller) -> WebhooksShown:
+    def _list(self, request: ListWebhooks, caller: Caller) -> WebhooksShown:
         return WebhooksShown(webhooks=tuple(self._seen(caller)))
 
-    def _retry(self, wanted: OneWebhook, caller: Caller) -> WebhookAsked:
-        found = [each for each in self._seen(caller) if each.webhook == wanted.webhook]
+    def _retry(self, request: OneWebhook, caller: Caller) -> WebhookAsked:
+        found = [each for each in self._seen(caller) if each.webhook == request.webhook]
         if not found:
-            raise NotFound(f"there is no webhook {wanted.webhook!r} in the configuration (webhooks)")
+            raise NotFound(f"there is no webhook {request.webhook!r} in the configuration (webhooks)")
         for each in found:
             self._calls.hurry(each.realm, each.webhook)
         return WebhookAsked(waiting=sum(each.waiting for each in found))

@@ -12,7 +12,7 @@ from zope.interface import implementer
 
 from relay.admin.schema.node import LineShown
 
-LINE_LETTERS_MAX: Final = 4096
+LINE_CHARS_MAX: Final = 4096
 """The maximum length of an entry, including its traceback. A thousand entries then take a few MB at most."""
 LEVELS: Final = ("debug", "info", "warn", "error", "critical")
 
@@ -40,9 +40,9 @@ class LogBuffer:
         text = formatEvent(event)
         if isinstance(failure, Failure):
             text = f"{text}\n{failure.getTraceback()}"
-        if len(text) > LINE_LETTERS_MAX:
+        if len(text) > LINE_CHARS_MAX:
             # Cut out the middle, because the end of a traceback names the error.
-            text = f"{text[: LINE_LETTERS_MAX // 2]}\n…\n{text[-LINE_LETTERS_MAX // 2 :]}"
+            text = f"{text[: LINE_CHARS_MAX // 2]}\n…\n{text[-LINE_CHARS_MAX // 2 :]}"
         self._lines.append(
             LineShown(
                 number=self.count, at_ms=int(event.get("log_time", 0.0) * 1000), text=text,

@@ -1,7 +1,7 @@
 """Records the steps that messages take through a node, and how long each step lasts.
 
 ``MessageTracer`` observes the hub. When a message is accepted, it attaches a ``MessageTrace`` in the ``FOLLOWED``
-field, which travels with the message. Hooks, storage and delivery each add a step. A reply, an error or ``PATIENCE_S``
+field, which travels with the message. Hooks, storage and delivery each add a step. A reply, an error or ``TIMEOUT_S``
 seconds of inactivity ends the trace, which is then passed to its subscribers.
 
 A message forwarded to another node carries its trace ID, so that the steps recorded there can be matched up.
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
     from relay.wire.message import Message
 
-PATIENCE_S: Final = 10.0
+TIMEOUT_S: Final = 10.0
 """An unfinished trace is reported after this many seconds of inactivity."""
 WAITING_MAX: Final = 1000
 """The maximum number of traces buffered for a slow subscriber."""
 BODY_BYTES_MAX: Final = 4096
 """Larger bodies are omitted from traces."""
-LOOK_S: Final = 1.0
+TICK_S: Final = 1.0
 
 CHANNEL_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE, kinds.HISTORY))
 PROCEDURE_KINDS: Final = frozenset((kinds.PULL, kinds.PUSH, kinds.REGISTER, kinds.UNREGISTER))
@@ -64,8 +64,24 @@ class MessageTrace:
     """
 
     __slots__ = (
-        "at_ms", "body", "codec", "done", "fields", "first", "followers", "kind", "last", "mark", "name", "nodes",
-        "offset", "seq", "session", "steps", "user", "with_others",
+        "at_ms",
+        "body",
+        "codec",
+        "done",
+        "fields",
+        "first",
+        "kind",
+        "last",
+        "mark",
+        "name",
+        "nodes",
+        "offset",
+        "seq",
+        "session",
+        "steps",
+        "subscribers",
+        "user",
+        "with_others",
     )  # fmt: skip
 
     def __init__(self, message: Message, user: str, session: str, at_ms: int, now: float) -> None:
@@ -80,7 +96,7 @@ class MessageTrace:
         self.at_ms = at_ms
         self.last = now
         self.steps: list[StepShown] = []
-        self.followers: list[TraceSubscriber] = []
+        self.subscribers: list[TraceSubscriber] = []
         self.with_others: list[TraceSubscriber] = []  # Subscribers that want it only as part of another node's trace.
         self.mark = ""
         self.first = False  # Whether this node accepted the message.
@@ -101,23 +117,23 @@ class MessageTrace:
 class TraceSubscriber:
     """One running ``trace`` operation: its filter, and the finished traces it has yet to consume."""
 
-    def __init__(self, wanted: Follow, caller: Caller, hub: Hub) -> None:
-        self._wanted = wanted
+    def __init__(self, request: Follow, caller: Caller, hub: Hub) -> None:
+        self._wanted = request
         self._realm = caller.realm or "default"
         self._may = caller.may
         self._hub = hub
         self._waiting: Deferred[None] | None = None
-        self.ways: deque[MessageTrace] = deque()
+        self.traces: deque[MessageTrace] = deque()
         self.skipped = 0
 
     def wants(self, realm: str, message: Message, user: str, session: str) -> bool:
         """Return True if a message sent by this user and session matches the filter."""
-        wanted, get = self._wanted, message.get
+        request, get = self._wanted, message.get
         if realm != self._realm:
             return False
-        if wanted.user and wanted.user not in (user, get(kinds.USER)):
+        if request.user and request.user not in (user, get(kinds.USER)):
             return False
-        if wanted.session and wanted.session not in (session, get(kinds.SESSION)):
+        if request.session and request.session not in (session, get(kinds.SESSION)):
             return False
         return self._names(message)
 
@@ -127,36 +143,36 @@ class TraceSubscriber:
 
     def reaches(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
         """Return True if a message matches because one of its receivers is the filtered user or session."""
-        wanted = self._wanted
+        request = self._wanted
         if realm != self._realm or not self._names(message):
             return False
-        if wanted.session:
-            session = self._hub.sessions.get(wanted.session)
+        if request.session:
+            session = self._hub.sessions.get(request.session)
             return session is not None and session in receivers
-        if wanted.user:
+        if request.user:
             place = self._hub.realms.get(realm)
-            return place is not None and any(each in receivers for each in place.users.get(wanted.user, ()))
+            return place is not None and any(each in receivers for each in place.users.get(request.user, ()))
         return False
 
     def _names(self, message: Message) -> bool:
         """Return True if a message matches the channel, procedure and queue filters, and the caller may see it."""
-        wanted, kind, name = self._wanted, message.kind, message.name
-        if wanted.channel and not (kind in CHANNEL_KINDS and _fits(wanted.channel, name)):
+        request, kind, name = self._wanted, message.kind, message.name
+        if request.channel and not (kind in CHANNEL_KINDS and _fits(request.channel, name)):
             return False
-        if wanted.procedure and not (
-            kind in PROCEDURE_KINDS and _fits(wanted.procedure, message.get(kinds.PROCEDURE, name))
+        if request.procedure and not (
+            kind in PROCEDURE_KINDS and _fits(request.procedure, message.get(kinds.PROCEDURE, name))
         ):
             return False
-        if wanted.queue and not _fits(wanted.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
+        if request.queue and not _fits(request.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
             return False
         return not name or self._may.allows("subscribe", name)
 
-    def take(self, way: MessageTrace) -> None:
+    def put(self, trace: MessageTrace) -> None:
         """Buffer a finished trace, or count it as skipped if the buffer is full."""
-        if len(self.ways) >= WAITING_MAX:
+        if len(self.traces) >= WAITING_MAX:
             self.skipped += 1
             return
-        self.ways.append(way)
+        self.traces.append(trace)
         self.wake()
 
     def wake(self) -> None:
@@ -184,58 +200,58 @@ class MessageTracer(MessageObserver):
         self._hub = hub
         self.config = config
         self.now = now
-        self._followers: list[TraceSubscriber] = []
+        self._subscribers: list[TraceSubscriber] = []
         self._open: dict[tuple[Session, int], MessageTrace] = {}
         """Traces waiting for a reply, by the requesting session and ``seq``."""
         self._others: deque[MessageTrace] = deque()
         """Traces of messages that expect no reply."""
-        self._left = 0
+        self._budget = 0
         self._marked = 0
-        self._look: TimerCall | None = None
+        self._timer: TimerCall | None = None
 
     def check(self) -> None:
         """Raise ``LimitExceeded`` if the maximum number of traces is already running."""
-        if len(self._followers) >= self.config.traces_max:
+        if len(self._subscribers) >= self.config.traces_max:
             raise LimitExceeded(
-                f"{len(self._followers)} traces are running, which is the limit (api.traces_max)", temporary=True
+                f"{len(self._subscribers)} traces are running, which is the limit (api.traces_max)", temporary=True
             )
 
     # --- subscribers ---------------------------------------------------------------------------------------------
 
-    def begin(self, follower: TraceSubscriber) -> None:
+    def add_subscriber(self, subscriber: TraceSubscriber) -> None:
         """Add a subscriber, and start observing if it is the first. Raise ``LimitExceeded`` if there are too many."""
         self.check()
-        self._followers.append(follower)
-        if len(self._followers) > 1:
+        self._subscribers.append(subscriber)
+        if len(self._subscribers) > 1:
             return
-        self._left = self.config.traced_per_s_max
-        self._look = self._hub.wheel.after(LOOK_S, self._tick)
+        self._budget = self.config.traced_per_s_max
+        self._timer = self._hub.wheel.after(TICK_S, self._tick)
         self._hub.witnesses.add(self)
 
-    def end(self, follower: TraceSubscriber) -> None:
+    def remove_subscriber(self, subscriber: TraceSubscriber) -> None:
         """Remove a subscriber, and stop observing if it was the last."""
-        if follower not in self._followers:
+        if subscriber not in self._subscribers:
             return
-        self._followers.remove(follower)
-        if self._followers:
+        self._subscribers.remove(subscriber)
+        if self._subscribers:
             return
         self._hub.witnesses.remove(self)
-        if self._look is not None:
-            self._look.cancel()
-            self._look = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         self._open.clear()
         self._others.clear()
 
     def _tick(self) -> None:
         """Reset the per-second budget, and report traces that have timed out."""
-        self._look = self._hub.wheel.after(LOOK_S, self._tick)
-        self._left = self.config.traced_per_s_max
-        latest = self.now() - PATIENCE_S
-        for key, way in list(self._open.items()):
-            if way.last < latest:
+        self._timer = self._hub.wheel.after(TICK_S, self._tick)
+        self._budget = self.config.traced_per_s_max
+        latest = self.now() - TIMEOUT_S
+        for key, trace in list(self._open.items()):
+            if trace.last < latest:
                 del self._open[key]
-                self._finish(way)
-        while self._others and (self._others[0].done or self._others[0].last < self.now() - LOOK_S):
+                self._finish(trace)
+        while self._others and (self._others[0].done or self._others[0].last < self.now() - TICK_S):
             self._finish(self._others.popleft())
 
     # --- MessageObserver callbacks -------------------------------------------------------------------------------
@@ -244,56 +260,56 @@ class MessageTracer(MessageObserver):
         if message.kind not in KINDS or (not session.id and message.kind in READS):
             return
         realm, user, id_ = session.realm.name, session.user, session.id
-        left = self._left
-        way = self._way(message, user, id_, lambda each: each.wants(realm, message, user, id_))
-        if way is None and left > 0:
+        left = self._budget
+        trace = self._new_trace(message, user, id_, lambda each: each.wants(realm, message, user, id_))
+        if trace is None and left > 0:
             return
         # None marks a message that was over the rate limit, so that it is not counted again on delivery.
-        message.fields = {**(message.fields or {}), kinds.FOLLOWED: way}
-        if way is None:
+        message.fields = {**(message.fields or {}), kinds.FOLLOWED: trace}
+        if trace is None:
             return
-        way.first = True
+        trace.first = True
         elsewhere = self._hub.elsewhere
         if elsewhere is not None:
             self._marked += 1
-            way.mark = f"{elsewhere.node} {way.at_ms} {self._marked}"
-        way.step(way.last, "accepted")
+            trace.mark = f"{elsewhere.node} {trace.at_ms} {self._marked}"
+        trace.step(trace.last, "accepted")
         if message.seq:
-            self._open[session, message.seq] = way
+            self._open[session, message.seq] = trace
         else:
-            self._others.append(way)
+            self._others.append(trace)
 
     def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
         for each in args:
-            way = getattr(each, "fields", None) and each.fields.get(kinds.FOLLOWED)
-            if way:
-                way.step(self.now(), "hook", label)
-                fields = getattr(result, "fields", way.fields)
+            trace = getattr(each, "fields", None) and each.fields.get(kinds.FOLLOWED)
+            if trace:
+                trace.step(self.now(), "hook", label)
+                fields = getattr(result, "fields", trace.fields)
                 if result is not None and (fields is None or kinds.FOLLOWED not in fields):
                     # The hook replaced the message, so move the trace to the new one.
-                    result.fields = {**(fields or {}), kinds.FOLLOWED: way}  # type: ignore[attr-defined]  # a Message
+                    result.fields = {**(fields or {}), kinds.FOLLOWED: trace}  # type: ignore[attr-defined]  # a Message
 
     def stored(self, event: Message) -> None:
-        way = self._way_of(event, (), "")
-        if way is not None:
-            way.offset = event.get(kinds.OFFSET, 0)
-            way.step(self.now(), "stored", count=way.offset)
+        trace = self._trace_of(event, (), "")
+        if trace is not None:
+            trace.offset = event.get(kinds.OFFSET, 0)
+            trace.step(self.now(), "stored", count=trace.offset)
 
     def passed(self, message: Message, nodes: int) -> None:
-        way = message.get(kinds.FOLLOWED)
-        if way is not None and nodes:
-            way.nodes += nodes
-            way.step(self.now(), "nodes", count=nodes)
+        trace = message.get(kinds.FOLLOWED)
+        if trace is not None and nodes:
+            trace.nodes += nodes
+            trace.step(self.now(), "nodes", count=nodes)
 
     def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
-        way = self._way_of(message, receivers, "")
-        if way is None:
+        trace = self._trace_of(message, receivers, "")
+        if trace is None:
             return
-        way.step(self.now(), "delivered", count=reached)
-        if not way.seq:
-            self._hub.clock.callLater(0, self._finish, way)
+        trace.step(self.now(), "delivered", count=reached)
+        if not trace.seq:
+            self._hub.clock.callLater(0, self._finish, trace)
 
-    def _way_of(self, message: Message, receivers: Iterable[Session], realm: str) -> MessageTrace | None:
+    def _trace_of(self, message: Message, receivers: Iterable[Session], realm: str) -> MessageTrace | None:
         """Find or start the trace of an outgoing message. Return None if no subscriber wants it.
 
         ``realm`` is used if the message has no sender.
@@ -307,18 +323,20 @@ class MessageTracer(MessageObserver):
             return found
         if found is None and fields is not None and kinds.FOLLOWED in fields:
             return None
-        way = self._unasked(message, receivers, realm, found or "")
+        trace = self._trace_unsolicited(message, receivers, realm, found or "")
         if found:
             # The message came from another node. Attach the trace, so that its later steps here are added to it.
-            message.fields = {**(fields or {}), kinds.FOLLOWED: way}
-        return way
+            message.fields = {**(fields or {}), kinds.FOLLOWED: trace}
+        return trace
 
-    def _join(self, way: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
+    def _join(self, trace: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
         """Add the subscribers whose filter matches one of the receivers."""
-        others = [each for each in self._followers if each not in way.followers]
-        way.followers += [each for each in others if each.reaches(realm, message, receivers)]
+        others = [each for each in self._subscribers if each not in trace.subscribers]
+        trace.subscribers += [each for each in others if each.reaches(realm, message, receivers)]
 
-    def _unasked(self, message: Message, receivers: Iterable[Session], realm: str, mark: str) -> MessageTrace | None:
+    def _trace_unsolicited(
+        self, message: Message, receivers: Iterable[Session], realm: str, mark: str
+    ) -> MessageTrace | None:
         """Start a trace for a message that no local client sent, if a subscriber wants it.
 
         ``mark`` is the trace ID assigned by another node, if any.
@@ -332,48 +350,48 @@ class MessageTracer(MessageObserver):
             user, id_ = sender.user, sender.session
         first = next(iter(receivers), None)
         place = realm or (first.realm.name if first is not None else "")
-        way = self._way(
+        trace = self._new_trace(
             message, user, id_,
             lambda each: each.wants(place, message, user, id_) or each.reaches(place, message, receivers),
             (lambda each: each.belongs(place, message)) if mark else None,
         )  # fmt: skip
-        if way is not None:
-            way.seq = 0  # No local session is waiting for a reply.
-            way.mark = mark
-        return way
+        if trace is not None:
+            trace.seq = 0  # No local session is waiting for a reply.
+            trace.mark = mark
+        return trace
 
     def sent(self, session: Session, message: Message) -> None:
         if message.kind in (kinds.REPLY, kinds.ERROR):
             self._answered(session, message)
             return
-        way = self._way_of(message, (session,), session.realm.name)
-        if way is None:
+        trace = self._trace_of(message, (session,), session.realm.name)
+        if trace is None:
             return
-        if not way.seq:
-            self._hub.clock.callLater(0, self._finish, way)
-        way.step(self.now(), "sent", f"{session.user} {session.id}".strip(), 1)
+        if not trace.seq:
+            self._hub.clock.callLater(0, self._finish, trace)
+        trace.step(self.now(), "sent", f"{session.user} {session.id}".strip(), 1)
 
     def _answered(self, session: Session, message: Message) -> None:
         if message.flags & kinds.MORE:
             return
         if message.seq:
-            way = self._open.get((session, message.seq))
+            trace = self._open.get((session, message.seq))
         else:
             mine = (each for each in self._others if (each.session, each.name) == (session.id, message.name))
-            way = next(mine, None)
-        if way is None:
+            trace = next(mine, None)
+        if trace is None:
             return
         if message.kind == kinds.ERROR:
-            way.step(self.now(), "refused", message.body.decode("utf-8", "replace"))
+            trace.step(self.now(), "refused", message.body.decode("utf-8", "replace"))
         else:
-            way.offset = message.get(kinds.OFFSET, way.offset)
-            way.step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
+            trace.offset = message.get(kinds.OFFSET, trace.offset)
+            trace.step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
         self._open.pop((session, message.seq), None)
-        self._finish(way)
+        self._finish(trace)
 
     # --- helpers -------------------------------------------------------------------------------------------------
 
-    def _way(
+    def _new_trace(
         self, message: Message, user: str, session: str, wants: Callable[[TraceSubscriber], bool],
         belongs: Callable[[TraceSubscriber], bool] | None = None,
     ) -> MessageTrace | None:  # fmt: skip
@@ -383,50 +401,50 @@ class MessageTracer(MessageObserver):
             wants: Selects the subscribers that want the trace.
             belongs: Selects those that want it only as part of another node's trace.
         """
-        followers = [each for each in self._followers if wants(each)]
-        others = [each for each in self._followers if each not in followers and belongs(each)] if belongs else []
-        if not followers and not others:
+        subscribers = [each for each in self._subscribers if wants(each)]
+        others = [each for each in self._subscribers if each not in subscribers and belongs(each)] if belongs else []
+        if not subscribers and not others:
             return None
-        if self._left <= 0:
-            for each in followers:
+        if self._budget <= 0:
+            for each in subscribers:
                 each.skipped += 1
             return None
-        self._left -= 1
-        way = MessageTrace(message, user, session, int(self._hub.wall() * 1000), self.now())
-        way.followers, way.with_others = followers, others
-        return way
+        self._budget -= 1
+        trace = MessageTrace(message, user, session, int(self._hub.wall() * 1000), self.now())
+        trace.subscribers, trace.with_others = subscribers, others
+        return trace
 
-    def _finish(self, way: MessageTrace) -> None:
-        if not way.done:
-            way.done = True
-            for each in {*way.followers, *way.with_others}:
-                each.take(way)
+    def _finish(self, trace: MessageTrace) -> None:
+        if not trace.done:
+            trace.done = True
+            for each in {*trace.subscribers, *trace.with_others}:
+                each.put(trace)
 
-    def part(self, follower: TraceSubscriber) -> TraceFragment:
+    def next_fragment(self, subscriber: TraceSubscriber) -> TraceFragment:
         """Remove a subscriber's oldest buffered trace and return it as a fragment."""
-        way = follower.ways.popleft()
-        skipped, follower.skipped = follower.skipped, 0
-        marks = (way.mark,) if way.nodes or not way.first else ()
-        if way.offset:
+        trace = subscriber.traces.popleft()
+        skipped, subscriber.skipped = subscriber.skipped, 0
+        marks = (trace.mark,) if trace.nodes or not trace.first else ()
+        if trace.offset:
             # The offset in a history or queue identifies the message on every node.
-            marks = (*marks, f"{way.fields[kinds.QUEUE] or way.name} {way.offset}")
+            marks = (*marks, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
         return TraceFragment(
-            shown=self._shown(way, skipped), marks=tuple(filter(None, marks)), first=way.first,
-            wanted=follower in way.followers, nodes=way.nodes,
+            shown=self._shown(trace, skipped), marks=tuple(filter(None, marks)), first=trace.first,
+            wanted=subscriber in trace.subscribers, nodes=trace.nodes,
         )  # fmt: skip
 
-    def _shown(self, way: MessageTrace, skipped: int) -> TraceShown:
-        last = way.steps[-1].step if way.steps else "accepted"
+    def _shown(self, trace: MessageTrace, skipped: int) -> TraceShown:
+        last = trace.steps[-1].step if trace.steps else "accepted"
         outcome: Literal["done", "refused", "waiting"] = "refused" if last == "refused" else "done"
-        if way.seq and last not in ("answered", "refused"):
+        if trace.seq and last not in ("answered", "refused"):
             outcome = "waiting"
-        value: dict[str, Any] = value_of(way.body, way.codec) if len(way.body) <= BODY_BYTES_MAX else {}
-        parent = read_parent(way.fields[kinds.TRACEPARENT])
+        value: dict[str, Any] = value_of(trace.body, trace.codec) if len(trace.body) <= BODY_BYTES_MAX else {}
+        parent = read_parent(trace.fields[kinds.TRACEPARENT])
         return TraceShown(
-            number=0, at_ms=way.at_ms, kind=LABELS.get(way.kind, "message"), name=way.name, user=way.user,
-            session=way.session, to_user=way.fields[kinds.USER], to_session=way.fields[kinds.SESSION],
-            queue=way.fields[kinds.QUEUE], size=len(way.body), steps=tuple(way.steps), outcome=outcome,
-            took_us=sum(each.took_us for each in way.steps), skipped=skipped,
+            number=0, at_ms=trace.at_ms, kind=LABELS.get(trace.kind, "message"), name=trace.name, user=trace.user,
+            session=trace.session, to_user=trace.fields[kinds.USER], to_session=trace.fields[kinds.SESSION],
+            queue=trace.fields[kinds.QUEUE], size=len(trace.body), steps=tuple(trace.steps), outcome=outcome,
+            took_us=sum(each.took_us for each in trace.steps), skipped=skipped,
             trace_id=parent.trace_id if parent is not None else "", **value,
         )  # fmt: skip
 

@@ -24,11 +24,11 @@ What = Literal["connection", "request", "page", "key"]
 
 ORDINARY: Final = frozenset((kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE))
 """Close reasons that are not rejections."""
-TEXT_LETTERS_MAX: Final = 300
+TEXT_CHARS_MAX: Final = 300
 
 OWN: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
-CURES: Final = {
+HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
     "unauthorized": "The client must send a valid token or password, unless you set `auth.allow_anonymous`.",
     "unauthenticated": "The client must send a valid token or password.",
@@ -107,7 +107,7 @@ class RejectionLog:
         realm: str = "", address: str = "", listener: str = "",
     ) -> None:  # fmt: skip
         """Record a rejection. ``label`` is the error's name, and ``name`` is the channel or other target involved."""
-        text, now_ms = text[:TEXT_LETTERS_MAX], int(self._wall() * 1000)
+        text, now_ms = text[:TEXT_CHARS_MAX], int(self._wall() * 1000)
         key = (what, label, text, name, user or address, realm)
         before = self._rows.pop(key, None)
         self._number += 1
@@ -129,4 +129,4 @@ def cure(what: str, label: str, text: str) -> str:
     setting = _SETTING.search(text)
     if setting is not None and label in ("limit", "full", "rate") and what != "page":
         return f"If this is normal use, raise `{setting[0]}`. Otherwise check what the client is doing."
-    return CURES.get(what if what in ("page", "key") else label, "")
+    return HINTS.get(what if what in ("page", "key") else label, "")

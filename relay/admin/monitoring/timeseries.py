@@ -52,10 +52,10 @@ class TimeSeries:
         self.seconds.append(Sample._make([*counted, *now[COUNTED:]]))
         self._taken += 1
         if self._taken % MINUTE == 0:
-            self.minutes.append(_together(list(self.seconds)[-MINUTE:]))
+            self.minutes.append(_aggregate(list(self.seconds)[-MINUTE:]))
 
 
-def _together(samples: list[Sample]) -> Sample:
+def _aggregate(samples: list[Sample]) -> Sample:
     """Combine samples into one, with the mean rate of each counter and the maximum of each gauge."""
     columns = list(zip(*samples, strict=True))
     counted = [sum(column) / len(samples) for column in columns[:COUNTED]]

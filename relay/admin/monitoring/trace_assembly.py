@@ -39,18 +39,18 @@ class TraceFragment(Reply, frozen=True, kw_only=True, omit_defaults=True):
 class PendingFragment:
     """A fragment that is waiting for related fragments from other nodes."""
 
-    __slots__ = ("more", "node", "part", "used")
+    __slots__ = ("fragment", "more", "node", "used")
 
-    def __init__(self, node: str, part: TraceFragment) -> None:
+    def __init__(self, node: str, fragment: TraceFragment) -> None:
         self.node = node
-        self.part = part
+        self.fragment = fragment
         self.more: list[tuple[str, TraceFragment]] = []
         self.used = False
 
     @property
     def complete(self) -> bool:
         """True once every node that received the message has sent its fragment."""
-        return 0 < self.part.nodes <= len(self.more)
+        return 0 < self.fragment.nodes <= len(self.more)
 
 
 class TraceAssembler:
@@ -65,38 +65,38 @@ class TraceAssembler:
         self.ready: deque[TraceShown] = deque()
         self.skipped = 0
 
-    def take(self, node: str, part: TraceFragment) -> None:
+    def add(self, node: str, fragment: TraceFragment) -> None:
         """Add a fragment from ``node``."""
-        held = PendingFragment(node, part)
-        if not part.marks or self._waiting >= WAITING_MAX:
-            self._show(held)
-        elif part.first:
-            self._begin(held)
+        pending = PendingFragment(node, fragment)
+        if not fragment.marks or self._waiting >= WAITING_MAX:
+            self._show(pending)
+        elif fragment.first:
+            self._begin(pending)
         else:
-            self._add(held)
+            self._add(pending)
 
-    def _begin(self, held: PendingFragment) -> None:
-        for mark in held.part.marks:
+    def _begin(self, pending: PendingFragment) -> None:
+        for mark in pending.fragment.marks:
             for other in self._others.pop(mark, ()):
                 if not other.used:
                     other.used = True
-                    held.more.append((other.node, other.part))
-            self._first[mark] = held
-        if held.complete:
-            self._end(held)
+                    pending.more.append((other.node, other.fragment))
+            self._first[mark] = pending
+        if pending.complete:
+            self._end(pending)
         else:
-            self._wait(WAIT_S, lambda: self._end(held))
+            self._wait(WAIT_S, lambda: self._end(pending))
 
     def _add(self, other: PendingFragment) -> None:
-        found = next((self._first[mark] for mark in other.part.marks if mark in self._first), None)
+        found = next((self._first[mark] for mark in other.fragment.marks if mark in self._first), None)
         if found is not None:
-            found.more.append((other.node, other.part))
+            found.more.append((other.node, other.fragment))
             if found.complete:
                 self._end(found)
             return
-        for mark in other.part.marks:
+        for mark in other.fragment.marks:
             self._others.setdefault(mark, []).append(other)
-        self._wait(CALL_S if other.part.shown.kind == "call" else WAIT_S, lambda: self._end(other))
+        self._wait(CALL_S if other.fragment.shown.kind == "call" else WAIT_S, lambda: self._end(other))
 
     def _wait(self, seconds: float, function: Callable[[], object]) -> None:
         self._waiting += 1
@@ -107,33 +107,35 @@ class TraceAssembler:
 
         self._wheel.after(seconds, over)
 
-    def _end(self, held: PendingFragment) -> None:
+    def _end(self, pending: PendingFragment) -> None:
         """Stop waiting for related fragments, and emit this one unless it is already part of a trace."""
-        for mark in held.part.marks:
-            if self._first.get(mark) is held:
+        for mark in pending.fragment.marks:
+            if self._first.get(mark) is pending:
                 del self._first[mark]
-            left = [each for each in self._others.pop(mark, ()) if each is not held and not each.used]
+            left = [each for each in self._others.pop(mark, ()) if each is not pending and not each.used]
             if left:
                 self._others[mark] = left
-        if not held.used:
-            held.used = True
-            self._show(held)
+        if not pending.used:
+            pending.used = True
+            self._show(pending)
 
-    def _show(self, held: PendingFragment) -> None:
-        if not (held.part.first or held.part.wanted):
+    def _show(self, pending: PendingFragment) -> None:
+        if not (pending.fragment.first or pending.fragment.wanted):
             return
         if len(self.ready) >= WAITING_MAX:
             self.skipped += 1
             return
-        steps = _of(held.node, held.part)
-        elsewhere = [step for other in held.more for step in _of(*other)]
+        steps = _steps_of(pending.node, pending.fragment)
+        remote = [step for other in pending.more for step in _steps_of(*other)]
         # Insert the remote steps where the message left the first node, so that the reply comes after them.
-        behind = max((at for at, each in enumerate(steps, 1) if each.step in ("nodes", "stored")), default=len(steps))
-        steps[behind:behind] = elsewhere
-        skipped = held.part.shown.skipped + sum(part.shown.skipped for _, part in held.more)
-        self.ready.append(structs.replace(held.part.shown, node=held.node, steps=tuple(steps), skipped=skipped))
+        index = max((at for at, each in enumerate(steps, 1) if each.step in ("nodes", "stored")), default=len(steps))
+        steps[index:index] = remote
+        skipped = pending.fragment.shown.skipped + sum(fragment.shown.skipped for _, fragment in pending.more)
+        self.ready.append(
+            structs.replace(pending.fragment.shown, node=pending.node, steps=tuple(steps), skipped=skipped)
+        )
         self._wake()
 
 
-def _of(node: str, part: TraceFragment) -> list[StepShown]:
-    return [structs.replace(each, node=node) for each in part.shown.steps]
+def _steps_of(node: str, fragment: TraceFragment) -> list[StepShown]:
+    return [structs.replace(each, node=node) for each in fragment.shown.steps]

@@ -60,8 +60,8 @@ Answering = Coroutine[Any, Any, Response]
 class RestApi:
     """Serves a node's admin operations over HTTP."""
 
-    def __init__(self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int) -> None:
-        self._desk = desk
+    def __init__(self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int) -> None:
+        self._dispatcher = dispatcher
         self.keys = keys
         self._limits = RouteLimits(request_bytes_max, BODY_S, None)
 
@@ -69,10 +69,10 @@ class RestApi:
         """Return the API's routes, for a ``Site``."""
         found = [self._route("GET", "openapi.json", file(document(SHORT), "application/json", []))]
         for operation in OPERATIONS.values():
-            post = partial(self._whole, operation, msgspec.json.Decoder(operation.request))
+            post = partial(self._from_body, operation, msgspec.json.Decoder(operation.request))
             found.append(self._route("POST", operation.name, post))
             if operation.reads:
-                found.append(self._route("GET", operation.name, partial(self._asked, operation)))
+                found.append(self._route("GET", operation.name, partial(self._from_query, operation)))
             if operation.name in SHORT:
                 found.append(self._route("POST", f"{operation.name}/*", partial(self._short, operation)))
         found.append(self._route("POST", "login", self._login))
@@ -85,7 +85,7 @@ class RestApi:
 
     # --- route handlers ------------------------------------------------------------------------------------------
 
-    def _whole(
+    def _from_body(
         self, operation: Operation[Any, Any], decoder: msgspec.json.Decoder[Any], request: Request
     ) -> Answering:
         """Handle a POST whose body is the encoded request."""
@@ -99,7 +99,7 @@ class RestApi:
 
         return _with_body(request, answer)
 
-    def _asked(self, operation: Operation[Any, Any], request: Request) -> Answering:
+    def _from_query(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a GET whose query string holds the request."""
         return self._answer(
             operation, request, lambda: msgspec.convert(_parameters(request.query), operation.request, strict=False)
@@ -107,23 +107,23 @@ class RestApi:
 
     def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a short form, where the path names the target and the body is the message."""
-        place = SHORT[operation.name]
+        path_field = SHORT[operation.name]
 
         def answer(data: bytes) -> Answering:
             codec = _codec(request.media_type, data)
             if not request.query:
-                wanted = operation.request(**{place: request.rest, "data": data, "codec": codec})
-                return self._answer(operation, request, lambda: wanted)
+                parsed = operation.request(**{path_field: request.rest, "data": data, "codec": codec})
+                return self._answer(operation, request, lambda: parsed)
 
             def read() -> Any:
                 fields = _parameters(request.query)
-                taken = {place, "data", "codec", "text", "body"} & fields.keys()
+                taken = {path_field, "data", "codec", "text", "body"} & fields.keys()
                 if taken:
                     raise HttpError(
                         422, f"{', '.join(sorted(taken))}: not allowed in the query; the path and the body set it"
                     )
                 return msgspec.convert(
-                    {**fields, place: request.rest, "data": data, "codec": codec}, operation.request, strict=False
+                    {**fields, path_field: request.rest, "data": data, "codec": codec}, operation.request, strict=False
                 )
 
             return self._answer(operation, request, read)
@@ -139,10 +139,10 @@ class RestApi:
         caller = traced(caller, request)
         try:
             if operation.follows:
-                return events(_events(self._desk.follow(operation, read(), caller)))
-            reply = await self._desk.carry_out(operation, read(), caller)
+                return events(_events(self._dispatcher.follow(operation, read(), caller)))
+            reply = await self._dispatcher.carry_out(operation, read(), caller)
         except msgspec.ValidationError as error:
-            return problems.of_mistake(error, operation.request)
+            return problems.of_validation_error(error, operation.request)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise HttpError(400, f"the body is not {'MessagePack' if packed else 'JSON'}: {error}") from None
         except errors.RelayError as error:

@@ -26,7 +26,7 @@ ABOUT: Final = (
 NAME_SCHEMA: Final = {"pattern": NAME_PATTERN, "maxLength": NAME_BYTES_MAX}
 BODIES: Final = (("body", "text"), ("body", "data"), ("text", "data"))
 """Pairs of mutually exclusive fields."""
-PARAMETER_LETTERS_MAX: Final = 4096
+PARAMETER_CHARS_MAX: Final = 4096
 """Fields that can be longer than this do not fit in a URL, and are not offered as query parameters."""
 
 
@@ -96,14 +96,14 @@ def document(short: Mapping[str, str]) -> bytes:
     settings["anyOf"] = [{"type": "null"}, references[-1]]
     paths: dict[str, Schema] = {}
     for number, operation in enumerate(rows):
-        asked, answered = references[number], references[len(rows) + number]
+        request_schema, reply_schema = references[number], references[len(rows) + number]
         schema = schemas[operation.request.__name__]
-        path = paths[f"/{operation.name}"] = {"post": _post(operation, schema, asked, answered)}
+        path = paths[f"/{operation.name}"] = {"post": _post(operation, schema, request_schema, reply_schema)}
         if operation.reads:
-            path["get"] = _get(operation, schema, answered)
+            path["get"] = _get(operation, schema, reply_schema)
         if operation.name in short:
-            place = short[operation.name]
-            paths[f"/{operation.name}/{{{place}}}"] = {"post": _short(operation, place, answered)}
+            path_field = short[operation.name]
+            paths[f"/{operation.name}/{{{path_field}}}"] = {"post": _short(operation, path_field, reply_schema)}
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -119,8 +119,8 @@ def document(short: Mapping[str, str]) -> bytes:
     )
 
 
-def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") -> Schema:
-    content = {"application/json": {"schema": answered}, "application/msgpack": {"schema": answered}}
+def _common(operation: Operation[Any, Any], reply_schema: Schema, suffix: str = "") -> Schema:
+    content = {"application/json": {"schema": reply_schema}, "application/msgpack": {"schema": reply_schema}}
     problem = {"application/problem+json": {"schema": {"$ref": TEMPLATE.format(name=Problem.__name__)}}}
     return {
         "operationId": operation.name + suffix,
@@ -134,30 +134,35 @@ def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") 
     }
 
 
-def _post(operation: Operation[Any, Any], schema: Schema, asked: Schema, answered: Schema) -> Schema:
-    media: Schema = {"schema": asked}
+def _post(operation: Operation[Any, Any], schema: Schema, request_schema: Schema, reply_schema: Schema) -> Schema:
+    media: Schema = {"schema": request_schema}
     example = EXAMPLES.get(operation.name)
     if example is not None:
         media = {**media, "example": example}
     needed = bool(schema.get("required")) or operation.name in RULES
-    body = {"required": needed, "content": {"application/json": media, "application/msgpack": {"schema": asked}}}
-    return {**_common(operation, answered), "requestBody": body}
+    body = {
+        "required": needed,
+        "content": {"application/json": media, "application/msgpack": {"schema": request_schema}},
+    }
+    return {**_common(operation, reply_schema), "requestBody": body}
 
 
-def _get(operation: Operation[Any, Any], schema: Schema, answered: Schema) -> Schema:
+def _get(operation: Operation[Any, Any], schema: Schema, reply_schema: Schema) -> Schema:
     parameters = [
         {"name": name, "in": "query", "required": name in schema.get("required", ()), "schema": each}
         for name, each in schema["properties"].items()
-        if each.get("type") != "object" and each.get("maxLength", 0) <= PARAMETER_LETTERS_MAX
+        if each.get("type") != "object" and each.get("maxLength", 0) <= PARAMETER_CHARS_MAX
     ]
-    return {**_common(operation, answered, ".get"), "parameters": parameters}
+    return {**_common(operation, reply_schema, ".get"), "parameters": parameters}
 
 
-def _short(operation: Operation[Any, Any], place: str, answered: Schema) -> Schema:
+def _short(operation: Operation[Any, Any], path_field: str, reply_schema: Schema) -> Schema:
     example = EXAMPLES[operation.name]["body"]
     return {
-        **_common(operation, answered, ".short"),
-        "parameters": [{"name": place, "in": "path", "required": True, "schema": {"type": "string", **NAME_SCHEMA}}],
+        **_common(operation, reply_schema, ".short"),
+        "parameters": [
+            {"name": path_field, "in": "path", "required": True, "schema": {"type": "string", **NAME_SCHEMA}}
+        ],
         "requestBody": {
             "description": "The message itself: JSON, text or bytes, as the content type says.",
             "content": {

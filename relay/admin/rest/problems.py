@@ -77,21 +77,21 @@ def problem_of(error: errors.RelayError) -> Problem:
     )  # fmt: skip
 
 
-def of_mistake(error: msgspec.ValidationError, wanted: type[msgspec.Struct]) -> Response:
+def of_validation_error(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Response:
     """Return the response for a request that failed validation."""
-    return _response(mistake(error, wanted))
+    return _response(validation_problem(error, request_type))
 
 
-def mistake(error: msgspec.ValidationError, wanted: type[msgspec.Struct]) -> Problem:
+def validation_problem(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Problem:
     """Convert a validation error to a ``Problem`` with a readable message, for either HTTP or gRPC."""
     detail, at = _split(str(error))
     if detail.startswith("Expected `str` matching regex"):
         detail = next((words for regex, words in WORDS.items() if repr(regex)[1:-1] in detail), detail)
     if word := _ENUM.fullmatch(detail):
-        detail = f"{_expected(str(error), wanted)} is expected, not {word[1]}"
+        detail = f"{_expected(str(error), request_type)} is expected, not {word[1]}"
     unknown = _UNKNOWN.match(detail)
     if unknown is not None and not at:
-        fields = wanted.__struct_fields__
+        fields = request_type.__struct_fields__
         close = difflib.get_close_matches(unknown[1], fields, 1)
         hint = f"did you mean {close[0]}?" if close else f"valid fields: {', '.join(fields)}"
         detail, at = f"unknown field {unknown[1]}; {hint}", f"$.{unknown[1]}"
@@ -101,10 +101,10 @@ def mistake(error: msgspec.ValidationError, wanted: type[msgspec.Struct]) -> Pro
     )  # fmt: skip
 
 
-def _expected(sentence: str, wanted: type[msgspec.Struct]) -> str:
+def _expected(message: str, request_type: type[msgspec.Struct]) -> str:
     """Describe the values allowed at the location of an "Invalid enum value" error."""
-    match = _AT.fullmatch(sentence)
-    kinds = _kinds(inspect.type_info(wanted))
+    match = _AT.fullmatch(message)
+    kinds = _kinds(inspect.type_info(request_type))
     for name in [] if match is None else _STEP.findall(match["at"]):
         kinds = _inside(kinds, name)
     if match is not None and match["key"]:
@@ -135,10 +135,10 @@ def _kinds(shape: inspect.Type) -> list[inspect.Type]:
     return [shape]
 
 
-def _split(sentence: str) -> tuple[str, str]:
+def _split(message: str) -> tuple[str, str]:
     """Split a msgspec error message into its text and the JSON path it names."""
-    match = _AT.fullmatch(sentence)
-    return (sentence, "") if match is None else (match["what"], match["at"])
+    match = _AT.fullmatch(message)
+    return (message, "") if match is None else (match["what"], match["at"])
 
 
 def _title(status: int) -> str:

@@ -68,15 +68,15 @@ def field(number: int, about: str, merged: Merged = "first", **bounds: Any) -> M
     return Meta(description=about, extra={"number": number, "merged": merged}, **bounds)
 
 
-def name(number: int, about: str, wanted: bool = False) -> Meta:
-    """Annotate a field that holds a name. It may be empty unless ``wanted`` is True."""
-    pattern = NAME_PATTERN if wanted else f"^$|{NAME_PATTERN}"
+def name(number: int, about: str, required: bool = False) -> Meta:
+    """Annotate a field that holds a name. It may be empty unless ``required`` is True."""
+    pattern = NAME_PATTERN if required else f"^$|{NAME_PATTERN}"
     return Meta(description=about, extra={"number": number}, pattern=pattern, max_length=NAME_BYTES_MAX)
 
 
-def pattern(number: int, about: str, wanted: bool = False) -> Meta:
-    """Annotate a field that holds a name or a pattern. It may be empty unless ``wanted`` is True."""
-    regex = PATTERN_PATTERN if wanted else f"^$|{PATTERN_PATTERN}"
+def pattern(number: int, about: str, required: bool = False) -> Meta:
+    """Annotate a field that holds a name or a pattern. It may be empty unless ``required`` is True."""
+    regex = PATTERN_PATTERN if required else f"^$|{PATTERN_PATTERN}"
     return Meta(description=about, extra={"number": number}, pattern=regex, max_length=NAME_BYTES_MAX)
 
 
@@ -155,18 +155,18 @@ class Pages:
     whole: tuple[str, ...] = ()
 
 
-Asked = TypeVar("Asked", bound=Request)
-Answered = TypeVar("Answered", bound=Reply)
+RequestT = TypeVar("RequestT", bound=Request)
+ReplyT = TypeVar("ReplyT", bound=Reply)
 
 
 @attrs.frozen(kw_only=True)
-class Operation(Generic[Asked, Answered]):
+class Operation(Generic[RequestT, ReplyT]):
     """The declaration of an admin operation. ``relay.admin.schema.catalog`` explains the attributes."""
 
     name: str
     about: str
-    request: type[Asked]
-    reply: type[Answered]
+    request: type[RequestT]
+    reply: type[ReplyT]
     permission: Permission
     repeatable: bool
     follows: bool = False

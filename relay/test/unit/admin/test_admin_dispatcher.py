@@ -15,7 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.sessions import LOOKED_AT_MAX, SessionOperations
+from relay.admin.handlers.sessions import SCAN_BATCH_SIZE, SessionOperations
 from relay.admin.rpc import add_procedures
 from relay.admin.schema import sessions as operations
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
@@ -187,7 +187,7 @@ class SessionTests(OperationsCase):
     def test_others_have_their_turn(self):
         """A filter that looks at many sessions does so in steps."""
         session = self.guest("ann").connection.session
-        self.core.hub.sessions.update({f"x-{number:x}": session for number in range(2 * LOOKED_AT_MAX)})
+        self.core.hub.sessions.update({f"x-{number:x}": session for number in range(2 * SCAN_BATCH_SIZE)})
         looking = Deferred.fromCoroutine(
             self.desk.carry_out(operations.LIST_SESSIONS, ListSessions(device="none"), OPERATOR)
         )

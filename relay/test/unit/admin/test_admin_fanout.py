@@ -403,7 +403,7 @@ class TraceTests(ClusterCase):
         """The one that is followed by its number leaves, and is followed again when it comes back."""
         seen, bob = self.follow(1, node="2"), self.guest(2, "bob")
         self.cluster.part(2)
-        gone = self.patch(FanoutCoordinator, "chosen", Mock(side_effect=errors.NotFound("there is no node 2")))
+        gone = self.patch(FanoutCoordinator, "select_nodes", Mock(side_effect=errors.NotFound("there is no node 2")))
         self.cluster.settle(3)
         gone.restore()
         self.cluster.join(2)

@@ -40,7 +40,7 @@ class WhoTests(ApiCase):
 
     def test_tried_out(self):
         """A node without a configuration file lets programs on this machine publish, and nothing more."""
-        keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, tried_out=True)
+        keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, unconfigured=True)
         self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel)
         self.json("publish/a", b"x")
         self.problem(403, "session.list", method="GET")

@@ -15,7 +15,7 @@ from twisted.internet.task import Clock
 from relay.admin.handlers.procedures import ProcedureOperations
 from relay.admin.handlers.sessions import SessionOperations
 from relay.admin.handlers.users import UserOperations
-from relay.admin.pagination import LOOKED_AT_MAX, page
+from relay.admin.pagination import SCAN_BATCH_SIZE, page
 from relay.config.api import Api as ApiConfig
 from relay.core.auth.revocations import Revocations
 from relay.test.support.fixtures.api import ApiCase
@@ -148,7 +148,7 @@ class ListTests(ApiCase):
                 )
                 clock.advance(0)
                 self.assertEqual(len(self.successResultOf(found)[0]), 1000)
-                self.assertEqual(len(clock.took), MANY // LOOKED_AT_MAX - 1)
+                self.assertEqual(len(clock.took), MANY // SCAN_BATCH_SIZE - 1)
                 rounds.append(list(clock.took))
             # Each step at its best: a collection of the whole process's garbage may fall into any one.
             self.assertLess(max(min(step) for step in zip(*rounds, strict=True)), STEP_S_MAX)

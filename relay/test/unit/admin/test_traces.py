@@ -6,7 +6,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.traces import TraceOperations
-from relay.admin.monitoring.message_trace import PATIENCE_S, WAITING_MAX
+from relay.admin.monitoring.message_trace import TIMEOUT_S, WAITING_MAX
 from relay.admin.schema.traces import Follow, TraceShown
 from relay.config.api import Api as ApiConfig
 from relay.errors import LimitExceeded
@@ -167,10 +167,10 @@ class TraceTests(ApiCase):
         self.bob.send(kinds.REGISTER, "slow")
         following = self.follow(procedure="slow")
         self.ann.send(kinds.PULL, "slow", deadline_ms=600_000)
-        self.traces._ways.now = lambda: 1e9  # the machine's own clock: it does not wait for tests
+        self.traces._tracer.now = lambda: 1e9  # the machine's own clock: it does not wait for tests
         self.core.pass_time(1.5)
         self.assertEqual([each.outcome for each in following.seen], ["waiting"])
-        self.assertGreater(PATIENCE_S, 1)
+        self.assertGreater(TIMEOUT_S, 1)
 
     def test_events(self):
         """Over HTTP they are server-sent events, until the client has gone."""
