@@ -1,10 +1,10 @@
-"""What the application's code costs: the time of hooks and handlers, and a report of those that take too long.
+"""Times application code (hooks, handlers and rooms), and logs slow calls.
 
-    a step (no wait)                        ──▶ spent(label, seconds)
-    a hook that others wait for, suspended  ──▶ begin ─▶ end       still under way after ``slow_s``: reported then; when
-                                                                   it ends: again
-A slow operation is a WARN with its label, the time in all, and the time until it first gave way, in which the node
-did nothing else. One timer watches all that are under way. Who only waits, and nobody for it, is not slow.
+    a synchronous step               ──▶ spent(label, seconds)
+    a suspended hook that is awaited ──▶ begin ─▶ end     logged once it exceeds ``slow_s``, and again when it ends
+
+The warning gives the label, the total time, and the time for which the call blocked the reactor before it first
+suspended. One timer watches all suspended calls. A background call that merely waits does not count as slow.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = Logger(namespace="relay.core.operations")
 
 @attrs.define(eq=False, slots=True)
 class TimedCall:
-    """One that has suspended. ``blocked_s``: the time until it gave way first."""
+    """A suspended call. ``blocked_s`` is the time for which it ran before it first suspended."""
 
     label: str
     started_at: float
@@ -35,7 +35,12 @@ class TimedCall:
 
 
 class CallTimer:
-    """``seconds``: by label, time that the node could do nothing else. ``errors``: by label, how many failed."""
+    """Accumulates the run time and errors of application code, and logs slow calls.
+
+    Attributes:
+        seconds: The time for which the reactor was blocked, by label.
+        errors: The number of failed calls, by label.
+    """
 
     def __init__(self, clock: IReactorTime, slow_operation_ms: int) -> None:
         self._clock = clock
@@ -48,18 +53,18 @@ class CallTimer:
         self.slow = 0
         self.now = clock.seconds
         self.ticks: Callable[[], float] = getattr(clock, "monotonic", clock.seconds)
-        """As ``now`` from another beginning, where the clock has such a time for less."""
+        """A cheaper clock than ``now`` if the reactor has one. Its origin differs, so use it only for durations."""
         self.on_hook: Callable[[str, tuple[Any, ...], object, float], None] | None = None
-        """Told of each hook that is done: label, arguments, result, seconds. Any: what hooks take."""
+        """Called after each hook with its label, arguments, result and duration in seconds."""
 
     def spent(self, label: str, seconds: float) -> None:
-        """An operation took that long, without a wait."""
+        """Record a synchronous step, and log it if it was slow."""
         self.seconds[label] += seconds
         if seconds >= self.slow_s:
             self._report(label, seconds, seconds)
 
     def begin(self, label: str, started_at: float) -> TimedCall:
-        """An operation has suspended; what it took until now is counted."""
+        """Start watching a call that has suspended, and record its time so far."""
         blocked_s = self.now() - started_at
         self.seconds[label] += blocked_s
         operation = TimedCall(label, started_at, blocked_s)
@@ -69,14 +74,14 @@ class CallTimer:
         return operation
 
     def end(self, operation: TimedCall) -> None:
-        """It is over."""
+        """Stop watching a finished call, and log it if it was slow."""
         self._watched.pop(operation, None)
         total_s = self.now() - operation.started_at
         if total_s >= self.slow_s:
             self._report(operation.label, total_s, operation.blocked_s)
 
     def failed(self, label: str, what: str, failure: Failure | None = None) -> None:
-        """An operation raised what it should not: ``failure``, or what is handled now. Not every one is logged."""
+        """Count an unexpected exception (``failure``, or the one being handled), and log it with rate limiting."""
         self.errors[label] += 1
         others = self._seldom.due(f"failed {label}")
         if others is not None:
@@ -84,7 +89,7 @@ class CallTimer:
             log.failure(text, failure, what=what, label=label, others=others)
 
     def stop(self) -> None:
-        """Watch no more."""
+        """Stop watching all calls."""
         self._watched.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -95,7 +100,7 @@ class CallTimer:
         others = self._seldom.due(f"slow {label}")
         if others is not None:
             log.warn(
-                "slow: {label} took {total_ms:.0f} ms, {blocked_ms:.0f} ms of them before it gave way"
+                "slow: {label} took {total_ms:.0f} ms, and blocked the node for {blocked_ms:.0f} ms"
                 " ({others} more suppressed)",
                 label=label,
                 total_ms=total_s * 1000,
@@ -104,7 +109,7 @@ class CallTimer:
             )
 
     def _look(self) -> None:
-        """Report what has been under way for too long, once each."""
+        """Log each call that has been running for too long, once."""
         self._timer = None
         now = self.now()
         for operation in list(self._watched):
@@ -116,7 +121,7 @@ class CallTimer:
             others = self._seldom.due(f"lasting {operation.label}")
             if others is not None:
                 log.warn(
-                    "slow: {label} is still under way after {ms:.0f} ms ({others} more suppressed)",
+                    "slow: {label} is still running after {ms:.0f} ms ({others} more suppressed)",
                     label=operation.label,
                     ms=(now - operation.started_at) * 1000,
                     others=others,

@@ -1,8 +1,8 @@
-"""Notices that somebody has set the machine's clock, and tells whoever waits for a time of day.
+"""Detects jumps in the system clock, and notifies code that waits for a wall-clock time.
 
-Time-outs, leases and back-offs are lengths of time: the reactor's clock counts them, and nobody sets that one. What is
-due at a time of day (``deliver_at``, the end of a token) has a timer too, which is right only as long as the two clocks
-go alike. They do not while the machine is suspended, either.
+Timeouts, leases and backoffs are durations, measured by the reactor's monotonic clock. Wall-clock deadlines, such as
+``deliver_at`` and token expiry, use the same timers. Those timers become wrong when the system clock is set or the host
+is suspended.
 """
 
 from __future__ import annotations
@@ -14,19 +14,22 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 LOOK_S: Final = 0.25
-"""How often the clocks are compared: what is due at a time of day is at most so late."""
+"""Seconds between clock comparisons, and thus the longest that a jump can delay a wall-clock deadline."""
 STEP_S: Final = 0.25
-"""A smaller difference is left to grow."""
+"""Smaller differences are not reported until they add up to this."""
 STEP_LOGGED_S: Final = 2.0
 
 log = Logger(namespace="relay.core.clock_watch")
 
 
 class ClockWatch:
-    """``tell`` is a list of functions that are called with the seconds by which the clock was set forward.
+    """Provides wall-clock time, and reports jumps in it.
 
-    Who computes with times of day asks ``now``: it shows the new time when they are told, not before. Who is given one
-    asks ``look``, which tells them first.
+    Use ``now`` for calculations: it reflects a jump only from the moment the listeners are notified. Call ``look`` when
+    you receive a wall-clock time from outside, to detect a pending jump first.
+
+    Attributes:
+        tell: The listeners. Each is called with the size of a jump in seconds, which is negative if backward.
     """
 
     def __init__(self, clock: IReactorTime, wall: Callable[[], float]) -> None:
@@ -37,15 +40,15 @@ class ClockWatch:
         self._next: IDelayedCall | None = None
 
     def now(self) -> float:
-        """Unix time in seconds."""
+        """Return the Unix time in seconds, based on the latest comparison."""
         return self._clock.seconds() + self._ahead_s
 
     def start(self) -> None:
-        """Compare the clocks from now on."""
+        """Start comparing the clocks periodically."""
         self._next = self._clock.callLater(LOOK_S, self._again)
 
     def stop(self) -> None:
-        """Compare them no more."""
+        """Stop comparing the clocks."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -55,7 +58,7 @@ class ClockWatch:
         self.look()
 
     def look(self) -> float:
-        """Compare the clocks; Unix time in seconds."""
+        """Compare the clocks now, report any jump, and return the Unix time in seconds."""
         self._ahead_s = self._wall() - self._clock.seconds()
         by_s = self._ahead_s - self._told_s
         if abs(by_s) >= STEP_S:
@@ -70,5 +73,5 @@ class ClockWatch:
         for function in self.tell:
             try:
                 function(by_s)
-            except Exception:  # noqa: BLE001 - logged: one that fails must not keep the others from theirs
-                log.failure("after the clock was set")
+            except Exception:  # noqa: BLE001 - logged; one failing listener must not block the others
+                log.failure("handling a change of the system clock failed")

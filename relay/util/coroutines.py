@@ -1,7 +1,6 @@
-"""Runs a coroutine's first step at once: a Deferred is made only for one that really waits.
+"""Starts coroutines eagerly, creating a Deferred only for those that suspend.
 
-Most of the applications' coroutines never suspend. Running those as a plain call costs 0.3 µs instead of the 2 µs of
-a Deferred.
+Most application coroutines never suspend. Running one as a plain call costs 0.3 µs, compared with 2 µs for a Deferred.
 """
 
 from __future__ import annotations
@@ -19,17 +18,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MISTAKES: Final = (Exception, SystemExit, KeyboardInterrupt, asyncio.CancelledError)
-"""What an application's code may raise in a node that lives on: ``sys.exit()`` in a handler fails that call. It is all
-there is but ``GeneratorExit``, which belongs to who closes a coroutine."""
+"""The exceptions to catch from application code, so that even ``sys.exit()`` in a handler fails only that call.
+``GeneratorExit`` is excluded because closing a coroutine depends on it.
+"""
 
 
 def run(
     coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = ""
 ) -> T | Deferred[T]:
-    """The coroutine's result when it ended in its first step, else a Deferred for it.
+    """Run a coroutine's first step. Return its result if it finished, or else a Deferred for the result.
 
-    ``operations`` hears, under ``label``, how long each further step took. Raises what the first step raises.
-    Cancelling the Deferred cancels what the coroutine waits for, so that ``CancelledError`` is raised there.
+    An exception in the first step propagates. The time of each later step is recorded in ``operations`` under
+    ``label``. Cancelling the Deferred cancels whatever the coroutine is awaiting, which raises ``CancelledError`` in
+    it.
     """
     try:
         awaited = coroutine.send(None)
@@ -43,7 +44,7 @@ def run(
 def _rest(
     coroutine: Coroutine[Any, Any, T], awaited: Any, operations: CallTimer | None, label: str
 ) -> Generator[Any, Any, T]:
-    """The coroutine from its second step on; ``awaited`` is what the first one ended with."""
+    """Drive a coroutine from its second step. ``awaited`` is the value that its first step yielded."""
     began: float | None = None
     while True:
         try:
@@ -52,7 +53,7 @@ def _rest(
             except GeneratorExit:
                 coroutine.close()
                 raise
-            except BaseException as error:  # noqa: BLE001 - every one of them belongs to the coroutine
+            except BaseException as error:  # noqa: BLE001 - every exception is thrown into the coroutine
                 began = None if operations is None else operations.now()
                 awaited = coroutine.throw(error)
             else:

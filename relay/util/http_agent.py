@@ -1,4 +1,4 @@
-"""The node's HTTP client, for key sets, call-outs and webhooks."""
+"""The node's HTTP client, used for JWT key sets, auth webhooks and event webhooks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from zope.interface import implementer
 
 @implementer(IAgent)
 class PersistentAgent:
-    """Keeps connections. A server may close one in the moment in which the next request goes out on it; Twisted then
-    asks again by itself, but not by POST. Nothing that a node asks does harm when it is asked twice (a call-out decides
-    the same, a webhook's events have ids), so it is asked once more, on a new connection."""
+    """An HTTP agent with keep-alive that retries once, on a new connection, if a request gets no response.
+
+    A server may close an idle connection just as a request is sent. Twisted retries in that case, but not for POST. All
+    of the node's requests are safe to repeat: an auth webhook gives the same answer, and webhook events have IDs.
+    """
 
     def __init__(self, reactor: Any) -> None:
         self.pool = HTTPConnectionPool(reactor)
@@ -30,7 +32,7 @@ class PersistentAgent:
         headers: Headers | None = None,
         bodyProducer: IBodyProducer | None = None,  # noqa: N803 - Twisted's name
     ) -> Deferred[IResponse]:
-        """As ``IAgent``. ``bodyProducer`` can be started twice."""
+        """Send a request as ``IAgent.request`` does. ``bodyProducer`` must support being started twice."""
 
         def again(failure: Failure) -> Deferred[IResponse]:
             failure.trap(RequestTransmissionFailed, ResponseNeverReceived)

@@ -1,4 +1,4 @@
-"""One HTTP request with a bound on everything: time, size of the answer, redirects (none are followed)."""
+"""Makes an HTTP request with a timeout and a response size limit. Redirects are not followed."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ USER_AGENT: Final = b"relay"
 
 
 class FetchFailed(Exception):
-    """There is no answer, or none within the bounds; the sentence says why."""
+    """No response headers arrived, because the request failed or timed out."""
 
 
 @attrs.frozen
 class FetchResponse:
-    """What came back. ``problem``: why ``body`` is not all of it, as a sentence; '' when it is."""
+    """An HTTP response. ``problem`` explains why ``body`` is incomplete, or is "" if it is complete."""
 
     status: int
     body: bytes
@@ -32,7 +32,7 @@ class FetchResponse:
     headers: Headers
 
     def retry_after_s(self, unix_time: float) -> float:
-        """For how long it asks to be left alone (RFC 9110, 10.2.3), in seconds; 0 when it does not."""
+        """Return the delay in seconds that the Retry-After header requests (RFC 9110, 10.2.3), or 0."""
         text = (self.headers.getRawHeaders("Retry-After") or [""])[0].strip()
         if text.isascii() and text.isdigit():
             return float(text)
@@ -53,9 +53,15 @@ async def fetch(
     timeout_s: float,
     bytes_max: int,
 ) -> FetchResponse:
-    """The answer. ``timeout_s`` is for all of it; when its head came, a body that is too large, too slow or broken off
-    is a ``problem`` of the answer. Raises ``FetchFailed``, and nothing else but ``CancelledError`` when the caller is
-    cancelled."""
+    """Make an HTTP request and return the response. ``timeout_s`` covers the whole exchange.
+
+    Once the headers have arrived, a body that is too large, too slow or truncated is reported in the response's
+    ``problem``.
+
+    Raises:
+        FetchFailed: No response arrived.
+        CancelledError: The caller was cancelled.
+    """
     heads: list[tuple[IResponse, _Collector]] = []
 
     async def exchange() -> str:
@@ -83,7 +89,7 @@ async def fetch(
 
 @implementer(IBodyProducer)
 class _Bytes:
-    """A request's body that is there already."""
+    """A body producer for bytes that are already in memory."""
 
     def __init__(self, body: bytes) -> None:
         self._body = body
@@ -98,17 +104,20 @@ class _Bytes:
         return done
 
     def pauseProducing(self) -> None:
-        """All of it was written at once."""
+        """Do nothing, because the body is written in one piece."""
 
     def resumeProducing(self) -> None:
-        """Likewise."""
+        """Do nothing, because the producer never pauses."""
 
     def stopProducing(self) -> None:
-        """Likewise."""
+        """Do nothing, because the body has already been written."""
 
 
 class _Collector(Protocol):
-    """Collects a body; over ``bytes_max`` the connection is cut. ``done``: why it is not whole, or ''."""
+    """Collects a response body, and drops the connection if it exceeds ``bytes_max``.
+
+    ``done`` fires with "" if the body is complete, or else with a description of the problem.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -118,7 +127,7 @@ class _Collector(Protocol):
 
     @property
     def body(self) -> bytes:
-        """What came, at most ``bytes_max``."""
+        """The data received so far, truncated to ``bytes_max``."""
         return b"".join(self._chunks)[: self._bytes_max]
 
     def _cut(self) -> None:
@@ -138,7 +147,7 @@ class _Collector(Protocol):
                 self.done.callback(f"the answer has more than {self._bytes_max} bytes")
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        # Twisted's HTTP client costs a sixth of a node's start; who gets here has it loaded.
+        # Imported lazily: it adds a sixth to start-up time, and is already loaded by the time this runs.
         from twisted.web.client import ResponseDone
 
         if self.done.called:

@@ -1,4 +1,4 @@
-"""The end of the reactor's turn, when what a turn has gathered leaves together."""
+"""Schedules work for the end of the current reactor iteration, so that output can be batched."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from typing import Any
 
 
 def at_turn_end(reactor: Any) -> Callable[[Callable[[], object]], object]:
-    """What runs a function once, after what is running now: relay's reactor has a hook, others a call without delay."""
+    """Return a function that schedules a callback for the end of the current reactor iteration.
+
+    It uses ``callAtTurnEnd`` on relay's reactor, and ``callLater(0, ...)`` on others.
+    """
     hook: Callable[[Callable[[], object]], object] | None = getattr(reactor, "callAtTurnEnd", None)
     return hook or (lambda function: reactor.callLater(0, function))

@@ -1,15 +1,13 @@
-"""Time that goes on evenly, whatever is done to the machine's clock.
+"""Monotonic clocks, which are unaffected by changes to the system clock.
 
-Twisted's reactors ask ``time.time`` when a delayed call is due: with the clock set back by an hour no timer fires for
-an hour, with the clock set forward all fire at once. ``make_steady`` gives a reactor a monotonic clock instead.
+Twisted's reactors schedule calls with ``time.time``. If the clock is set back an hour, no timer fires for an hour; if
+it is set forward, they all fire at once. ``make_steady`` gives a reactor a monotonic clock instead.
 
-What it shows is still seconds since 1970, as programs expect that write ``reactor.seconds()`` into a log: those of the
-moment when it was made, counted on. When the machine's clock is set later, the two differ by that much.
+That clock starts at the current Unix time, because programs log ``reactor.seconds()`` as a timestamp. If the system
+clock is set later, the two differ by that amount.
 
-============  ======================================================================================================
-``steady``    stands still while the machine is suspended: who waits for somebody waits on when both are there again
-``asleep``    how long that was, for who holds something that others take back meanwhile; ``awake_or_asleep``: both
-============  ======================================================================================================
+``steady_clock`` stops while the host is suspended, so that timeouts do not expire during a suspend. For leases, which
+other nodes may revoke meanwhile, use ``awake_or_asleep``, which keeps counting.
 """
 
 from __future__ import annotations
@@ -21,27 +19,27 @@ from typing import Any
 from twisted.internet.base import ReactorBase
 from twisted.python import runtime
 
-_BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)  # Linux: monotonic time, and what was slept
+_BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)  # Linux: monotonic time including suspends
 
 
 def steady_clock(start: float) -> Callable[[], float]:
-    """Return a clock that shows ``start`` now and goes on by monotonic time."""
+    """Return a monotonic clock that currently reads ``start``."""
     monotonic = time.monotonic
     ahead = start - monotonic()
     return lambda: monotonic() + ahead
 
 
 def make_steady(reactor: Any) -> None:
-    """Let ``reactor`` measure time by a steady clock, if it measures it by ``time.time``; calls that wait stay due."""
+    """Switch ``reactor`` from ``time.time`` to a monotonic clock. Pending calls keep their due times."""
     if isinstance(reactor, ReactorBase) and reactor.seconds is runtime.seconds:
         reactor.seconds = steady_clock(reactor.seconds())
 
 
 def awake_or_asleep() -> float:
-    """Return seconds that go on while the machine is suspended, and that nobody sets."""
+    """Return monotonic time in seconds, including time for which the host was suspended."""
     return time.monotonic() + asleep()
 
 
 def asleep() -> float:
-    """Return for how many seconds the machine was suspended since it started; 0.0 where the system does not say."""
+    """Return the seconds for which the host has been suspended since boot, or 0.0 if the system cannot tell."""
     return 0.0 if _BOOTTIME is None else time.clock_gettime(_BOOTTIME) - time.monotonic()

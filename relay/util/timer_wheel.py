@@ -1,7 +1,7 @@
-"""One timer for many deadlines: pings, time-outs of pulls, resume windows.
+"""A timer wheel that serves many deadlines (pings, call timeouts, resume windows) with one reactor timer.
 
-A wheel of ordered sets: adding, cancelling and expiring cost a dict operation each; the clock is asked once a tick for
-all of them. Deadlines are kept to one tick (``tick_s``), never early.
+Adding, cancelling and expiring a deadline each cost one dict operation. A deadline fires up to one tick (``tick_s``)
+late, and never early.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from twisted.logger import Logger
 from relay.util.coroutines import MISTAKES
 
 TICK_S: Final = 0.05
-"""Fine enough for the deadline of a pull; 20 wake-ups a second cost nothing that can be measured."""
+"""Precise enough for call deadlines. The cost of 20 wake-ups a second is too small to measure."""
 
 log = Logger(namespace="relay.core.wheel")
 
 
 class TimerEntry:
-    """Something with a deadline. Subclasses say in ``expire`` what happens then; ``bucket`` is the wheel's."""
+    """Base class for objects with a deadline. Subclasses implement ``expire``; ``bucket`` belongs to the wheel."""
 
     __slots__ = ("bucket",)
 
@@ -31,18 +31,18 @@ class TimerEntry:
         self.bucket = None
 
     def cancel(self) -> None:
-        """No deadline any more; may be called at any time."""
+        """Cancel the deadline, if there is one."""
         if self.bucket is not None:
             self.bucket.pop(self, None)
             self.bucket = None
 
     def expire(self) -> None:
-        """The deadline has passed."""
+        """Called when the deadline has passed."""
         raise NotImplementedError
 
 
 class TimerCall(TimerEntry):
-    """A deadline that calls ``function()``."""
+    """A timer that calls ``function()`` when it expires."""
 
     __slots__ = ("function",)
 
@@ -51,12 +51,12 @@ class TimerCall(TimerEntry):
         self.function = function
 
     def expire(self) -> None:
-        """Call it."""
+        """Call the function."""
         self.function()
 
 
 class TimerWheel:
-    """``start`` begins ticking on ``clock``; ``stop`` ends it."""
+    """Groups deadlines into buckets of ``tick_s`` seconds, and expires the due buckets on each tick."""
 
     __slots__ = ("_buckets", "_next", "_slot", "clock", "tick_s")
 
@@ -68,18 +68,18 @@ class TimerWheel:
         self._next: IDelayedCall | None = None
 
     def start(self) -> None:
-        """Tick."""
+        """Start ticking."""
         self._slot = int(self.clock.seconds() / self.tick_s)
         self._next = self.clock.callLater(self.tick_s, self._tick)
 
     def stop(self) -> None:
-        """No further ticks; what is on the wheel stays there."""
+        """Stop ticking. Pending deadlines remain on the wheel."""
         if self._next is not None and self._next.active():
             self._next.cancel()
         self._next = None
 
     def add(self, timed: TimerEntry, delay_s: float) -> None:
-        """``timed.expire`` is called ``delay_s`` from now, at most a tick later; an earlier deadline of it is void."""
+        """Call ``timed.expire`` after ``delay_s``, at most one tick late. This replaces its previous deadline."""
         slot = int((self.clock.seconds() + delay_s) / self.tick_s) + 1
         if slot <= self._slot:
             slot = self._slot + 1
@@ -104,7 +104,7 @@ class TimerWheel:
 
     def _tick(self) -> None:
         now = int(self.clock.seconds() / self.tick_s)
-        # A suspended machine wakes up many slots later: walk what exists, not the slots in between.
+        # After a suspend many slots may have passed, so visit the existing buckets instead of every slot.
         due = (
             range(self._slot + 1, now + 1)
             if now - self._slot <= len(self._buckets)
@@ -114,7 +114,7 @@ class TimerWheel:
         for slot in due:
             bucket = self._buckets.pop(slot, {})
             for timed in list(bucket):
-                # One that was cancelled or moved by an earlier one of this slot is not in it any more.
+                # Skip entries that an earlier callback in this bucket cancelled or rescheduled.
                 if timed.bucket is bucket:
                     timed.bucket = None
                     self._expire(timed)
@@ -124,5 +124,5 @@ class TimerWheel:
     def _expire(timed: TimerEntry) -> None:
         try:
             timed.expire()
-        except MISTAKES:  # one deadline's mistake must not stop the others
+        except MISTAKES:  # a bug in one callback must not block the others
             log.failure("a deadline failed")

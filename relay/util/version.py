@@ -1,4 +1,4 @@
-"""Which relay this is."""
+"""Looks up the installed version of relay."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 
 def release() -> str:
-    """The version of relay that is installed; '0' for a checkout that is not."""
+    """Return the installed version of relay, or "0" for a checkout that is not installed."""
     try:
         return version("relay-messaging")
     except PackageNotFoundError:

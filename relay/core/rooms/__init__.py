@@ -1,12 +1,13 @@
-"""Rooms (``relay.rooms``): each lives on one node, and sessions of all nodes are in it.
+"""The runtime for game rooms (``relay.rooms``). Each room runs on one node, and sessions on any node can join it.
 
 ::
 
-    the node of a session            the node that matches for a class          the node of a room
-    gateway ── Match ──────────────▶ matching ── Find, to all; then Enter ────▶ host ─▶ stage ─▶ the application's Room
-            ── inputs, away, back, Ask, Leave ────────────────────────────────▶           └▶ pictures
-            ◀─ pictures, events, left; a beat each second ─────────────────────
+    the session's node         the room class's matchmaking node             the room's node
+    gateway ── MatchRequest ─▶ matchmaking ── FindRequest, JoinRequest ────▶ host ─▶ runner ─▶ the application's Room
+            ── inputs, away, back, MemberCall, LeaveRequest ───────────────▶          └▶ snapshots
+            ◀─ state snapshots, events, left; a heartbeat every second ─────
 
-``nodes`` carries these ``records``, also within one node. A gateway learns where a room is from what comes from there,
-and a room finds a session by its id: so either may move without a word to the other.
+``transport`` carries the ``messages``, even within one node. A gateway learns a room's location from the messages it
+receives, and a room finds a session by its ID, so either can migrate without notifying the other. ``manager`` assembles
+the components, ``room_types`` validates the application's classes, and ``migration`` serializes rooms.
 """

@@ -1,4 +1,4 @@
-"""The sessions of this node that are in rooms, wherever those are; and ``$room.…``, as their clients call it."""
+"""Connects this node's sessions to game rooms on any node, and provides the ``$room.*`` procedures."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.rooms")
 
 MATCH_TURNS: Final = 3
-"""The node that matches asks others twice."""
+"""The timeout for a join, in multiples of ``nodes_timeout_s``. The matchmaker itself makes two remote requests."""
 AROUND_BYTES: Final = 240
-"""Of a frame, beside its body: the push's name, and that of a room as its conflation key."""
+"""Frame overhead besides the body: the push's name, and the room name as its conflation key."""
 AROUND_PIECE_BYTES: Final = 48
 PIECE_BYTES_MIN: Final = 100
 
@@ -40,14 +40,17 @@ _input: Final = msgspec.json.Decoder(Input).decode
 
 @attrs.define
 class RoomLocation:
-    """The node that a room was heard from last; ``silent``: for how many looks since."""
+    """The node that last sent a message for a room, and the number of seconds (``silent``) since then."""
 
     node: int
     silent: int = 0
 
 
 class RoomGateway:
-    """As a plugin it hears of sessions that are lost, come back and end."""
+    """Tracks which rooms each local session is in, and relays messages between them.
+
+    It is registered as a plugin, to be notified when sessions disconnect, resume and end.
+    """
 
     name = "$rooms"
 
@@ -58,7 +61,7 @@ class RoomGateway:
         self._nodes = nodes
 
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
-        """Something of a room on ``node`` for a session."""
+        """Handle a message that a room on ``node`` sent to a local session."""
         room, what = target.name, message.name
         session = self._hub.sessions.get(target.text)
         if session is None or session.realm.name != realm:
@@ -83,11 +86,13 @@ class RoomGateway:
             )
 
     def input(self, session: Session, message: Message) -> None:
-        """A push to ``$room.input``. One for a room that the session is not in has crossed its leaving. Raises
-        ``RelayError``."""
+        """Forward a push to ``$room.input`` to its room. Raises ``RelayError`` if it is invalid.
+
+        Input for a room that the session is not in is ignored, since the session may have just left.
+        """
         most = self._hub.config.rooms.input_bytes_max
         if len(message.body) > most:
-            raise errors.LimitExceeded(f"an input has at most {most} bytes (rooms.input_bytes_max)")
+            raise errors.LimitExceeded(f"an input may have at most {most} bytes (rooms.input_bytes_max)")
         try:
             room = _input(message.body).room
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -97,10 +102,10 @@ class RoomGateway:
             self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, rooms.INPUT, message.body, kinds.JSON))
 
     def look(self) -> None:
-        """A second has passed."""
+        """Remove sessions from rooms that have been silent for ``rooms.lost_s``. Called once a second."""
         for session, places in list(self.places.items()):
             if self._hub.sessions.get(session.id) is not session:
-                del self.places[session]  # it has moved to another node
+                del self.places[session]  # the session has migrated to another node
                 continue
             for room, place in list(places.items()):
                 place.silent += 1
@@ -109,15 +114,15 @@ class RoomGateway:
                     self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
     def session_lost(self, session: Session, reason: str) -> None:
-        """As a plugin's hook."""
+        """Notify the session's rooms that it is disconnected."""
         self._tell_rooms(session, messages.AWAY)
 
     def session_resumed(self, session: Session) -> None:
-        """As a plugin's hook."""
+        """Notify the session's rooms that it has reconnected."""
         self._tell_rooms(session, messages.BACK)
 
     def session_ended(self, session: Session, reason: str) -> None:
-        """As a plugin's hook. Its seats are held: a page that is reloaded ends its session, too."""
+        """Report the session as disconnected. Its seats are held, because reloading a page also ends a session."""
         self._tell_rooms(session, messages.AWAY)
         self.places.pop(session, None)
 
@@ -142,7 +147,7 @@ class RoomGateway:
         return place
 
     def _out(self, session: Session, room: str, left: Message) -> None:
-        """What only that room allowed ends with it."""
+        """Remove a session from a room, and revoke the subscriptions that only that room allowed."""
         places = self.places.get(session, {})
         places.pop(room, None)
         if not places:
@@ -154,7 +159,7 @@ class RoomGateway:
         for name in (*session.subscriptions, *groups.of(session)) if before is not now else ():
             pattern = names.group_parts(name)[1] if name.startswith(names.GROUP_PREFIX) else name
             if before.allows("subscribe", pattern) and not now.allows("subscribe", pattern):
-                self._channels.revoke(session, name, errors.Denied(f"the session is not in {room} any more"))
+                self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
         self._hub.deliver(left, (session,))
 
     def _permit(self, session: Session) -> None:
@@ -164,7 +169,7 @@ class RoomGateway:
 
 @app.route(rooms.PREFIX)
 class RoomProcedures:
-    """``$room.…``. The permission ``call`` says which rooms a session may join."""
+    """The ``$room.*`` procedures. The ``call`` permission controls which rooms a session may join."""
 
     def __init__(self, hub: Hub, gateway: RoomGateway, nodes: RoomTransport, classes: RoomTypes) -> None:
         self._hub = hub
@@ -175,23 +180,23 @@ class RoomProcedures:
 
     @app.pull
     async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
-        """Take a seat."""
+        """Join or create a room, and return the seat."""
         session, most = ctx.session, self._hub.config.rooms.rooms_per_session_max
         pattern = self._check(ctx, wish.room)
         if wish.key and (wish.create or wish.room == pattern):
-            raise errors.BadBody("a key is for a room by its name, and creates none")
+            raise errors.BadBody("a seat key requires a specific room name, and cannot be combined with create")
         if wish.private and (wish.join or not wish.create):
-            raise errors.BadBody("private is for creating a room; others join it by name and code")
+            raise errors.BadBody("private only applies when creating a room; others join it by name and code")
         if wish.spectator and wish.create:
-            raise errors.BadBody("a spectator creates no room")
+            raise errors.BadBody("a spectator cannot create a room")
         if len(self._gateway.places.get(session, ())) + self._joining[session] >= most:
-            raise errors.LimitExceeded(f"a session is in at most {most} rooms (rooms.rooms_per_session_max)")
+            raise errors.LimitExceeded(f"a session may be in at most {most} rooms (rooms.rooms_per_session_max)")
         realm, match = session.realm.name, messages.MatchRequest(wish, session.id, session.user)
         try:
             msgspec.msgpack.encode(wish)
         except OverflowError:
-            raise errors.BadBody("whole numbers in properties and info have at most 64 bits") from None
-        # Other nodes go on with a join that is cancelled, so it goes on here, too, and counts until it is over.
+            raise errors.BadBody("integers in properties and info must fit in 64 bits") from None
+        # Other nodes continue with a cancelled join, so it must count against the limit here until it completes.
         seat: Deferred[Seat] = Deferred()
 
         def over(result: Seat | Failure) -> None:
@@ -199,7 +204,7 @@ class RoomProcedures:
             if not seat.called:
                 seat.callback(result)
             elif isinstance(result, Failure) and not isinstance(result.value, errors.RelayError):
-                log.failure("a join that was cancelled", result)
+                log.failure("a cancelled room join failed", result)
 
         self._joining[session] += 1
         matching = self._nodes.ask(self._nodes.ranked(f"{realm} {pattern}")[0], realm, match, Seat, MATCH_TURNS)
@@ -209,9 +214,9 @@ class RoomProcedures:
     @app.route("list")
     @app.pull
     async def listed(self, ctx: app.Context, room: Name, properties: Properties | None = None) -> list[RoomListing]:
-        """The rooms of a class that are not private, the fullest first."""
+        """List the public rooms of a class, fullest first."""
         if self._check(ctx, room) != room:
-            raise errors.BadName(f"a list is of a pattern, such as {self._kinds.of(room).pattern}")
+            raise errors.BadName(f"listing rooms requires a pattern, such as {self._kinds.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
         found = await survey(self._nodes, ctx.session.realm.name, find, patient=False)
         listed = {each.room: each for answer in found.values() for each in answer.rooms}
@@ -219,7 +224,7 @@ class RoomProcedures:
 
     @app.pull
     async def ask(self, ctx: app.Context, room: Name, name: Name, value: Any = None) -> app.Reply:
-        """Ask the room that one is in."""
+        """Send a request to a room that the session is in, and return the room's reply."""
         self._check_size(ctx)
         session = ctx.session
         place = self._gateway.places.get(session, {}).get(room)
@@ -230,7 +235,7 @@ class RoomProcedures:
 
     @app.pull
     async def leave(self, ctx: app.Context, room: Name, member: Name) -> None:
-        """Give up a seat, if one has it."""
+        """Leave a room. Does nothing if the session does not hold that seat."""
         session = ctx.session
         place = self._gateway.places.get(session, {}).get(room)
         if place is not None:
@@ -238,7 +243,7 @@ class RoomProcedures:
             await self._nodes.ask(place.node, session.realm.name, leave, type(None), 2)
 
     def _check(self, ctx: app.Context, room: str) -> str:
-        """The pattern of its class."""
+        """Check the request's size and the caller's permission, and return the pattern of the room's class."""
         self._check_size(ctx)
         permissions = ctx.session.identity.permissions
         if not permissions.allows("call", room):
@@ -248,4 +253,4 @@ class RoomProcedures:
     def _check_size(self, ctx: app.Context) -> None:
         most = self._hub.config.rooms.request_bytes_max
         if len(ctx.message.body) > most:
-            raise errors.LimitExceeded(f"a request to a room has at most {most} bytes (rooms.request_bytes_max)")
+            raise errors.LimitExceeded(f"a request to a room may have at most {most} bytes (rooms.request_bytes_max)")

@@ -1,11 +1,11 @@
-"""The rooms that live on this node, and how they leave it.
+"""Hosts the game rooms that run on this node, and migrates them when the node drains.
 
-    running ──the node drains──▶ stopped ── Arrive ─▶ there: made, but waits ── Go ─▶ there: running
-                                    │ questions wait                                  here: questions are passed on
-                                    └── no node takes it: running again
+    running ──drain──▶ stopped ── PrepareMigration ─▶ restored on the new node ── CommitMigration ─▶ running there
+                          │ requests wait                                        requests here are forwarded
+                          └── no node accepts it: running here again
 
-A room never runs twice: the other node starts it only on ``CommitMigration``, and once that is sent this one never does
-again.
+A room never runs on two nodes. The new node starts it only on ``CommitMigration``, and once that is sent this node
+never restarts it.
 """
 
 from __future__ import annotations
@@ -39,18 +39,25 @@ from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
 log = Logger(namespace="relay.rooms")
 
 Key = tuple[str, str]
-"""Realm and name."""
+"""A room's realm and name."""
 
 TRACE_TURNS: Final = 4
-"""For so many times ``nodes_timeout_s`` a node remembers where a room has gone, and keeps one that waits for
-``CommitMigration``."""
+"""How long a node remembers where a room went, or waits for ``CommitMigration``, in multiples of ``nodes_timeout_s``.
+"""
 ANSWERS: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}
 
 _input: Final = msgspec.json.Decoder(Input).decode
 
 
 class RoomHost:
-    """``draining()``: whether this node is to have no rooms. ``moved``: how many have left it."""
+    """Creates, runs and migrates this node's rooms.
+
+    Args:
+        draining: Returns whether this node should move its rooms away and accept no new ones.
+
+    Attributes:
+        moved: The number of rooms that have migrated away.
+    """
 
     def __init__(self, house: RoomEnvironment, classes: RoomTypes, draining: Callable[[], bool]) -> None:
         self.stages: dict[Key, RoomRunner] = {}
@@ -63,7 +70,7 @@ class RoomHost:
         self._gone: dict[Key, tuple[int, RoomListing]] = {}
 
     def told(self, realm: str, room: str, session: str, message: Message) -> None:
-        """Something of a session. What comes for a room that moves is lost, and said again."""
+        """Handle a session's input or connection state. It is dropped during a migration, and is sent again later."""
         stage = self.stages.get((realm, room))
         sitter = None if stage is None else stage.sitters.get(session)
         if stage is None or sitter is None or (self._leaving and (realm, room) in self._leaving):
@@ -77,7 +84,7 @@ class RoomHost:
             stage.present(sitter, message.name == messages.BACK)
 
     def find(self, realm: str, find: FindRequest) -> FindResponse:
-        """See ``FindRequest``."""
+        """Return this node's rooms that match the request, and the node's load."""
         wish, limits = find.wish, self._house.hub.config.rooms
         if wish.room.rpartition(".")[0] + ".*" not in self._kinds.by_pattern:
             return FindResponse([], None)
@@ -91,14 +98,14 @@ class RoomHost:
         return FindResponse(found, len(self.stages) if self._has_room() else None)
 
     async def answer(self, realm: str, question: JoinRequest | MemberCall | LeaveRequest) -> object:
-        """Raises ``RelayError``."""
+        """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
         key = realm, question.room
         while key in self._leaving:
             self._leaving[key].append(Deferred())
             await self._leaving[key][-1]
         stage = self.stages.get(key)
         if stage is not None and stage.closing and isinstance(question, JoinRequest):
-            stage.step()  # its last, so that the name is free
+            stage.step()  # run its final step now, to free the name
         if isinstance(question, JoinRequest) and question.new:
             return self._create(realm, question)
         if stage is None and key in self._gone:
@@ -115,29 +122,31 @@ class RoomHost:
         if sitter is None:
             raise errors.NotFound(f"this session is not in {question.room}")
         if not stage.kind.answers:
-            raise errors.NoProvider(f"{question.room} answers no questions", temporary=False)
+            raise errors.NoProvider(f"{question.room} does not handle requests", temporary=False)
         value, room = msgspec.json.decode(question.value), stage.room
         return stage.call(
             "asked", function=lambda: msgspec.json.encode(room.asked(sitter.member, question.name, value))
         )
 
     def beat(self, all_of_them: bool) -> None:
-        """Tell gateways that their rooms are here; without ``all_of_them`` only those of members who are away."""
+        """Send heartbeats to the gateways of disconnected members or, with ``all_of_them``, of all members."""
         for key, stage in list(self.stages.items()):
             for sitter in list(stage.sitters.values()):
                 if (sitter.member.away or all_of_them) and not stage.beat(sitter) and key not in self._leaving:
                     stage.present(sitter, False)
 
     def end(self) -> None:
-        """Close all."""
+        """Close all rooms."""
         for stage in list(self.stages.values()):
             stage.end()
 
-    # --- moves ------------------------------------------------------------------------------------------------------
+    # --- migration --------------------------------------------------------------------------------------------------
 
     async def move_all(self) -> None:
-        """One after the other, as long as this node drains and others take them. The others are asked for their load
-        once for each class, so that a silent one is not waited for with each room."""
+        """Migrate the rooms one at a time, for as long as this node is draining and other nodes accept them.
+
+        Node loads are queried once per room class, so that an unresponsive node does not delay every room.
+        """
         loads: dict[str, dict[int, int]] = {}
         for key, stage in list(self.stages.items()):
             if not self._draining():
@@ -151,7 +160,7 @@ class RoomHost:
                 await self._move(key, stage, others)
 
     def arrive(self, realm: str, arrive: PrepareMigration) -> None:
-        """Raises ``RelayError``."""
+        """Restore a migrating room without starting it. Raises ``RelayError``."""
         key = realm, arrive.room
         stage = self._stage(*key)
         migration.unpack(stage, arrive)
@@ -159,10 +168,10 @@ class RoomHost:
         self._for_a_while(self._arrived, key)
 
     def go(self, realm: str, go: CommitMigration) -> None:
-        """Raises ``RelayError``."""
+        """Start a room that was restored by ``arrive``. Raises ``RelayError``."""
         stage = self._arrived.pop((realm, go.room), None)
         if stage is None or (realm, go.room) in self.stages:
-            raise errors.Gone(f"{go.room} does not wait here")
+            raise errors.Gone(f"no migration of {go.room} is pending on this node")
         self._run(stage)
         for sitter in list(stage.sitters.values()):
             stage.beat(sitter)
@@ -184,11 +193,13 @@ class RoomHost:
                 waiting.callback(None)
 
     async def _offer(self, stage: RoomRunner, others: dict[int, int]) -> int:
-        """The node that has taken it. ``others``: the load of each; those that take no rooms after all are taken out.
-        Raises ``RelayError``."""
+        """Offer a room to the least loaded nodes in turn, and return the one that accepts. Raises ``RelayError``.
+
+        ``others`` maps nodes to their loads. It is updated, and unavailable nodes are removed from it.
+        """
         arrive, most = migration.packed(stage), self._house.hub.config.rooms.move_bytes_max
         if len(stage.call("save", function=lambda: msgspec.msgpack.encode(arrive))) > most:
-            raise errors.LimitExceeded(f"it has more than {most} bytes (rooms.move_bytes_max)")
+            raise errors.LimitExceeded(f"its state exceeds {most} bytes (rooms.move_bytes_max)")
         emptiest = sorted(others, key=others.__getitem__)
         for node in emptiest:
             try:
@@ -205,13 +216,13 @@ class RoomHost:
 
     async def _hand_over(self, key: Key, stage: RoomRunner, node: int) -> None:
         if self.stages.pop(key, None) is None:
-            return  # the node has stopped meanwhile
+            return  # this node was stopped in the meantime
         self._gone[key] = node, _listed(stage)
         self._for_a_while(self._gone, key)
         await self._house.nodes.ask(node, key[0], CommitMigration(key[1]), type(None))
         self.moved += 1
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------------
 
     def _has_room(self) -> bool:
         return not self._draining() and len(self.stages) + len(self._arrived) < self._house.hub.config.rooms.rooms_max
@@ -220,7 +231,7 @@ class RoomHost:
         if (realm, name) in self.stages:
             raise errors.Conflict(f"the room {name} exists already")
         if not self._has_room():
-            raise errors.Unavailable("the node drains, or has as many rooms as it may (rooms.rooms_max)")
+            raise errors.Unavailable("the node is draining or has reached its room limit (rooms.rooms_max)")
         return RoomRunner(self._house, self._kinds.of(name), realm, name, lambda: self.stages.pop((realm, name), None))
 
     def _run(self, stage: RoomRunner) -> None:
@@ -231,7 +242,7 @@ class RoomHost:
     def _create(self, realm: str, enter: JoinRequest) -> Seat:
         creator, most = enter.match.user or enter.match.session, self._house.hub.config.rooms.rooms_per_creator_max
         if sum(each.creator == creator and each.realm == realm for each in self.stages.values()) >= most:
-            raise errors.LimitExceeded(f"a user makes at most {most} rooms on a node (rooms.rooms_per_creator_max)")
+            raise errors.LimitExceeded(f"a user may create at most {most} rooms per node (rooms.rooms_per_creator_max)")
         stage, wish = self._stage(realm, enter.room), enter.match.wish
         stage.creator = creator
         stage.room.properties = dict(wish.properties)

@@ -1,4 +1,4 @@
-"""All parts of rooms on one node."""
+"""Assembles and runs a node's game room components: host, gateway, matchmaker and transport."""
 
 from __future__ import annotations
 
@@ -32,13 +32,20 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.rooms")
 
 BEATS_PER_S: Final = 4
-"""For members who are away: a session that comes back at another node is found by these."""
+"""The heartbeat rate for disconnected members. These heartbeats find a session that resumes on another node."""
 FOR_ROOMS: Final = frozenset((rooms.INPUT, messages.AWAY, messages.BACK))
 
 
 @implementer(IRooms)
 class RoomManager:
-    """``procedures`` are to be provided. ``draining()``: whether the rooms should be elsewhere."""
+    """Owns a node's room components, and dispatches incoming room messages to them.
+
+    Args:
+        draining: Returns whether the rooms should migrate to other nodes.
+
+    Attributes:
+        procedures: The ``$room.*`` handlers, which the caller must register.
+    """
 
     def __init__(
         self,
@@ -68,7 +75,7 @@ class RoomManager:
         hub.hooks.add(self.gateway)
 
     def start(self, count: int = 0) -> None:
-        """Beat, and look whether the node drains."""
+        """Send heartbeats and check whether the node is draining. Reschedules itself until ``stop``."""
         self._next = self._hub.clock.callLater(1 / BEATS_PER_S, self.start, count + 1)
         whole = not count % BEATS_PER_S
         self.host.beat(whole)
@@ -78,18 +85,18 @@ class RoomManager:
                 self.move().addErrback(lambda failure: log.failure("moving rooms", failure))
 
     def move(self) -> Deferred[None]:
-        """Give the rooms to other nodes; fires when that is done, or cannot be."""
+        """Migrate all rooms to other nodes. The Deferred fires when no more can be moved."""
         return self._moving.run(self.host.move_all)
 
     def stop(self) -> None:
-        """Close what is still here."""
+        """Stop the heartbeats and close the remaining rooms."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
         self.host.end()
 
     async def answer(self, realm: str, question: messages.Question) -> object:
-        """As ``Parts``."""
+        """Dispatch a request to the matchmaker or the host, and return the response."""
         if isinstance(question, messages.MatchRequest):
             return await self._matching.match(realm, question)
         if isinstance(question, messages.FindRequest):
@@ -105,16 +112,16 @@ class RoomManager:
     # --- IRooms -----------------------------------------------------------------------------------------------------
 
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
-        """As ``IRooms``."""
+        """Dispatch a one-way message to the host (for a room) or the gateway (for a session)."""
         if message.name in FOR_ROOMS:
             self.host.told(realm, target.name, target.text, message)
         else:
             self.gateway.told(node, realm, target, message)
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
-        """As ``IRooms``."""
+        """Handle an encoded request from another node."""
         self._nodes.asked(realm, message, reply)
 
 
 def _door(session: Session, name: str) -> None:
-    """Everybody may ask: what is allowed depends on the room."""
+    """Allow every session to call ``$room.*``. Permissions are checked for each room instead."""

@@ -1,8 +1,8 @@
-"""Matchmaking: which room a session goes to, and on which node a new one is made.
+"""Matchmaking: chooses a room for a session, and the node on which to create a new room.
 
-All wishes for one class go to one node, and have their turn there one after the other: so those who come at the same
-moment fill the same room, and no name is given twice. That node keeps nothing; it asks all nodes each time, and any
-other takes its place when it is lost. Nodes that do not see each other may each make a room of the same name.
+All join requests for one room class go to one node, which handles them one at a time. Simultaneous players therefore
+fill the same room, and no name is used twice. That node is stateless: it queries all nodes for each request, so any
+other node can replace it. During a network partition, both sides may create a room with the same name.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 TRIED_MAX: Final = 3
-"""Rooms that seemed to fit and have filled up or closed meanwhile, before another is made."""
+"""How many matching rooms to try, if they turn out to be full or closed, before creating a new one."""
 
 
 async def survey(nodes: RoomTransport, realm: str, find: FindRequest, patient: bool) -> dict[int, FindResponse]:
-    """What all nodes answer. ``patient``: one that is linked but silent is an error, as it may have the room."""
+    """Send ``find`` to all nodes, and return their responses by node.
+
+    With ``patient``, a timeout from a connected node is an error, because that node may have the room.
+    """
     asked = {node: Deferred.fromCoroutine(nodes.ask(node, realm, find, FindResponse)) for node in nodes.all()}
     found = {}
     for node, (_, answer) in zip(asked, await DeferredList(asked.values(), consumeErrors=True), strict=True):
@@ -39,14 +42,14 @@ async def survey(nodes: RoomTransport, realm: str, find: FindRequest, patient: b
 
 
 def emptiest(found: dict[int, FindResponse]) -> list[int]:
-    """The nodes that take a room, that with the fewest first."""
+    """Return the nodes that accept new rooms, least loaded first."""
     return sorted(
         (node for node, each in found.items() if each.load is not None), key=lambda node: found[node].load or 0
     )
 
 
 class Matchmaker:
-    """``word(size)``: so many random bytes, as text."""
+    """Serializes join requests and assigns them to rooms. ``word(size)`` returns ``size`` random bytes as text."""
 
     def __init__(self, hub: Hub, nodes: RoomTransport, word: Callable[[int], str]) -> None:
         self._hub = hub
@@ -56,15 +59,15 @@ class Matchmaker:
         self._waiting = 0
 
     async def match(self, realm: str, match: MatchRequest) -> Seat:
-        """Raises ``RelayError``."""
+        """Find or create a room for a session, and return its seat. Raises ``RelayError``."""
         if self._waiting >= self._hub.config.rooms.joins_waiting_max:
-            raise errors.LimitExceeded("too many joins wait (rooms.joins_waiting_max)", temporary=True)
+            raise errors.LimitExceeded("too many joins are waiting (rooms.joins_waiting_max)", temporary=True)
         key = realm, match.wish.room.rpartition(".")[0]
         turn = self._turns.setdefault(key, DeferredLock())
         self._waiting += 1
         try:
             async with turn:
-                # In a turn of its own: a thousand that wait would else run inside of one another.
+                # Yield to the reactor, or a thousand waiting joins would run nested on the stack.
                 if turn.waiting:
                     await deferLater(self._hub.clock, 0)
                 return await self._match(realm, match)
@@ -92,11 +95,11 @@ class Matchmaker:
                     raise
         if not wish.create:
             raise errors.NotFound(f"there is no room {wish.room}" + ("" if named else " that fits and has a free seat"))
-        refusal = errors.Unavailable("no node takes another room: they drain, or have rooms.rooms_max")
+        refusal = errors.Unavailable("no node can host another room: all are draining or have reached rooms.rooms_max")
         for node in emptiest(found):
             name = wish.room if named else wish.room[:-1] + self._word(6)
             try:
                 return await self._nodes.ask(node, realm, JoinRequest(name, match, new=True), Seat)
             except errors.Unavailable as error:
-                refusal = error  # it has begun to drain, or has filled up, since it was asked
+                refusal = error  # the node started draining or filled up after the survey
         raise refusal

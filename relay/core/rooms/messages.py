@@ -1,4 +1,4 @@
-"""What nodes ask each other about rooms, as MessagePack; and the names of what they tell each other."""
+"""The messages that nodes exchange about game rooms: MessagePack requests, and the names of notifications."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from relay.wire.rooms import JoinCriteria, Properties, RoomListing
 
 AWAY: Final = "away"
 BACK: Final = "back"
-"""To a room, of a session."""
+"""Sent to a room when a member's session disconnects (``AWAY``) or reconnects (``BACK``)."""
 AGAIN: Final = "again"
-"""To a gateway: a picture for the second time."""
+"""Sent to a gateway: the redundant second copy of a state snapshot."""
 BEAT: Final = "beat"
 BEAT_AWAY: Final = "beat.away"
-"""To a gateway: the room is here, and takes the session for connected, or for away."""
+"""Heartbeats to a gateway, showing whether the room considers the session connected or disconnected."""
 
 
 class RoomRequest(msgspec.Struct, frozen=True, tag_field="type"):
-    """Base of all questions."""
+    """Base class of room requests."""
 
 
 class MatchRequest(RoomRequest, frozen=True, tag="Match"):
-    """Find a session a seat. Answered with a ``Seat``."""
+    """Asks the matchmaker to find a seat for a session. The response is a ``Seat``."""
 
     wish: JoinCriteria
     session: str
@@ -31,21 +31,24 @@ class MatchRequest(RoomRequest, frozen=True, tag="Match"):
 
 
 class FindRequest(RoomRequest, frozen=True, tag="Find"):
-    """Which rooms of a node fit; ``session`` wants a seat, '': it is for a list. Answered with ``FindResponse``."""
+    """Asks a node for its matching rooms. ``session`` is "" for a listing. The response is a ``FindResponse``."""
 
     wish: JoinCriteria
     session: str = ""
 
 
 class FindResponse(msgspec.Struct, frozen=True):
-    """``rooms``: the fullest first. ``load``: all rooms of the node; None: it takes no more of this class."""
+    """A node's matching rooms, fullest first.
+
+    ``load`` is the node's total number of rooms, or None if it accepts no more of this class.
+    """
 
     rooms: list[RoomListing]
     load: int | None
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
-    """Seat a session in ``room``, which with ``new`` is made first. Answered with a ``Seat``."""
+    """Seats a session in ``room``, creating the room first if ``new`` is set. The response is a ``Seat``."""
 
     room: str
     match: MatchRequest
@@ -53,7 +56,7 @@ class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
 
 
 class MemberCall(RoomRequest, frozen=True, tag="Ask"):
-    """A member's question. Answered with JSON."""
+    """A member's request to its room. The response is JSON."""
 
     room: str
     session: str
@@ -62,7 +65,7 @@ class MemberCall(RoomRequest, frozen=True, tag="Ask"):
 
 
 class LeaveRequest(RoomRequest, frozen=True, tag="Leave"):
-    """A member goes."""
+    """Removes a member from a room."""
 
     room: str
     session: str
@@ -70,7 +73,7 @@ class LeaveRequest(RoomRequest, frozen=True, tag="Leave"):
 
 
 class MigratingMember(msgspec.Struct, frozen=True):
-    """A member of a room that moves. ``away_s``: for how long it has been; None: it is not."""
+    """A member of a migrating room. ``away_s`` is how long it has been disconnected, or None if it is connected."""
 
     id: str
     user: str
@@ -83,7 +86,10 @@ class MigratingMember(msgspec.Struct, frozen=True):
 
 
 class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
-    """A room that moves; it waits for ``CommitMigration``. ``saved``: JSON of its state and of what ``save`` gave."""
+    """Transfers a room to another node, where it waits for ``CommitMigration``.
+
+    ``saved`` is the JSON of the room's state and of the result of ``Room.save``.
+    """
 
     room: str
     code: str
@@ -96,7 +102,7 @@ class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
 
 
 class CommitMigration(RoomRequest, frozen=True, tag="Go"):
-    """The room that has arrived runs nowhere else any more."""
+    """Tells the new node to start a transferred room, which no longer runs anywhere else."""
 
     room: str
 

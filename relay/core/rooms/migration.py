@@ -1,4 +1,4 @@
-"""A room as it goes to another node, and as it is made again there."""
+"""Serializes a game room for migration, and restores it on the new node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.rooms import Member
 
 
 def packed(stage: RoomRunner) -> PrepareMigration:
-    """Of a stage that has stopped. Raises ``RelayError``."""
+    """Serialize a stopped room. Raises ``RelayError`` if the application's code fails."""
     room, now = stage.room, stage.house.hub.clock.seconds()
     saved = stage.call("save", function=lambda: msgspec.json.encode((room.state, room.save())))
     members = [
@@ -26,7 +26,7 @@ def packed(stage: RoomRunner) -> PrepareMigration:
 
 
 def unpack(stage: RoomRunner, arrive: PrepareMigration) -> None:
-    """Into a new stage. Raises ``RelayError``."""
+    """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails."""
     room, now = stage.room, stage.house.hub.clock.seconds()
     stage.code, stage.tick, stage.began = arrive.code, arrive.tick, now - arrive.now
     room.properties, room.locked = arrive.properties, arrive.locked

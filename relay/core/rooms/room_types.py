@@ -1,4 +1,4 @@
-"""The application's classes of rooms, checked once."""
+"""Validates the application's ``Room`` subclasses, and looks them up by room name."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ CALLED: Final = (
     "created", "admit", "joined", "away", "back", "left", "input", "asked", "step", "view", "closed", "save", "restore",
 )  # fmt: skip
 
-# Names of rooms stand for ``{room}`` in permissions: nothing in them may mean anything there.
+# Room names replace ``{room}`` in permission patterns, so they must not contain special characters.
 _WORD: Final = r"[A-Za-z0-9_-]{1,64}"
 _PATTERN: Final = re.compile(rf"(?:{_WORD}\.){{1,2}}\*")
 _LAST: Final = re.compile(_WORD)
 
 
 class RoomType:
-    """One class. ``input``, ``state``: the types that it has annotated. Raises ``ConfigError``."""
+    """A validated ``Room`` subclass. Raises ``ConfigError`` if the class is invalid.
+
+    Attributes:
+        input: The annotated type of player input.
+        state: The annotated type of the state.
+    """
 
     def __init__(self, made: Any) -> None:
         if not (isinstance(made, type) and issubclass(made, Room)):
@@ -51,7 +56,7 @@ class RoomType:
 
 
 class RoomTypes:
-    """All of a node. Raises ``ConfigError``."""
+    """A node's room classes by pattern. Raises ``ConfigError`` if one is invalid or two share a pattern."""
 
     def __init__(self, classes: Iterable[object]) -> None:
         self.by_pattern: dict[str, RoomType] = {}
@@ -60,24 +65,24 @@ class RoomTypes:
                 raise errors.ConfigError(f"rooms.classes: two classes have the pattern {kind.pattern}")
 
     def of(self, room: str) -> RoomType:
-        """That of a room's name, or of a pattern. Raises ``NotFound``, ``BadName``."""
+        """Return the class for a room name or pattern. Raises ``NotFound`` or ``BadName``."""
         begin, _, last = room.rpartition(".")
         kind = self.by_pattern.get(begin + ".*")
         if kind is None:
-            raise errors.NotFound(f"there are no rooms like {room!r}; there are {', '.join(self.by_pattern)}")
+            raise errors.NotFound(f"no room class matches {room!r}; the patterns are {', '.join(self.by_pattern)}")
         if last != "*" and not _LAST.fullmatch(last):
-            raise errors.BadName("the last segment of a room's name has 1 to 64 letters, digits, _ and -")
+            raise errors.BadName("the last segment of a room's name must have 1 to 64 letters, digits, _ and -")
         return kind
 
 
 def _problem(made: type[Room]) -> str:
     if not _PATTERN.fullmatch(made.pattern):
-        return f"pattern is one or two segments and a last *, such as arena.*, not {made.pattern!r}"
+        return f"pattern must be one or two segments and a final *, such as arena.*, not {made.pattern!r}"
     for name in ("rate", "spectator_rate"):
         if not RATE_MIN <= getattr(made, name) <= RATE_MAX:
-            return f"{name} is from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(made, name)!r}"
+            return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(made, name)!r}"
     if made.seats < 1 or min(made.spectators, made.hold_s, made.empty_s) < 0:
-        return "seats is at least 1; spectators, hold_s and empty_s are not negative"
+        return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
     for name in CALLED:
         if inspect.iscoroutinefunction(getattr(made, name)):
             return f"{name} must not wait: write def, not async def"

@@ -1,7 +1,7 @@
-"""One room while it runs: its clock, its members, and the calls of the application's object.
+"""Runs one game room: its tick loop, its members and the calls into the application's ``Room``.
 
-A step that is late is not made up for: ``now`` tells the room how much time has passed. What the application raises
-costs that one call, and is logged.
+Missed steps are skipped; ``now`` tells the room how much time has passed. An exception in the application's code is
+logged, and fails only that call.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from relay.interfaces import INode
 
 AGAIN_S: Final = 0.01
-"""A picture's second copy follows so much later: in a datagram of its own, and long before the next picture."""
+"""The delay before a snapshot's second copy: enough for a separate datagram, but well before the next snapshot."""
 BAD_INPUT: Final = "$bad_input"
-"""The event that tells a client why its input was not taken."""
+"""The event that tells a client why its input was rejected."""
 
 
 @attrs.frozen
 class RoomEnvironment:
-    """What all stages of a node share. ``word(size)``: so many random bytes, as text."""
+    """The dependencies that all of a node's rooms share. ``word(size)`` returns ``size`` random bytes as text."""
 
     hub: Hub
     node: INode
@@ -50,13 +50,22 @@ class RoomEnvironment:
 
 
 class RoomRunner:
-    """``code``: of a private room. ``sitters``: by session. ``stays``: why it could not move. ``creator``: the user,
-    or else the session, who made it at this node. ``ended()`` is called when it has closed."""
+    """Runs one instance of an application's ``Room``.
+
+    Args:
+        ended: Called when the room has closed.
+
+    Attributes:
+        code: The access code of a private room, or "".
+        sitters: The members, by session ID.
+        stays: The reason why the last migration failed.
+        creator: The user (or, without one, the session) that created the room on this node.
+    """
 
     def __init__(
         self, house: RoomEnvironment, kind: RoomType, realm: str, name: str, ended: Callable[[], object]
     ) -> None:
-        """Raises ``RelayError``."""
+        """Create the application's room object. Raises ``RelayError`` if its constructor fails."""
         self.house = house
         self.kind = kind
         self.realm = realm
@@ -79,7 +88,11 @@ class RoomRunner:
         room.state = vars(room).get("state", {})
 
     def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:
-        """Call the application. Raises its ``RelayError``, or ``InternalError`` for its mistake."""
+        """Call and time a method of the room, or ``function`` under that method's name.
+
+        A ``RelayError`` from ``created``, ``admit`` or ``asked`` propagates. Any other exception is logged and raised
+        as ``InternalError``.
+        """
         operations, label = self.house.operations, f"{self.kind.made.__name__}.{method}"
         began = operations.now()
         try:
@@ -93,16 +106,16 @@ class RoomRunner:
             operations.spent(label, operations.now() - began)
 
     def tell(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> None:
-        """The same, where nobody waits for an answer."""
+        """Call a method of the room like ``call``, but ignore its result and only log its failure."""
         try:
             self.call(method, *given, function=function)
         except errors.InternalError:
-            return  # it is in the log
+            return  # already logged
 
     # --- members ----------------------------------------------------------------------------------------------------
 
     def enter(self, match: messages.MatchRequest) -> Seat:
-        """Give a session a seat. Raises ``RelayError``."""
+        """Seat a session as a new member, or in the seat that its key identifies. Raises ``RelayError``."""
         wish, room, made = match.wish, self.room, self.kind.made
         if match.session in self.sitters:
             raise errors.Conflict(f"this session is in {self.name} already")
@@ -110,9 +123,9 @@ class RoomRunner:
             sitter = self._take_up(match)
         else:
             if self.code and not _same(self.code, wish.code):
-                raise errors.Denied(f"{self.name} is private, and this is not its code")
+                raise errors.Denied(f"{self.name} is private, and the code is missing or wrong")
             if wish.spectator and len(room.watchers) >= made.spectators:
-                raise errors.Full(f"{self.name} has room for {made.spectators} spectators")
+                raise errors.Full(f"{self.name} has reached its limit of {made.spectators} spectators")
             if not wish.spectator and (room.locked or len(room.players) >= made.seats):
                 raise errors.Full(f"{self.name} is {'locked' if room.locked else 'full'}")
             member = Member(self.house.word(6), match.user, wish.spectator, wish.info)
@@ -121,18 +134,18 @@ class RoomRunner:
             if not member.spectator:
                 self.tell("joined", member)
         member = sitter.member
-        self.beat(sitter)  # its gateway counts the seat from now on, not from the first picture
+        self.beat(sitter)  # so that the gateway counts the seat now, not at the first snapshot
         rate = min(made.rate, made.spectator_rate) if member.spectator else made.rate
         return Seat(self.name, member.id, sitter.key, self.code, member.spectator, rate, dict(room.properties))
 
     def seat(self, member: Member, session: str, key: str) -> MemberState:
-        """Enter ``member`` in all tables."""
+        """Add ``member`` to the room's and the runner's tables."""
         (self.room.watchers if member.spectator else self.room.players)[member.id] = member
         sitter = self.sitters[session] = MemberState(member, session, key)
         return sitter
 
     def present(self, sitter: MemberState, there: bool) -> None:
-        """Whether its client is connected."""
+        """Record whether a member is connected, and call ``away`` or ``back`` if that changed for a player."""
         member = sitter.member
         if member.away == there:
             member.away, sitter.since = not there, self.house.hub.clock.seconds()
@@ -140,14 +153,14 @@ class RoomRunner:
                 self.tell("back" if there else "away", member)
 
     def beat(self, sitter: MemberState) -> bool:
-        """Tell its gateway that the room is here, unless it has left; False: no node has its session."""
+        """Send a heartbeat to a member's gateway, unless it has left. Return False if no node has its session."""
         if self.sitters.get(sitter.session) is not sitter:
             return True
         beat = Message(kinds.PUSH, messages.BEAT_AWAY if sitter.member.away else messages.BEAT)
         return self.house.nodes.to_session(self.realm, self.name, sitter.session, beat)
 
     def remove(self, sitter: MemberState, reason: str) -> None:
-        """Its seat is free."""
+        """Free a member's seat, and notify its client and the room."""
         member = sitter.member
         del self.sitters[sitter.session]
         (self.room.watchers if member.spectator else self.room.players).pop(member.id, None)
@@ -156,38 +169,38 @@ class RoomRunner:
             self.tell("left", member, reason)
 
     def send(self, name: str, value: object, to: Member | None) -> None:
-        """As ``Room``."""
+        """Send an event to one member, or to all if ``to`` is None."""
         written = msgspec.Raw(msgspec.json.encode(value))
         for sitter in list(self.sitters.values()):
             if to is None or sitter.member is to:
                 self._say(sitter, rooms.EVENT, name, written)
 
     def kick(self, member: Member) -> None:
-        """As ``Room``."""
+        """Remove a member with the reason "kicked"."""
         for sitter in [each for each in self.sitters.values() if each.member is member]:
             self.remove(sitter, "kicked")
 
     def close(self) -> None:
-        """As ``Room``: with the next step."""
+        """Close the room at its next step."""
         self.closing = True
 
     # --- time -------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Plan the next step, on the beat that began with the room."""
+        """Schedule the next step, keeping a fixed rate from the room's creation."""
         clock, rate = self.house.hub.clock, self.kind.made.rate
         now = clock.seconds() - self.began
         self._due = max(self._due + 1, math.floor(now * rate) + 1)
         self._next = clock.callLater(self._due / rate - now, self.step)
 
     def stop(self) -> None:
-        """Plan none."""
+        """Cancel the scheduled step."""
         if self._next is not None and self._next.active():
             self._next.cancel()
             self._due -= 1
 
     def end(self) -> None:
-        """Close now."""
+        """Close the room immediately."""
         self.stop()
         self.closing = True
         self.tell("closed")
@@ -196,13 +209,13 @@ class RoomRunner:
         self._ended()
 
     def step(self) -> None:
-        """The one that is planned; of a room that closes also before its time."""
+        """Run one step and schedule the next. It may be called early to finish a room that is closing."""
         self.stop()
         self.start()
         made, now = self.kind.made, self.house.hub.clock.seconds()
         for sitter in list(self.sitters.values()):
             if sitter.session not in self.sitters:
-                continue  # kicked meanwhile
+                continue  # kicked by an earlier callback in this loop
             if sitter.member.away and now - sitter.since >= made.hold_s:
                 self.remove(sitter, "expired")
             elif sitter.seq > sitter.taken:
@@ -219,7 +232,7 @@ class RoomRunner:
             self.end()
 
     def _input(self, sitter: MemberState) -> None:
-        """Raises what the application does, also in the input's type."""
+        """Validate a player's latest input and pass it to the room. The application's exceptions propagate."""
         sitter.taken = sitter.seq
         try:
             value = msgspec.convert(sitter.value, self.kind.input)
@@ -229,7 +242,7 @@ class RoomRunner:
             self.room.input(sitter.member, value)
 
     def _show(self, now: float) -> None:
-        """Raises what ``view`` does, after all others have their pictures."""
+        """Send each member a snapshot. If ``view`` raises for one member, serve the others before re-raising."""
         room, made, hub = self.room, self.kind.made, self.house.hub
         watching = self.closing or not self.tick % math.ceil(made.rate / made.spectator_rate)
         pictures = SnapshotEncoder(self.name, self.tick, now, not made.changes)
@@ -245,7 +258,7 @@ class RoomRunner:
                 message = pictures.of(sitter, plain(room.view(member)) if common is None else common)
                 if message is not None and sitter.session in self.sitters:
                     if self.closing:
-                        message.flags = 0  # no other follows
+                        message.flags = 0  # the final snapshot must be sent reliably
                     self.house.nodes.to_session(self.realm, self.name, sitter.session, hub.check_made(message))
                     if made.twice and not member.spectator and _may_lose(hub.sessions.get(sitter.session)):
                         again.append((sitter.session, message))
@@ -257,7 +270,7 @@ class RoomRunner:
         if failure is not None:
             raise failure
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------------
 
     def _take_up(self, match: messages.MatchRequest) -> MemberState:
         for old in self.sitters.values():
@@ -276,7 +289,7 @@ class RoomRunner:
 
 
 def repeat(stage: RoomRunner, pictures: list[tuple[str, Message]]) -> None:
-    """Send pictures once more; a gateway passes them on only where the first may have been lost."""
+    """Send the second copy of each snapshot. Gateways forward it only over unreliable transports."""
     for session, message in pictures:
         if session in stage.sitters:
             copy = msgspec.structs.replace(message, name=messages.AGAIN)
@@ -284,7 +297,7 @@ def repeat(stage: RoomRunner, pictures: list[tuple[str, Message]]) -> None:
 
 
 def _may_lose(session: Session | None) -> bool:
-    """None: it is at another node, which knows."""
+    """Return whether the session's transport may lose messages. For a remote session (None), assume that it may."""
     return session is None or (session.peer is not None and bool(session.peer.apart & kinds.UNRELIABLE))
 
 

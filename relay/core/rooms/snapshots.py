@@ -1,7 +1,7 @@
-"""What each member of a room is sent after a step.
+"""Delta-encodes the state snapshots that a room's members receive after each step.
 
-A picture says what has changed since the newest one that its client has confirmed. So any may be lost, replaced by a
-newer one or overtaken, and nobody has to ask for anything again; who has confirmed none gets the whole state.
+Each snapshot contains the changes since the latest one that the client has acknowledged. Snapshots may therefore be
+lost, replaced or reordered without any retransmission. A client that has acknowledged none receives the full state.
 """
 
 from __future__ import annotations
@@ -21,8 +21,14 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class MemberState:
-    """A member as its stage knows it. ``seq`` and ``value``: its newest input; ``taken``: the last that the room got.
-    ``since``: when it went away."""
+    """The runner's record of one member: its session, its input and the snapshots sent to it.
+
+    Attributes:
+        seq: The sequence number of its latest input, which is in ``value``.
+        taken: The sequence number of the last input passed to the room.
+        since: When it disconnected.
+        base: The tick of the latest snapshot that it acknowledged.
+    """
 
     __slots__ = ("base", "key", "member", "news", "sent", "seq", "session", "since", "taken", "told", "value")
 
@@ -34,28 +40,28 @@ class MemberState:
         self.value: Any = None
         self.seq = self.taken = self.base = 0
         self.sent: dict[int, State] = {}
-        """By tick: the confirmed picture, and those after it."""
+        """The acknowledged snapshot and all later ones, by tick."""
         self.told: tuple[int, State] | None = None
-        """``taken`` and the state of the last picture; ``news``: the tick since which pictures have said just that."""
+        """The ``taken`` value and state of the latest snapshot. ``news`` is the tick at which they last changed."""
         self.news = 0
 
     def confirmed(self, tick: int) -> None:
-        """Its client has the picture of ``tick``."""
+        """Record that the client has received the snapshot for ``tick``."""
         if tick > self.base and tick in self.sent:
             self.base = tick
             self.sent = {each: state for each, state in self.sent.items() if each >= tick}
 
 
 def plain(state: object) -> State:
-    """A copy of ``state`` as JSON has it. Raises ``TypeError``."""
+    """Return a copy of ``state`` made of JSON types. Raises ``TypeError`` if that is not possible."""
     found = msgspec.to_builtins(state, str_keys=True)
     if type(found) is not dict:
-        raise TypeError(f"the state of a room is a dictionary or a struct, not {type(state).__name__}")
+        raise TypeError(f"the state of a room must be a dictionary or a struct, not {type(state).__name__}")
     return found
 
 
 class SnapshotEncoder:
-    """Those of one tick. Members who see the same and have the same share the work."""
+    """Encodes the snapshots of one tick. Members with the same view and baseline share one encoded delta."""
 
     def __init__(self, room: str, tick: int, now: float, whole: bool) -> None:
         self._room = room
@@ -65,7 +71,7 @@ class SnapshotEncoder:
         self._made: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], object]] = {}
 
     def of(self, sitter: MemberState, view: State) -> Message | None:
-        """None: its client has all that there is to know."""
+        """Return the snapshot message for a member, or None if its client is up to date."""
         sent = sitter.sent
         old = sent.get(sitter.base)
         if sitter.told != (sitter.taken, view):
@@ -81,7 +87,7 @@ class SnapshotEncoder:
         if made is None:
             gone: list[tuple[str, ...]] = []
             state = msgspec.Raw(_encode(view if old is None else changes(old, view, gone)))
-            made = self._made[id(old), id(view)] = state, gone, (old, view)  # kept, so that the ids stay theirs
+            made = self._made[id(old), id(view)] = state, gone, (old, view)  # references prevent id() reuse
         sent[self._tick] = view
         base = 0 if old is None else sitter.base
         picture = StateUpdate(

@@ -1,4 +1,7 @@
-"""The way between the parts of rooms, here or to another node. A node is a bit, as in ``IElsewhere``; 0: this one."""
+"""Carries room messages between components, on this node or across nodes.
+
+A node is identified by its bit, as in ``IRemoteNodes``. 0 means this node.
+"""
 
 from __future__ import annotations
 
@@ -32,24 +35,24 @@ _question: Final = msgspec.msgpack.Decoder(Question).decode
 
 
 class RoomComponents(Protocol):
-    """Those of this node."""
+    """The local receiver of room messages."""
 
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
-        """As ``IRooms``."""
+        """Handle a one-way message from ``node`` for a local room or session."""
 
     def answer(self, realm: str, question: Question) -> Coroutine[Any, Any, object]:
-        """Raises ``RelayError``."""
+        """Handle a request and return the response. Raises ``RelayError``."""
 
 
 class RoomTransport:
-    """See the module."""
+    """Sends room notifications and requests to a node, calling the local components directly for this one."""
 
     def __init__(self, hub: Hub, parts: RoomComponents) -> None:
         self._hub = hub
         self._parts = parts
 
     def all(self) -> dict[int, int]:
-        """This one, and those that can be reached and know of rooms, each with its number."""
+        """Return the node number, by bit, of this node and of each reachable node that supports rooms."""
         elsewhere = self._hub.elsewhere
         if elsewhere is None:
             return {HERE: 0}
@@ -57,16 +60,16 @@ class RoomTransport:
         return {HERE: elsewhere.node, **others}
 
     def ranked(self, key: str) -> list[int]:
-        """All, in an order for ``key`` that is the same wherever the same nodes are seen."""
+        """Order the nodes by rendezvous hashing of ``key``. Nodes that see the same cluster get the same order."""
         found = self.all()
         return sorted(found, key=lambda node: blake2b(f"{found[node]} {key}".encode(), digest_size=8).digest())
 
     def to_room(self, node: int, session: Session, room: str, message: Message) -> None:
-        """Tell a room something of ``session``."""
+        """Send a message from ``session`` to a room on ``node``."""
         self.tell(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
 
     def to_session(self, realm: str, room: str, session: str, message: Message) -> bool:
-        """Tell the gateway of ``session`` something of a room; False: no node has it."""
+        """Send a message from a room to the gateway of ``session``. Return False if no node has the session."""
         hub, node = self._hub, HERE
         if session not in hub.sessions:
             node = HERE if hub.elsewhere is None else hub.elsewhere.find(realm, Target(internode.SESSION, session))
@@ -76,17 +79,22 @@ class RoomTransport:
         return True
 
     def tell(self, node: int, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
-        """It is lost with the link."""
+        """Send a one-way message to ``node``. It is lost if the link fails."""
         if node == HERE:
             self._parts.told(HERE, realm, target, message)
         elif self._hub.elsewhere is not None:
             self._hub.elsewhere.tell(realm, target, message, sender, None)
 
     async def ask(self, node: int, realm: str, question: Question, answer: type[T], turns: int = 1) -> T:
-        """Raises what the node does; ``NoReceiver`` when it is lost, ``DeadlineExceeded`` when it is silent for
-        ``turns`` times ``nodes_timeout_s``."""
+        """Send a request to ``node``, and return its response as type ``answer``.
+
+        Raises:
+            NoReceiver: The node is unreachable or was lost.
+            DeadlineExceeded: There was no response within ``turns`` times ``nodes_timeout_s``.
+            RelayError: The node responded with this error.
+        """
         if node == HERE:
-            found: T = await self._parts.answer(realm, question)  # type: ignore[assignment]  # by the question
+            found: T = await self._parts.answer(realm, question)  # type: ignore[assignment]  # depends on the request
             return found
         elsewhere = self._hub.elsewhere
         if elsewhere is None or node not in self.all():
@@ -114,7 +122,7 @@ class RoomTransport:
         return msgspec.msgpack.decode(said.body, type=answer)
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
-        """Another node asks. It is carried out also when nobody waits any more: half of it would be worse."""
+        """Handle a request from another node. It runs to completion even if cancelled, to avoid partial changes."""
         async def work() -> None:
             try:
                 found = await self._parts.answer(realm, _question(message.body))
@@ -124,7 +132,7 @@ class RoomTransport:
                 reply(Message(kinds.REPLY, "", msgspec.msgpack.encode(found), kinds.MSGPACK))
 
         def failed(failure: Failure) -> None:
-            log.failure("a question of another node about a room", failure)
+            log.failure("handling a room request from another node failed", failure)
             reply(error_message(errors.InternalError(), 0))
 
         Deferred.fromCoroutine(work()).addErrback(failed)

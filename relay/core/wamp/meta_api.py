@@ -1,8 +1,8 @@
-"""WAMP's questions about a realm: ``wamp.session.…``, ``wamp.registration.…``, ``wamp.subscription.…``.
+"""The WAMP meta procedures: ``wamp.session.*``, ``wamp.registration.*`` and ``wamp.subscription.*``.
 
-Clients of all protocols are in the answers, as far as they are on this node. Who may call such a procedure may ask;
-sessions are ended, or lose what they have, only by who has a permission for names that begin with ``wamp.``, as ``**``
-is everybody's.
+Results cover this node's clients of all protocols. Queries need the ordinary ``call`` permission. Killing sessions and
+removing callees or subscribers needs a permission pattern that starts with ``wamp.``, because ``**`` is commonly
+granted to every client.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ KINDS: Final = (EXACT, PREFIX, WILDCARD)
 
 
 class _Unknown(errors.ApplicationError):
-    """An error with a URI of WAMP's."""
+    """An error that is reported with a standard WAMP error URI."""
 
     def __init__(self, uri: str) -> None:
         super().__init__(uri, data={"error": ERROR + uri, "args": [uri.replace("_", " ")]})
 
 
 def door(session: Session, name: str) -> None:
-    """Raises ``Denied`` when ``session`` may not call ``name``."""
+    """Raise ``Denied`` unless ``session`` may call the meta procedure ``name``."""
     wanted = name[1:]
     permissions = session.identity.permissions
     if name.startswith(KILL) or name in REMOVE:
@@ -66,13 +66,13 @@ def door(session: Session, name: str) -> None:
 
 @implementer(ILocalProvider)
 class MetaProcedure:
-    """One procedure. ``answer`` gets the caller, and the args."""
+    """Serves one meta procedure by calling ``answer`` with the caller's session and the WAMP arguments."""
 
     def __init__(self, answer: Callable[..., Answer]) -> None:
         self._answer = answer
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """As ``ILocalProvider``."""
+        """Decode the WAMP arguments, run the procedure, and reply with its result as JSON."""
         try:
             args, kwargs = payload.unpack(message)
             values, named = msgspec.json.decode(args or b"[]"), msgspec.json.decode(kwargs or b"{}")
@@ -85,12 +85,12 @@ class MetaProcedure:
             answer.fail(errors.BadBody(f"{uri_of(message.name[1:])}: {error}"))
 
     def push(self, session: Session, message: Message) -> None:
-        """Nobody hears the answer."""
+        """Reject the push, because meta procedures only handle calls."""
         raise errors.Unsupported("this procedure answers calls only; it cannot be pushed to")
 
 
 def add_procedures(hub: Hub, router: Router) -> None:
-    """All of them, behind their door, and what they can be told of."""
+    """Register the meta procedures, their access check and the meta event topics."""
     hub.doors[OWN] = door
     asked: dict[str, Callable[..., Answer]] = {
         "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
@@ -141,7 +141,7 @@ def _about_things(
     def match(caller: Session, uri: str) -> Answer:
         name = names.to_name(uri)
         found = [each for each in all_of(caller.realm).values() if entry(each.uri, each.match).takes(name)]
-        # Exact before the longest prefix, that before wildcards.
+        # Exact matches come first, then prefixes (longest first), then wildcards.
         found.sort(key=lambda each: (KINDS.index(each.match), -len(each.uri)))
         ids = [each.id for each in found]
         return (ids or None) if kind == "subscription" else next(iter(ids), None)
@@ -165,7 +165,7 @@ def _about_things(
 
 
 def session_of(realm: Realm, id_: int) -> Session:
-    """The one with this id. Raises for an unknown one."""
+    """Return the session with this WAMP ID, or raise ``no_such_session``."""
     found = next((each for each in realm.sessions if number(each.id) == id_), None)
     if found is None:
         raise _Unknown("no_such_session")
@@ -173,7 +173,7 @@ def session_of(realm: Realm, id_: int) -> Session:
 
 
 def kill(caller: Session, sessions: Iterable[Session], text: str) -> int:
-    """End them, but never the caller; how many."""
+    """Close ``sessions``, except the caller's, and return how many were closed."""
     others = [each for each in sessions if each is not caller]
     for each in others:
         each.close(kinds.KICKED, text)

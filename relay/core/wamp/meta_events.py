@@ -1,9 +1,9 @@
-"""What WAMP clients are told of a realm, when they subscribe to it: ``wamp.session.on_join`` and so on.
+"""Publishes WAMP meta events, such as ``wamp.session.on_join``.
 
-    Hub.watch ─▶ events wait for the end of the turn ─▶ who subscribes gets them, in order
+    Hub.watch ─▶ events are buffered until the next reactor iteration ─▶ delivered to subscribers in order
 
-So an event comes behind the answer to the request that it is about. Clients of all protocols are in it, as far as they
-are on this node; what nobody subscribes to costs nothing.
+Buffering makes each event follow the reply to the request that caused it. The events cover this node's clients of all
+protocols. They cost nothing while there are no subscribers.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ WORDS: Final = {
     (SUBSCRIPTION, True): ("on_create", "on_subscribe"), (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
     (REGISTRATION, True): ("on_create", "on_register"), (REGISTRATION, False): ("on_delete", "on_unregister"),
 }  # fmt: skip
-"""For the first and the last, and for each."""
+"""The event names for (kind, added): one for the first or last session, and one for every session."""
 TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in WORDS.items() for word in words))
 
 
 class MetaEventPublisher:
-    """Who wants to hear of what."""
+    """Tracks the subscribers of the meta topics, and sends them events."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
@@ -48,7 +48,7 @@ class MetaEventPublisher:
             hub.topics[topic] = partial(self._subscribe, topic)
 
     def _subscribe(self, topic: str, session: Session, wanted: bool) -> None:
-        """Raises ``Denied``."""
+        """Subscribe a session to a meta topic, or unsubscribe it. Raises ``Denied``."""
         if not session.identity.permissions.allows("subscribe", topic[1:]):
             raise errors.Denied(f"no permission `subscribe` for {topic[1:]}")
         if wanted:
@@ -58,11 +58,11 @@ class MetaEventPublisher:
         self._look()
 
     def _look(self) -> None:
-        """Be told while somebody wants to hear."""
+        """Observe the hub only while there are subscribers."""
         self._hub.watch = self if any(self._subscribers.values()) else None
 
     def session(self, session: Session, begins: bool) -> None:
-        """As ``IWatch``."""
+        """Emit ``on_join`` or ``on_leave`` for a session that starts or ends."""
         if begins:
             self._tell(ON_JOIN, session, [session_details(session)])
             return
@@ -72,7 +72,7 @@ class MetaEventPublisher:
         self._look()
 
     def interest(self, session: Session, what: Channel | Procedure, prefix: str, begins: bool) -> None:
-        """As ``IWatch``."""
+        """Emit the events for a subscription or registration that is added or removed."""
         kind = SUBSCRIPTION if isinstance(what, Channel) else REGISTRATION
         thing = thing_of(what, prefix)
         id_ = number(session.id)
@@ -91,7 +91,7 @@ class MetaEventPublisher:
             self._waiting.append((topic, session, args))
 
     def _send(self) -> None:
-        """All that was told in this turn. Who joins or leaves does not hear so itself."""
+        """Deliver the buffered events. A session does not receive its own join or leave event."""
         waiting, self._waiting = self._waiting, []
         for topic, session, args in waiting:
             body, codec = payload.pack(msgspec.json.encode(args), b"")
@@ -101,7 +101,7 @@ class MetaEventPublisher:
 
 
 def _others(session: Session, what: Channel | Procedure, prefix: str) -> bool:
-    """Whether anybody but ``session`` has it."""
+    """Return whether any other session shares this subscription or registration."""
     if isinstance(what, Procedure):
         return any(each.session is not session for each in what.providers)
     return any(member is not session and prefix in its.prefixes for member, its in what.members.items())

@@ -1,4 +1,4 @@
-"""Sessions, subscriptions and registrations of a realm, as WAMP's clients see them."""
+"""Converts sessions, subscriptions and registrations to the form that the WAMP meta API reports."""
 
 from __future__ import annotations
 
@@ -19,15 +19,21 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 INVOKE: Final = {policy: word for word, policy in POLICIES.items()}
-"""WAMP's words for the policies that it has."""
+"""Maps relay's provider policies to WAMP's invocation policies."""
 
 Answer = Any
-"""Whatever JSON can carry."""
+"""Any JSON-compatible value."""
 
 
 class MetaObject(msgspec.Struct):
-    """A subscription or a registration: ``what`` the core has, for names that begin with ``prefix``. Who has it is
-    looked up when somebody asks, as there may be many."""
+    """A WAMP subscription or registration.
+
+    Its sessions are looked up on demand, because there may be many.
+
+    Attributes:
+        what: The underlying channel or procedure.
+        prefix: The name prefix for a WAMP prefix match, or "".
+    """
 
     id: int
     match: str
@@ -37,26 +43,26 @@ class MetaObject(msgspec.Struct):
 
     @property
     def sessions(self) -> list[Session]:
-        """Whose it is."""
+        """The subscribers or callees."""
         if isinstance(self.what, Procedure):
             return [each.session for each in self.what.providers]
         return [session for session, each in self.what.members.items() if self.prefix in each.prefixes]
 
 
 def thing_of(what: Channel | Procedure, prefix: str = "") -> MetaObject:
-    """As clients name it; ``prefix``: how the names begin that it is about."""
+    """Return the WAMP subscription or registration for a channel or procedure, with an optional name ``prefix``."""
     match, uri = uri_and_match(what.name, prefix)
     return MetaObject(number(f"{match} {uri}"), match, uri, what, prefix)
 
 
 def registrations(realm: Realm) -> dict[int, MetaObject]:
-    """All procedures with their callees, by id."""
+    """Return a realm's registrations by ID."""
     found = (thing_of(each, each.prefix) for each in realm.procedures.values())
     return {each.id: each for each in found}
 
 
 def subscriptions(realm: Realm) -> dict[int, MetaObject]:
-    """All topics with their subscribers, by id."""
+    """Return a realm's subscriptions by ID."""
     found = {}
     for channel in realm.channels.values():
         members = channel.members.values() if channel.pattern else ()
@@ -67,7 +73,7 @@ def subscriptions(realm: Realm) -> dict[int, MetaObject]:
 
 
 def about(thing: MetaObject) -> Answer:
-    """What clients may know of it."""
+    """Return the details of a subscription or registration, as its ``get`` meta procedure reports them."""
     what, more = thing.what, {}
     if isinstance(what, Procedure):
         since_ms = min((each.since_ms for each in what.providers), default=0)
@@ -78,7 +84,7 @@ def about(thing: MetaObject) -> Answer:
 
 
 def session_details(session: Session) -> Answer:
-    """What others may know of a session."""
+    """Return the details of a session, as ``wamp.session.get`` reports them."""
     return {
         "session": number(session.id), "authid": session.user, "authrole": session.identity.known_as,
         "authmethod": session.identity.method, "authprovider": "relay", "authextra": session.identity.extra or {},
@@ -87,13 +93,13 @@ def session_details(session: Session) -> Answer:
 
 
 def sessions_of(realm: Realm, roles: Iterable[str] | None = None) -> list[Session]:
-    """Those of the realm with one of these roles; None: all."""
+    """Return a realm's sessions, optionally only those with one of ``roles``."""
     wanted = None if roles is None else set(roles)
     return [each for each in realm.sessions if wanted is None or each.identity.known_as in wanted]
 
 
 def uri_and_match(name: str, prefix: str) -> tuple[str, str]:
-    """How WAMP says a name or pattern of relay's."""
+    """Convert a relay name or pattern to a WAMP (match policy, URI) pair."""
     if prefix:
         return PREFIX, uri_of(prefix)
     if name == "**" or name.endswith(".**"):

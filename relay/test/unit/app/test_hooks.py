@@ -376,7 +376,7 @@ class SlowTests(HooksTestCase):
         self.clock.advance(0.05)
         self.assertEqual(self.texts("slow"), [])
         self.clock.advance(0.05)
-        self.assertEqual(len(self.texts("slow: mod.before_message is still under way after 100 ms")), 1)
+        self.assertEqual(len(self.texts("slow: mod.before_message is still running after 100 ms")), 1)
         self.clock.advance(10)
         self.assertEqual(len(self.texts("slow")), 1)
         gate.callback(None)
