@@ -1,4 +1,4 @@
-"""``HOST:PORT``, as people write it."""
+"""Parses and formats ``HOST:PORT`` addresses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ PORT_MAX: Final = 65_535
 
 
 def host_and_port(text: str) -> tuple[str, int]:
-    """Of ``relay.example:7400``, ``[::1]:7400``. Raises ``ValueError`` with what was expected."""
+    """Split ``relay.example:7400`` or ``[::1]:7400`` into host and port. Raises ``ValueError`` if it is invalid."""
     host, _, port = text.strip().rpartition(":")
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
         raise ValueError(f"write an IPv6 address in brackets, such as [2001:db8::5]:7400, got {text!r}")
@@ -20,16 +20,16 @@ def host_and_port(text: str) -> tuple[str, int]:
 
 
 def multicast_group(text: str) -> tuple[str, int]:
-    """Address and port of an IPv4 group. Raises ``ValueError`` with what was expected."""
+    """Parse the address and port of an IPv4 multicast group. Raises ``ValueError`` if it is invalid."""
     host, port = host_and_port(text)
     try:
         if IPv4Address(host).is_multicast:
             return host, port
     except ValueError:
-        pass  # told below
+        pass  # reported below
     raise ValueError(f"expected an IPv4 multicast address and a port, such as 239.255.74.0:7400, got {text!r}")
 
 
 def written(host: str, port: int) -> str:
-    """The opposite."""
+    """Format a host and port as ``HOST:PORT``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,4 +1,4 @@
-"""The configuration of the HTTP API: who may ask the node things without being a client."""
+"""Settings for the HTTP API: API keys, roles and limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Role = Literal["read", "publish", "operate", "admin"]
 
 
 class ApiKey(Section, frozen=True, kw_only=True):
-    """A key for programs. `relay key api` makes one, and prints this section."""
+    """An API key. `relay key api` creates one and prints this section."""
 
     name: Annotated[Name, Meta(description="name of the key's owner, for the log")]
     hash: Annotated[
@@ -25,8 +25,8 @@ class ApiKey(Section, frozen=True, kw_only=True):
     role: Annotated[
         Role,
         Meta(
-            description="`read`: see everything but secrets; `publish`: only publish, push and call; `operate`: both, "
-            "and manage sessions, channels and queues; `admin`: everything"
+            description="`read`: view everything except secrets; `publish`: only publish, push and call; `operate`: "
+            "both, and manage sessions, channels and queues; `admin`: everything"
         ),
     ] = "publish"
     realm: Annotated[
@@ -38,41 +38,46 @@ class ApiKey(Section, frozen=True, kw_only=True):
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):
-    """A client certificate that opens the API on a listener with `tls.client_ca`."""
+    """A client certificate that grants access to the API on a listener with `tls.client_ca`."""
 
     name: Annotated[Name, Meta(description="common name of the certificate")]
-    role: Annotated[Role, Meta(description="as of a key")] = "publish"
-    realm: Annotated[str, Meta(description="as of a key")] = "default"
-    names: Annotated[tuple[Name, ...], Meta(description="as of a key")] = ("**",)
+    role: Annotated[Role, Meta(description="role that the certificate grants; see `api.keys`")] = "publish"
+    realm: Annotated[str, Meta(description="realm that the certificate may use; see `api.keys`")] = "default"
+    names: Annotated[
+        tuple[Name, ...], Meta(description="names that the certificate may send messages to; see `api.keys`")
+    ] = ("**",)
 
 
 class Api(Section, frozen=True, kw_only=True):
     """The HTTP API at `/api/v1` (docs/http-api.md), on listeners with `http`."""
 
     keys: Annotated[tuple[ApiKey, ...], Meta(description="keys that may use the API")] = ()
-    certificates: Annotated[tuple[ApiCertificate, ...], Meta(description="client certificates that may use it")] = ()
+    certificates: Annotated[
+        tuple[ApiCertificate, ...], Meta(description="client certificates that may use the API")
+    ] = ()
     this_machine: Annotated[
         Literal["auto", "nobody", "read", "publish", "operate", "admin"],
         Meta(
-            description="role of programs on this machine without a key; `auto`: `publish` if the node runs without a "
-            "configuration file, else `nobody`"
+            description="role of local programs that have no key; `auto`: `publish` if the node runs without a "
+            "configuration file, otherwise `nobody`"
         ),
     ] = "auto"
     login_s: Annotated[
-        PositiveSeconds, Meta(description="lifetime of the temporary keys that `POST /api/v1/login` gives")
+        PositiveSeconds, Meta(description="lifetime of the temporary keys issued by `POST /api/v1/login`")
     ] = 43_200.0
     logins_max: Annotated[
-        Positive, Meta(description="temporary keys at once; a new one beyond this ends the oldest")
+        Positive, Meta(description="maximum number of temporary keys; beyond it, the oldest is revoked")
     ] = 1000
-    request_bytes_max: Annotated[Positive, Meta(description="largest body of a request")] = 2_097_152
+    request_bytes_max: Annotated[Positive, Meta(description="largest request body")] = 2_097_152
     refusals_max: Annotated[
-        Positive, Meta(description="refusals that the node remembers for the console, those alike counted as one")
+        Positive, Meta(description="recent rejections kept for the console; similar ones count as one")
     ] = 200
     nodes_timeout_s: Annotated[
-        PositiveSeconds, Meta(description="longest wait for the other nodes of a cluster; then an answer names them")
+        PositiveSeconds,
+        Meta(description="time limit for responses from other nodes; the result lists those that did not respond"),
     ] = 3.0
-    log_lines_max: Annotated[Positive, Meta(description="log entries that the node remembers for the console")] = 1000
-    traces_max: Annotated[Positive, Meta(description="live traces at once")] = 10
+    log_lines_max: Annotated[Positive, Meta(description="recent log entries kept for the console")] = 1000
+    traces_max: Annotated[Positive, Meta(description="concurrent live traces")] = 10
     traced_per_s_max: Annotated[
-        Positive, Meta(description="messages that live traces show per second; others are counted")
+        Positive, Meta(description="messages per second shown in live traces; the rest are only counted")
     ] = 200

@@ -1,4 +1,4 @@
-"""The configuration of who may come in: the authenticators, and what their sessions may do."""
+"""Settings for authentication and permissions: the ``auth`` section."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ DuplicateDevice = Literal["replace", "refuse"]
 
 
 class Permit(Section, frozen=True, kw_only=True):
-    """The names that each action is allowed for, as patterns; everything else is denied.
+    """Permissions: the name patterns for which each action is allowed. Everything else is denied.
 
-    In a pattern `*` stands for one segment and a last `**` for all that follow; `{user}` is the session's own user,
-    `{room}` a room that it is in.
+    In a pattern, `*` matches one segment and a final `**` matches all remaining segments. `{user}` stands for the
+    session's user, and `{room}` for any room that it is in.
     """
 
     publish: Annotated[tuple[Name, ...], Meta(description="channels to publish to")] = ()
@@ -55,7 +55,7 @@ EVERYTHING = Permit(
 
 
 class Anonymous(Section, frozen=True, kw_only=True):
-    """Sessions without proof of identity."""
+    """Settings for sessions without credentials."""
 
     enabled: Annotated[
         bool,
@@ -71,49 +71,56 @@ class Anonymous(Section, frozen=True, kw_only=True):
 
 
 class StaticUser(Section, frozen=True, kw_only=True):
-    """A user of the configuration. `relay config password` makes the hash."""
+    """A user who logs in with a password. `relay config password` creates the hash."""
 
-    name: Annotated[Name, Meta(description="the user")]
+    name: Annotated[Name, Meta(description="user name")]
     password_scrypt: Annotated[Secret, Meta(description="hash of the password: `scrypt$N$r$p$salt$hash`")]
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
     permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
-    subscriptions: Annotated[tuple[Name, ...], Meta(description="channels that every session of the user joins")] = ()
+    subscriptions: Annotated[
+        tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
+    ] = ()
 
 
 class KeyUser(Section, frozen=True, kw_only=True):
-    """A user who logs in with a key in the secure channel. `relay key make` makes one."""
+    """A user who logs in with a public key over the secure channel. `relay key make` creates a key."""
 
-    name: Annotated[Name, Meta(description="the user")]
+    name: Annotated[Name, Meta(description="user name")]
     key: Annotated[
         str, Meta(pattern="^[A-Za-z0-9+/]{43}=$", description="the user's public key: 32 bytes of Ed25519 in base64")
     ]
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
     permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
-    subscriptions: Annotated[tuple[Name, ...], Meta(description="channels that every session of the user joins")] = ()
+    subscriptions: Annotated[
+        tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
+    ] = ()
 
 
 class WampUser(Section, frozen=True, kw_only=True):
-    """A WAMP client who signs a challenge, by `wampcra`, `scram` or `cryptosign`: docs/wamp.md."""
+    """A WAMP user who logs in with `wampcra`, `scram` or `cryptosign`. See docs/wamp.md."""
 
-    name: Annotated[Name, Meta(description="the user, WAMP's authid")]
+    name: Annotated[Name, Meta(description="user name (WAMP's authid)")]
     secret: Annotated[
         Secret | None,
-        Meta(description="for `wampcra`: the shared secret, or what `relay config wamp-password` makes of a password"),
+        Meta(description="for `wampcra`: the shared secret, or the output of `relay config wamp-password`"),
     ] = None
-    scram: Annotated[
-        Secret | None, Meta(description="for `scram`: what `relay config wamp-password` makes of a password")
-    ] = None
+    scram: Annotated[Secret | None, Meta(description="for `scram`: the output of `relay config wamp-password`")] = None
     public_keys: Annotated[
         tuple[Annotated[str, Meta(pattern="^[0-9a-fA-F]{64}$")], ...],
-        Meta(description="for `cryptosign`: keys of Ed25519, 64 hex digits each"),
+        Meta(description="for `cryptosign`: Ed25519 public keys, 64 hex digits each"),
     ] = ()
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
     permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
-    subscriptions: Annotated[tuple[Name, ...], Meta(description="channels that every session of the user joins")] = ()
+    subscriptions: Annotated[
+        tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
+    ] = ()
 
 
 class Jwt(Section, frozen=True, kw_only=True):
-    """JSON Web Tokens of one issuer. Give exactly one of `secret`, `public_key_file` and `jwks_url`."""
+    """Authentication with JSON Web Tokens from one issuer.
+
+    Set exactly one of `secret`, `public_key_file` and `jwks_url`.
+    """
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "jwt"
     algorithms: Annotated[
@@ -150,8 +157,8 @@ class Jwt(Section, frozen=True, kw_only=True):
     role_claim: Annotated[
         str,
         Meta(
-            description="claim with a role of the HTTP API (`read`, `publish`, `operate`, `admin`), which such tokens "
-            "open; empty: tokens do not"
+            description="claim that grants a role in the HTTP API (`read`, `publish`, `operate`, `admin`); empty: "
+            "tokens give no access to the API"
         ),
     ] = ""
     permissions: Annotated[Permit, Meta(description="permissions for tokens that name none")] = EVERYTHING
@@ -159,70 +166,74 @@ class Jwt(Section, frozen=True, kw_only=True):
 
 
 class CallOut(Section, frozen=True, kw_only=True):
-    """A URL that decides who may log in.
+    """An auth webhook: a URL that decides who may log in.
 
-    It gets the hello as JSON by POST and answers 200 with
-    `{user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}`, or 401 or 403 to refuse.
+    relay posts the client's hello to it as JSON. It responds with 401 or 403 to reject the client, or with 200 and
+    `{user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}` to accept it.
     """
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "http"
     url: Annotated[Text, Meta(description="`http://` or `https://` URL")]
     secret: Annotated[Secret | None, Meta(description="bearer token that relay sends with each request")] = None
-    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for the answer")] = 5.0
-    pending_max: Annotated[Positive, Meta(description="requests at once")] = 256
-    response_bytes_max: Annotated[Positive, Meta(description="largest answer")] = 65_536
-    permissions: Annotated[Permit, Meta(description="permissions for answers that name none")] = EVERYTHING
+    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for the response")] = 5.0
+    pending_max: Annotated[Positive, Meta(description="concurrent requests")] = 256
+    response_bytes_max: Annotated[Positive, Meta(description="largest response")] = 65_536
+    permissions: Annotated[Permit, Meta(description="permissions to use if the response has none")] = EVERYTHING
 
 
 class JanusTokens(Section, frozen=True, kw_only=True):
-    """The tokens that clients of Janus bring: docs/fabrica.md."""
+    """Authentication with the tokens of Janus clients. See docs/fabrica.md."""
 
-    key: Annotated[Secret, Meta(description="the key of AES that seals them, Janus' `account_aes_key`")]
-    permissions: Annotated[Permit, Meta(description="permissions of their sessions")] = EVERYTHING
-    subscriptions: Annotated[tuple[Text, ...], Meta(description="channels that their sessions are members of")] = ()
+    key: Annotated[Secret, Meta(description="AES key that encrypts the tokens (Janus' `account_aes_key`)")]
+    permissions: Annotated[Permit, Meta(description="permissions of sessions with these tokens")] = EVERYTHING
+    subscriptions: Annotated[
+        tuple[Text, ...], Meta(description="channels to which these sessions are subscribed automatically")
+    ] = ()
 
 
 class Role(Section, frozen=True, kw_only=True):
-    """What the sessions may do to which a procedure gives this role."""
+    """The permissions of a role that the authenticator procedure can assign."""
 
-    name: Annotated[Name, Meta(description="the role, WAMP's authrole")]
-    permissions: Annotated[Permit, Meta(description="permissions of such sessions")] = EVERYTHING
+    name: Annotated[Name, Meta(description="role name (WAMP's authrole)")]
+    permissions: Annotated[Permit, Meta(description="permissions of sessions with this role")] = EVERYTHING
 
 
 class Procedures(Section, frozen=True, kw_only=True):
-    """Procedures of clients that decide about others, as they are written for Crossbar.io: docs/wamp.md."""
+    """Crossbar.io-style dynamic authentication and authorization by WAMP procedures. See docs/wamp.md."""
 
     authenticator: Annotated[
         str,
         Meta(
-            description="procedure that is asked about each login that nobody else knows: "
-            "`(realm, authid, details)` → a role, or `{role, authid, realm, extra, secret, ticket, authorized_keys}`"
+            description="procedure called for each login that no other authenticator recognizes: `(realm, authid, "
+            "details)` → a role, or `{role, authid, realm, extra, secret, ticket, authorized_keys}`"
         ),
     ] = ""
     authorizer: Annotated[
         str,
         Meta(
-            description="procedure that is asked about what sessions do: `(session, uri, action, options)` → true, "
-            "false or `{allow, disclose, cache}`"
+            description="procedure called to authorize each action: `(session, uri, action, options)` → true, false "
+            "or `{allow, disclose, cache}`"
         ),
     ] = ""
     authorized_roles: Annotated[
         tuple[Name, ...],
         Meta(
-            description="roles whose sessions the authorizer is asked about: `anonymous`, `user`, or one that the "
-            "authenticator gives"
+            description="roles whose actions the authorizer checks: `anonymous`, `user`, or a role that the "
+            "authenticator assigns"
         ),
     ] = ("anonymous",)
-    realm: Annotated[Name, Meta(description="realm in which both are registered")] = "default"
+    realm: Annotated[Name, Meta(description="realm in which both procedures are registered")] = "default"
     roles: Annotated[
-        tuple[Role, ...], Meta(description="the roles that there are; empty: any, with every permission")
+        tuple[Role, ...], Meta(description="valid roles; empty: any role is accepted and has all permissions")
     ] = ()
-    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for an answer")] = 5.0
-    cached_max: Annotated[Positive, Meta(description="answers with `cache` that are kept for each session")] = 1000
+    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a reply")] = 5.0
+    cached_max: Annotated[
+        Positive, Meta(description="authorizer results with `cache` that are kept for each session")
+    ] = 1000
 
 
 class Auth(Section, frozen=True, kw_only=True):
-    """Who may log in, and how."""
+    """Authentication methods and their limits."""
 
     order: Annotated[
         tuple[Text, ...],
@@ -234,12 +245,16 @@ class Auth(Section, frozen=True, kw_only=True):
     ] = ("key", "static", "jwt", "http", "procedure", "anonymous-if-alone")
     keys: Annotated[tuple[KeyUser, ...], Meta(description="users who log in with their key in the secure channel")] = ()
     static: Annotated[tuple[StaticUser, ...], Meta(description="users with passwords")] = ()
-    wamp: Annotated[tuple[WampUser, ...], Meta(description="WAMP clients who sign a challenge, whatever `order`")] = ()
-    janus: Annotated[JanusTokens | None, Meta(description="tokens of clients of Janus, whatever `order`")] = None
-    jwt: Annotated[tuple[Jwt, ...], Meta(description="issuers of tokens")] = ()
-    http: Annotated[tuple[CallOut, ...], Meta(description="URLs that decide about logins")] = ()
+    wamp: Annotated[
+        tuple[WampUser, ...], Meta(description="WAMP users who log in by challenge-response, regardless of `order`")
+    ] = ()
+    janus: Annotated[
+        JanusTokens | None, Meta(description="tokens of Janus clients, accepted regardless of `order`")
+    ] = None
+    jwt: Annotated[tuple[Jwt, ...], Meta(description="JWT issuers")] = ()
+    http: Annotated[tuple[CallOut, ...], Meta(description="auth webhooks: URLs that decide who may log in")] = ()
     procedures: Annotated[
-        Procedures | None, Meta(description="procedures of WAMP clients that decide about logins and permissions")
+        Procedures | None, Meta(description="WAMP procedures that authenticate and authorize clients")
     ] = None
     anonymous: Anonymous = Anonymous()
     allow_anonymous: Annotated[
@@ -256,8 +271,8 @@ class Auth(Section, frozen=True, kw_only=True):
             "`refuse` the second"
         ),
     ] = "replace"
-    scrypt_threads_max: Annotated[Positive, Meta(description="passwords checked at once, each in its own thread")] = 2
-    pending_max: Annotated[Positive, Meta(description="logins that wait for an answer, at once")] = 4096
+    scrypt_threads_max: Annotated[Positive, Meta(description="concurrent password checks, each in its own thread")] = 2
+    pending_max: Annotated[Positive, Meta(description="logins that may be waiting for an authenticator")] = 4096
     revocations_max: Annotated[Positive, Meta(description="revoked tokens and users that the node remembers")] = 100_000
     expiry_warning_s: Annotated[
         Seconds, Meta(description="how long before its token expires a client is asked for a new one")

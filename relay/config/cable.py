@@ -1,4 +1,4 @@
-"""The section ``cable`` of a listener."""
+"""Settings for the Cable protocol: a listener's ``cable`` section."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ To = Literal["user", "channel", "all", "procedure", "none"]
 
 
 class CableKind(Section, frozen=True, kw_only=True):
-    """Where Cable's messages of one kind go."""
+    """The routing rule for one kind of Cable message."""
 
-    kind: Annotated[int, Meta(ge=0, le=255, description="its number")]
+    kind: Annotated[int, Meta(ge=0, le=255, description="number of the message kind")]
     to: Annotated[
         To,
         Meta(
-            description="the user or the channel that the message names, all sessions, the procedure `cable.KIND`, or "
-            "nowhere"
+            description="destination: the user or channel that the message names, all sessions, the procedure "
+            "`cable.KIND`, or none"
         ),
     ]
 
 
 class Cable(Section, frozen=True, kw_only=True):
-    """Clients and back ends of Cable: docs/cable.md."""
+    """Options for Cable clients and back ends. See docs/cable.md."""
 
     kinds: Annotated[
         tuple[CableKind, ...],
         Meta(
-            description="the kinds that there are; empty: a message goes to the user or the channel that it names, "
-            "else to the procedure `cable.KIND`"
+            description="routing rules by message kind; empty: a message goes to the user or channel that it names, "
+            "or else to the procedure `cable.KIND`"
         ),
     ] = ()
     passwords: Annotated[
-        bool, Meta(description="false: the password of CONNECT is not looked at, and all clients are anonymous")
+        bool, Meta(description="false: ignore the password in CONNECT and treat all clients as anonymous")
     ] = True

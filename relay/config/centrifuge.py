@@ -1,4 +1,4 @@
-"""The section ``centrifuge`` of a listener."""
+"""Settings for the Centrifuge protocol: a listener's ``centrifuge`` section."""
 
 from __future__ import annotations
 
@@ -10,31 +10,28 @@ from relay.config.types import Name, Positive, Section
 
 
 class Centrifuge(Section, frozen=True, kw_only=True):
-    """Clients of Centrifuge: docs/centrifuge.md."""
+    """Options for Centrifuge clients. See docs/centrifuge.md."""
 
     commands_max: Annotated[Positive, Meta(description="commands that a client may send in one frame")] = 4000
-    history_max: Annotated[Positive, Meta(description="publications in the answer to `history`")] = 300
+    history_max: Annotated[Positive, Meta(description="publications in a `history` response")] = 300
     filter_nodes_max: Annotated[
-        Positive, Meta(description="comparisons and their joints in a filter on tags that a client subscribes with")
+        Positive, Meta(description="comparisons and logical operators in a subscription's tag filter")
     ] = 100
     delta: Annotated[
         tuple[Name, ...],
-        Meta(
-            description="channels and patterns, in relay's names, whose clients may ask for deltas: only what has "
-            "changed since the publication before"
-        ),
+        Meta(description="channels and patterns (in relay's syntax) on which clients may request delta compression"),
     ] = ()
     user_channels: Annotated[
         bool,
         Meta(
-            description="channels whose names end with `#ann` or `#ann,bob` are for these users only; checked for "
-            "clients of Centrifuge, not for others"
+            description="restrict channels whose names end with `#ann` or `#ann,bob` to those users; enforced for "
+            "Centrifuge clients only"
         ),
     ] = False
     held_bytes_max: Annotated[
         Positive,
         Meta(
-            description="bytes that a client may have missed in the server's subscriptions before it is connected; "
-            "with more, it hears of the other subscriptions a little later"
+            description="bytes of missed server-side subscription messages buffered while a client connects; beyond "
+            "it, the remaining subscriptions are announced slightly later"
         ),
     ] = 1_048_576

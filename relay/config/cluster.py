@@ -16,25 +16,25 @@ _LIMITS = Limits()
 
 
 class ClusterKeys(Section, frozen=True, kw_only=True):
-    """Keys, leases, elections and client sessions of the cluster; `docs/cluster-kv.md`.
+    """Limits for the cluster's key-value store, leases, elections and client sessions. See `docs/cluster-kv.md`.
 
-    All but the last five apply to the whole cluster, with the values of the node that leads.
+    The last five settings apply to each node. For the others, the leader's values apply to the whole cluster.
     """
 
-    keys_max: Annotated[Positive, Meta(description="keys")] = _LIMITS.keys_max
-    bytes_max: Annotated[Positive, Meta(description="keys and values together")] = _LIMITS.bytes_max
+    keys_max: Annotated[Positive, Meta(description="number of keys")] = _LIMITS.keys_max
+    bytes_max: Annotated[Positive, Meta(description="total size of keys and values")] = _LIMITS.bytes_max
     key_bytes_max: Annotated[int, Meta(ge=1, le=4096, description="longest key")] = _LIMITS.key_bytes_max
     value_bytes_max: Annotated[int, Meta(ge=1, le=262_144, description="largest value")] = _LIMITS.value_bytes_max
-    txn_operations_max: Annotated[int, Meta(ge=2, le=4096, description="steps and conditions of one transaction")] = (
-        _LIMITS.txn_operations_max
-    )
+    txn_operations_max: Annotated[
+        int, Meta(ge=2, le=4096, description="operations and conditions in one transaction")
+    ] = _LIMITS.txn_operations_max
     delete_keys_max: Annotated[Positive, Meta(description="keys that one delete by prefix removes")] = (
         _LIMITS.delete_keys_max
     )
-    result_bytes_max: Annotated[Positive, Meta(description="values that one transaction reads")] = (
-        _LIMITS.result_bytes_max
-    )
-    leases_max: Annotated[Positive, Meta(description="leases")] = _LIMITS.leases_max
+    result_bytes_max: Annotated[
+        Positive, Meta(description="total size of the values that one transaction reads")
+    ] = _LIMITS.result_bytes_max
+    leases_max: Annotated[Positive, Meta(description="number of leases")] = _LIMITS.leases_max
     lease_ttl_ms_min: Annotated[Positive, Meta(description="shortest lease")] = _LIMITS.lease_ttl_ms_min
     lease_ttl_ms_max: Annotated[Positive, Meta(description="longest lease")] = _LIMITS.lease_ttl_ms_max
     candidates_max: Annotated[Positive, Meta(description="candidates of one election")] = _LIMITS.candidates_max
@@ -43,28 +43,30 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
         Meta(
             ge=16,
             le=1_000_000,
-            description="sessions of clients and nodes; a new one beyond this ends the one that was idle longest",
+            description="client and node sessions; beyond it, the least recently used one is ended",
         ),
     ] = _LIMITS.sessions_max
     session_results_max: Annotated[
-        int, Meta(ge=16, le=65_536, description="results kept for a session that it has not acknowledged")
+        int, Meta(ge=16, le=65_536, description="unacknowledged results kept for each session")
     ] = _LIMITS.session_results_max
     session_bytes_max: Annotated[
-        Positive, Meta(description="size of the values in the kept results of all sessions")
+        Positive, Meta(description="total size of the values in all sessions' unacknowledged results")
     ] = _LIMITS.session_bytes_max
     history_events_max: Annotated[
-        Positive, Meta(description="past changes that are kept, so that a watch may begin at them")
+        Positive, Meta(description="past changes kept so that a watch can start from them")
     ] = _LIMITS.history_events_max
-    history_bytes_max: Annotated[Positive, Meta(description="the same in bytes")] = _LIMITS.history_bytes_max
-    writes_max: Annotated[Positive, Meta(description="writes at once on this node")] = 512
+    history_bytes_max: Annotated[
+        Positive, Meta(description="total size of the past changes kept for watches")
+    ] = _LIMITS.history_bytes_max
+    writes_max: Annotated[Positive, Meta(description="concurrent writes on this node")] = 512
     write_timeout_s: Annotated[
         PositiveSeconds,
         Meta(
-            description="a write is tried for so long; then it ends as not done, or as unknown. Less than clients wait "
-            "(`relay raft` 10 s), or they do not hear which"
+            description="how long a write is retried before it fails as not done or unknown. Keep it below the "
+            "clients' timeout (10 s for `relay raft`), so that they learn the outcome"
         ),
     ] = 8.0
-    watches_max: Annotated[Positive, Meta(description="watches at once on this node")] = 1000
+    watches_max: Annotated[Positive, Meta(description="concurrent watches on this node")] = 1000
     election_ttl_s: Annotated[
         PositiveSeconds,
         Meta(
@@ -80,15 +82,15 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
 
 
 class ClusterMessages(Section, frozen=True, kw_only=True):
-    """Publications, pushes and presence between the nodes of a cluster."""
+    """Limits for the publications, pushes and presence that nodes exchange."""
 
     queue_bytes_max: Annotated[
         int,
         Meta(
             ge=65_536,
             le=WHOLE_MAX,
-            description="messages that wait for the link to one node; from half of this on, their senders are slowed "
-            "down, and beyond it that node misses events",
+            description="send buffer for the link to one node; senders are slowed down when it is half full, and the "
+            "node misses events when it is full",
         ),
     ] = 8_388_608
     answer_timeout_s: Annotated[
@@ -101,29 +103,35 @@ class ClusterMessages(Section, frozen=True, kw_only=True):
     meeting_s: Annotated[
         Seconds,
         Meta(
-            description="a node of a `cluster` that starts lets clients wait until it has links to the other nodes "
-            "that run; for one that is silent this long, for one that is slow three times as long"
+            description="how long a starting `cluster` node makes clients wait while it links to the other running "
+            "nodes; it waits three times as long for a node that responds slowly"
         ),
     ] = 3.0
     members_max: Annotated[
         Positive,
         Meta(
-            description="members on other nodes that this node remembers, for channels watched here, to report them "
-            "as left if their node dies"
+            description="remote members of watched channels that this node tracks, so that it can report them as left "
+            "if their node fails"
         ),
     ] = 100_000
 
 
 class ClusterMembers(Section, frozen=True, kw_only=True):
-    """Nodes that join a running cluster by themselves and have no vote."""
+    """Settings for non-voting members, which join a running cluster on their own."""
 
     count_max: Annotated[
-        Count, Meta(description="members that this node takes; keep `links_max` above twice the number of all nodes")
+        Count,
+        Meta(
+            description="non-voting members that this node accepts; keep `links_max` above twice the total number of "
+            "nodes"
+        ),
     ] = 48
     direct_max: Annotated[
-        Positive, Meta(description="a member that finds so many other nodes links only to those in `peers`")
+        Positive, Meta(description="a member that finds this many other nodes links only to those in `peers`")
     ] = 32
-    forget_s: Annotated[PositiveSeconds, Meta(description="the cluster forgets a lost member after this time")] = 30.0
+    forget_s: Annotated[
+        PositiveSeconds, Meta(description="a lost member is removed from the cluster after this time")
+    ] = 30.0
 
 
 class ClusterPeer(Section, frozen=True, kw_only=True):
@@ -137,15 +145,17 @@ class ClusterPeer(Section, frozen=True, kw_only=True):
         Meta(description="address where other nodes reach it, a Twisted client endpoint string: `tcp:10.0.0.2:7400`"),
     ]
     voter: Annotated[
-        bool, Meta(description="true: one of the first voters of the cluster; false: a node that joins later")
+        bool, Meta(description="true: one of the cluster's initial voters; false: a node that joins later")
     ] = True
 
 
 class Cluster(Section, frozen=True, kw_only=True):
-    """Several nodes that replicate state by Raft; `docs/cluster.md`."""
+    """A cluster of nodes that replicate state with Raft. See `docs/cluster.md`."""
 
     name: Annotated[Name, Meta(description="the cluster's name, the same on all nodes")] = "relay"
-    node: Annotated[int, Meta(ge=0, le=WHOLE_MAX, description="this node's id, one of `peers`; 0: a member")] = 0
+    node: Annotated[
+        int, Meta(ge=0, le=WHOLE_MAX, description="this node's id, one of `peers`; 0: a non-voting member")
+    ] = 0
     listen: Annotated[
         str,
         Meta(
@@ -155,20 +165,30 @@ class Cluster(Section, frozen=True, kw_only=True):
     ] = ""
     peers: Annotated[
         tuple[ClusterPeer, ...],
-        Meta(description="all nodes but members, including this one; none: this node is a member, and needs `find`"),
+        Meta(
+            description="all nodes except non-voting members, including this one; empty: this node is a non-voting "
+            "member and needs `find`"
+        ),
     ] = ()
     find: Annotated[
         tuple[Text, ...],
         Meta(
-            description="where a member looks for the cluster, as `mesh.find`. The nodes of `peers` let themselves be "
-            "found in the same places"
+            description="where a non-voting member looks for the cluster; see `mesh.find`. The nodes in `peers` "
+            "advertise themselves in the same places"
         ),
     ] = ()
-    group: Annotated[Text, Meta(description="as `mesh.group`")] = "239.255.74.0:7400"
-    interface: Annotated[str, Meta(description="as `mesh.interface`")] = ""
-    look_s: Annotated[PositiveSeconds, Meta(description="as `mesh.look_s`")] = 2.0
+    group: Annotated[
+        Text, Meta(description="address and port of the multicast group for discovery")
+    ] = "239.255.74.0:7400"
+    interface: Annotated[
+        str, Meta(description="address of the network interface for multicast; empty: the system's choice")
+    ] = ""
+    look_s: Annotated[PositiveSeconds, Meta(description="interval between discovery announcements and lookups")] = 2.0
     token: Annotated[
-        Secret, Meta(description="on a member, instead of `secret`: what `relay cluster token` prints")
+        Secret,
+        Meta(
+            description="join token from `relay cluster token`, which a non-voting member can use instead of `secret`"
+        ),
     ] = ""
     secret: Annotated[
         Secret,
@@ -186,8 +206,9 @@ class Cluster(Section, frozen=True, kw_only=True):
     api: Annotated[
         Literal["local", "permitted"],
         Meta(
-            description="who may call `$raft.…` besides sessions with a `call` permission that begins with `$raft`: "
-            "those from this machine over plain TCP or a Unix socket that may call everything, or nobody"
+            description="who may call `$raft.…` besides sessions with a `call` permission that starts with `$raft`. "
+            "`local`: local sessions over plain TCP or a Unix socket that may call everything; "
+            "`permitted`: no one else"
         ),
     ] = "local"
     members: ClusterMembers = ClusterMembers()
@@ -196,15 +217,15 @@ class Cluster(Section, frozen=True, kw_only=True):
     proposal_bytes_max: Annotated[
         int, Meta(ge=1024, le=2_097_152, description="largest command that the cluster replicates")
     ] = 1_048_576
-    proposals_max: Annotated[int, Meta(gt=0, le=262_144, description="commands of a group that wait on this node")] = (
-        65_536
-    )
+    proposals_max: Annotated[
+        int, Meta(gt=0, le=262_144, description="pending commands per Raft group on this node")
+    ] = 65_536
     uncommitted_bytes_max: Annotated[
         int,
         Meta(
             gt=0,
             le=25_165_824,
-            description="commands of a group that the leader has accepted and a majority has not yet confirmed",
+            description="size of a Raft group's commands that the leader has accepted but not yet committed",
         ),
     ] = 16_777_216
     request_timeout_s: Annotated[
@@ -222,24 +243,26 @@ class Cluster(Section, frozen=True, kw_only=True):
             description="largest size on disk of the logs of all groups; beyond it, commands are refused",
         ),
     ] = 17_179_869_184
-    groups_max: Annotated[int, Meta(ge=1, le=4096, description="groups of the node")] = 4096
+    groups_max: Annotated[int, Meta(ge=1, le=4096, description="Raft groups on this node")] = 4096
     link_queue_bytes_max: Annotated[
-        int, Meta(ge=4_194_304, le=WHOLE_MAX, description="log entries that wait for the link to one node")
+        int, Meta(ge=4_194_304, le=WHOLE_MAX, description="send buffer for log entries to one node")
     ] = 33_554_432
     metrics_groups_max: Annotated[
         int,
         Meta(
-            ge=0, le=4096, description="groups with lines of their own on /metrics; the sums always include all groups"
+            ge=0,
+            le=4096,
+            description="Raft groups with their own series on /metrics; the totals always include all groups",
         ),
     ] = 64
-    links_max: Annotated[Positive, Meta(description="accepted links at once; every other node needs two")] = 128
+    links_max: Annotated[Positive, Meta(description="concurrent incoming links; each other node needs two")] = 128
 
     @property
     def is_member(self) -> bool:
-        """Whether this node joins by itself, and no file names it."""
+        """Whether this node is a non-voting member, which joins without being listed in ``peers``."""
         return not self.peers
 
     @property
     def alone(self) -> bool:
-        """Whether there is no other node: durable histories are then this node's own."""
+        """Whether this is a single-node cluster, whose durable histories are not replicated."""
         return len(self.peers) == 1

@@ -1,4 +1,4 @@
-"""The configuration of direct paths between clients, and of TURN."""
+"""Settings for peer-to-peer connections between clients, and for TURN: the ``direct`` section."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ Port = Annotated[int, Meta(ge=1024, le=65_535)]
 
 
 class Turn(Section, frozen=True, kw_only=True):
-    """TURN on all listeners with `transport: stun`: the node relays datagrams for browsers that find no direct path."""
+    """A TURN server on all listeners with `transport: stun`, for browsers that cannot connect to each other directly.
+    """
 
     addresses: Annotated[
         tuple[Text, ...],
@@ -29,9 +30,9 @@ class Turn(Section, frozen=True, kw_only=True):
     secret: Annotated[
         Secret, Meta(description="signs credentials, so that other programs can issue them; empty: the node's own key")
     ] = ""
-    credentials_s: Annotated[PositiveSeconds, Meta(description="time in which credentials can make allocations")] = (
-        3600.0
-    )
+    credentials_s: Annotated[
+        PositiveSeconds, Meta(description="how long credentials remain valid for new allocations")
+    ] = 3600.0
     allocation_s_max: Annotated[
         PositiveSeconds, Meta(description="longest life of an allocation that is refreshed")
     ] = 86_400.0
@@ -41,41 +42,39 @@ class Turn(Section, frozen=True, kw_only=True):
     allocations_per_realm_max: Annotated[Positive, Meta(description="allocations of all users of a realm")] = 10_000
     allocations_per_user_max: Annotated[Positive, Meta(description="allocations of one user")] = 32
     bytes_per_s_per_realm_max: Annotated[
-        Count, Meta(description="relayed for all users of a realm, both directions together; 0: no limit")
+        Count, Meta(description="bytes per second relayed for a realm, in both directions together; 0: no limit")
     ] = 0
     bytes_per_s_per_user_max: Annotated[
-        Count, Meta(description="relayed for one user, both directions together; 0: no limit")
+        Count, Meta(description="bytes per second relayed for one user, in both directions together; 0: no limit")
     ] = 4_000_000
-    peers_max: Annotated[Positive, Meta(description="permissions of one allocation; also its channels")] = 64
+    peers_max: Annotated[Positive, Meta(description="TURN permissions per allocation, and separately channels")] = 64
     allow: Annotated[
-        tuple[Text, ...],
-        Meta(description="loopback, link-local or private networks (CIDR) in which peers may be, too"),
+        tuple[Text, ...], Meta(description="loopback, link-local or private networks (CIDR) that are allowed as peers")
     ] = ()
-    deny: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) in which no peer may be")] = ()
+    deny: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that are not allowed as peers")] = ()
 
 
 class Direct(Section, frozen=True, kw_only=True):
-    """Paths between two clients that do not pass through the node. They need the permission `direct`."""
+    """Peer-to-peer connections between clients, which bypass the node. They require the `direct` permission."""
 
     ice_servers: Annotated[
-        tuple[Text, ...],
-        Meta(description="further STUN servers for clients, as `stun:HOST:PORT`"),
+        tuple[Text, ...], Meta(description="additional STUN servers for clients, as `stun:HOST:PORT`")
     ] = ()
     guess_ports: Annotated[
-        bool, Meta(description="let clients probe ports of each other's NAT that were not named: up to 1024 an attempt")
+        bool, Meta(description="let clients probe unannounced ports of each other's NAT, up to 1024 per attempt")
     ] = True
     ring_s: Annotated[PositiveSeconds, Meta(description="time within which the other side must accept a call")] = 30.0
-    calls_max: Annotated[Positive, Meta(description="calls at once on this node, including those that still ring")] = (
-        10_000
-    )
+    calls_max: Annotated[
+        Positive, Meta(description="concurrent calls on this node, including unanswered invitations")
+    ] = 10_000
     calls_per_session_max: Annotated[
-        Positive, Meta(description="calls at once per session, including those that still ring")
+        Positive, Meta(description="concurrent calls per session, including unanswered invitations")
     ] = 16
     turn: Annotated[Turn | None, Meta(description="TURN; without this section, the node relays no datagrams")] = None
 
 
 def turn_problems(turn: Turn) -> Iterator[str]:
-    """A sentence for each thing that is wrong in the section."""
+    """Yield an error message for each problem in the ``direct.turn`` section."""
     try:
         found = [ip_address(each) for each in turn.addresses]
         if len({each.version for each in found}) < len(found) or any(each.is_unspecified for each in found):

@@ -1,4 +1,4 @@
-"""The section ``due`` of a listener, and ``due_cluster``."""
+"""Settings for the due game server framework: a listener's ``due`` section, and ``due_cluster``."""
 
 from __future__ import annotations
 
@@ -14,23 +14,30 @@ RouteNumber = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class DueRoute(Section, frozen=True, kw_only=True):
-    """What the frames of one route of due are in relay."""
+    """Maps one due route to a relay procedure or channel."""
 
-    route: Annotated[RouteNumber, Meta(description="its number")]
-    name: Annotated[Name, Meta(description="procedure or channel; what is sent by this name arrives on this route")]
+    route: Annotated[RouteNumber, Meta(description="route number")]
+    name: Annotated[
+        Name, Meta(description="procedure or channel; messages sent to a client under this name use this route")
+    ]
     kind: Annotated[
-        Kind, Meta(description="`call` is answered, `push` goes to the procedure unanswered, `publish` to the channel")
+        Kind,
+        Meta(
+            description="`call` expects a reply, `push` goes to the procedure without one, `publish` goes to the "
+            "channel"
+        ),
     ] = "call"
     stateful: Annotated[
-        bool,
-        Meta(description="only for sessions that are bound to a user, who is the ordering key of their messages"),
+        bool, Meta(description="only allow sessions that are bound to a user, and use the user as the ordering key")
     ] = False
 
 
 class Due(Section, frozen=True, kw_only=True):
-    """Clients of due: docs/due.md. They must be configured alike, as nothing is negotiated."""
+    """Options for due clients. Clients must use the same settings, as nothing is negotiated. See docs/due.md."""
 
-    byte_order: Annotated[Literal["big", "little"], Meta(description="of size, route and seq")] = "big"
+    byte_order: Annotated[
+        Literal["big", "little"], Meta(description="byte order of a frame's size, route and seq")
+    ] = "big"
     route_bytes: Annotated[Literal[1, 2, 4], Meta(description="size of a frame's route")] = 2
     seq_bytes: Annotated[Literal[0, 1, 2, 4], Meta(description="size of a frame's seq")] = 2
     heartbeat: Annotated[
@@ -38,29 +45,30 @@ class Due(Section, frozen=True, kw_only=True):
         Meta(description="`resp`: each heartbeat of the client is answered; `tick`: relay sends one each interval"),
     ] = "resp"
     heartbeat_s: Annotated[
-        PositiveSeconds, Meta(description="the interval; a client that is silent for 2.5 of them is closed")
+        PositiveSeconds,
+        Meta(description="heartbeat interval; a client that is silent for 2.5 intervals is disconnected"),
     ] = 10.0
     heartbeat_time: Annotated[bool, Meta(description="relay's heartbeats carry its time, in Unix nanoseconds")] = False
-    codec: Annotated[Codec, Meta(description="what payloads are for handlers and other clients")] = "raw"
+    codec: Annotated[Codec, Meta(description="payload encoding, as reported to handlers and other clients")] = "raw"
     routes: Annotated[
-        tuple[DueRoute, ...], Meta(description="routes with names of their own; all others call `due.NUMBER`")
+        tuple[DueRoute, ...], Meta(description="routes with their own names; all others call `due.NUMBER`")
     ] = ()
 
 
 class DuePeer(Section, frozen=True, kw_only=True):
-    """A node or a gate of due that is in no registry."""
+    """A due node or gate that is configured statically instead of being found in a registry."""
 
-    id: Annotated[Name, Meta(description="its instance id")]
-    address: Annotated[Text, Meta(description="`HOST:PORT` of its link")]
-    alias: Annotated[str, Meta(description="of a node: its name, by which the locator knows it")] = "node"
-    routes: Annotated[tuple[RouteNumber, ...], Meta(description="of a node: the routes that any client may use")] = ()
+    id: Annotated[Name, Meta(description="the peer's instance id")]
+    address: Annotated[Text, Meta(description="`HOST:PORT` on which the peer accepts links")]
+    alias: Annotated[str, Meta(description="for a node: its name in the locator")] = "node"
+    routes: Annotated[tuple[RouteNumber, ...], Meta(description="for a node: the routes that any client may use")] = ()
     stateful: Annotated[
-        tuple[RouteNumber, ...], Meta(description="of a node: the routes for users who are bound to it")
+        tuple[RouteNumber, ...], Meta(description="for a node: the routes for users who are bound to it")
     ] = ()
 
 
 class DueLocator(Section, frozen=True, kw_only=True):
-    """The Redis in which due keeps the gate and the nodes of each user."""
+    """The Redis server in which due records each user's gate and nodes."""
 
     address: Annotated[Text, Meta(description="`HOST:PORT`")] = "127.0.0.1:6379"
     username: Annotated[str, Meta(description="user name (Redis ACL); empty: the default user")] = ""
@@ -71,11 +79,11 @@ class DueLocator(Section, frozen=True, kw_only=True):
 
 
 class DueCluster(Section, frozen=True, kw_only=True):
-    """relay as a gate or a node among those of due: docs/due.md."""
+    """Runs relay as a gate or a node in a due cluster. See docs/due.md."""
 
     role: Annotated[
         Literal["gate", "node"],
-        Meta(description="`gate`: nodes of due serve relay's clients; `node`: relay serves the clients of due's gates"),
+        Meta(description="`gate`: due nodes serve relay's clients; `node`: relay serves the clients of due gates"),
     ]
     address: Annotated[
         Text, Meta(description="`HOST:PORT` at which the others connect; HOST is an IP address of this machine")
@@ -83,18 +91,24 @@ class DueCluster(Section, frozen=True, kw_only=True):
     id: Annotated[str, Meta(max_length=255, description="the instance id; empty: the id of this node")] = ""
     allow: Annotated[
         tuple[Text, ...],
-        Meta(description="networks that may connect, as links prove nothing; needed unless `address` is loopback"),
+        Meta(
+            description="networks that may connect, since links are not authenticated; required unless `address` is "
+            "loopback"
+        ),
     ] = ()
     peers: Annotated[
-        tuple[DuePeer, ...], Meta(description="nodes for a gate, gates for a node; beside those in `registry` (etcd)")
+        tuple[DuePeer, ...],
+        Meta(
+            description="static peers (nodes for a gate, gates for a node), in addition to those in `registry` (etcd)"
+        ),
     ] = ()
-    locator: Annotated[DueLocator | None, Meta(description="as a gate: where nodes look for users")] = None
-    clients: Annotated[Due, Meta(description="as a node: frames and routes of the clients")] = Due()
+    locator: Annotated[DueLocator | None, Meta(description="for a gate: the Redis in which nodes look up users")] = None
+    clients: Annotated[Due, Meta(description="for a node: the clients' frame format and routes")] = Due()
     heartbeat_s: Annotated[
-        PositiveSeconds, Meta(description="interval of heartbeats; a link that is silent for 2.5 of them is closed")
+        PositiveSeconds, Meta(description="heartbeat interval; a link that is silent for 2.5 intervals is closed")
     ] = 10.0
     connect_s: Annotated[PositiveSeconds, Meta(description="time limit for connecting and the handshake")] = 3.0
-    links_max: Annotated[Positive, Meta(description="links that others have open; due opens 5 for each")] = 1024
+    links_max: Annotated[Positive, Meta(description="incoming links; each due peer opens 5")] = 1024
     waiting_bytes_max: Annotated[
-        Positive, Meta(description="what may wait for one link; further frames are refused")
+        Positive, Meta(description="send buffer for one link; further frames are refused")
     ] = 16_777_216

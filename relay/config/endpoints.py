@@ -1,4 +1,4 @@
-"""Addresses of listeners as people write them elsewhere, as the endpoint strings that Twisted takes."""
+"""Converts conventional listen addresses to Twisted endpoint strings."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ _ALL: Final = ("", "*", "0.0.0.0", "::")
 
 
 def endpoint_for(written: object, host: str = "") -> str:
-    """The endpoint string for ``127.0.0.1:8080``, ``:8080``, ``http://[::1]:8080`` or ``8080``; '' for others.
+    """Convert ``127.0.0.1:8080``, ``:8080``, ``http://[::1]:8080`` or ``8080`` to an endpoint string.
 
-    ``host``: that of a setting beside it.
+    ``host`` is used if the address has none. Returns "" if the address is not recognized.
     """
     found = _WRITTEN.fullmatch(str(written).strip())
     if found is None or isinstance(written, bool):
         return ""
     host = (found["host"] or host).strip("[]")
     if re.search("[A-Za-z]", host.replace("localhost", "")) and ":" not in host:
-        return ""  # a name: listeners have addresses
+        return ""  # listeners need an IP address, not a host name
     host = host.replace("localhost", "127.0.0.1")
     kind = "tcp6" if ":" in host else "tcp"
     if found["scheme"] == "udp":

@@ -1,4 +1,4 @@
-"""The sections ``fabrica`` and ``janus`` of a listener."""
+"""Settings for Fabrica Net and Janus clients: a listener's ``fabrica`` and ``janus`` sections."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ Module = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class FabricaModule(Section, frozen=True, kw_only=True):
-    """A module whose objects are no players."""
+    """Sets the object type of a module whose objects are not players."""
 
-    mod: Annotated[Module, Meta(description="its number")]
-    type: Annotated[Name, Meta(description="what its objects are; the calls for one have the key `TYPE:OBJECT`")]
+    mod: Annotated[Module, Meta(description="module number")]
+    type: Annotated[
+        Name, Meta(description="type of the module's objects; calls to an object use the routing key `TYPE:OBJECT`")
+    ]
 
 
 class Packs(Section, frozen=True, kw_only=True):
-    """What both have."""
+    """Settings shared by the Fabrica and Janus protocols."""
 
     pack_bytes_max: Annotated[
-        Positive, Meta(description="largest pack, in both directions; the library's clients take no larger one")
+        Positive, Meta(description="largest pack in either direction; the library's clients reject larger ones")
     ] = 16_384
     idle_timeout_s: Annotated[
         PositiveSeconds, Meta(description="a client that sends nothing for this long is closed")
@@ -31,7 +33,7 @@ class Packs(Section, frozen=True, kw_only=True):
 
 
 class Fabrica(Packs, frozen=True, kw_only=True):
-    """Clients of Fabrica Net: docs/fabrica.md."""
+    """Options for Fabrica Net clients. See docs/fabrica.md."""
 
     packets: Annotated[
         Literal["json", "raw"],
@@ -40,14 +42,16 @@ class Fabrica(Packs, frozen=True, kw_only=True):
             "`raw`: the first one calls `fabrica.auth`, all others `fabrica.pack`"
         ),
     ] = "json"
-    codec: Annotated[Codec, Meta(description="what data are for handlers and other clients")] = "raw"
-    modules: Annotated[tuple[FabricaModule, ...], Meta(description="the objects of all others are a `player`")] = ()
+    codec: Annotated[Codec, Meta(description="payload encoding, as reported to handlers and other clients")] = "raw"
+    modules: Annotated[
+        tuple[FabricaModule, ...], Meta(description="object types by module; unlisted modules use `player`")
+    ] = ()
 
 
 class Janus(Packs, frozen=True, kw_only=True):
-    """Clients of the gateway Janus: docs/fabrica.md. Their tokens are for `auth.janus`."""
+    """Options for clients of the Janus gateway, whose tokens `auth.janus` verifies. See docs/fabrica.md."""
 
-    encrypted: Annotated[bool, Meta(description="false: no keys are exchanged, and packs are plain")] = True
+    encrypted: Annotated[bool, Meta(description="false: skip the key exchange and send packs unencrypted")] = True
     client_key: Annotated[
         Secret | None,
         Meta(description="Ed25519 key that clients sign with: its certificate or public key in PEM, or 64 hex digits"),
@@ -58,7 +62,9 @@ class Janus(Packs, frozen=True, kw_only=True):
     clock_skew_s_max: Annotated[
         PositiveSeconds, Meta(description="how far the time in a handshake may be from the node's")
     ] = 5.0
-    codec: Annotated[Codec, Meta(description="what data are for handlers and other clients")] = "protobuf"
+    codec: Annotated[
+        Codec, Meta(description="payload encoding, as reported to handlers and other clients")
+    ] = "protobuf"
     modules: Annotated[tuple[FabricaModule, ...], Meta(description="the objects of all others are a `player`")] = (
         FabricaModule(mod=6, type="room"),
     )

@@ -1,4 +1,4 @@
-"""The configuration of the store for files."""
+"""Settings for stored files: the ``files`` section."""
 
 from __future__ import annotations
 
@@ -10,21 +10,20 @@ from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 
 class FileStore(Section, frozen=True, kw_only=True):
-    """Files that wait in the data directory for users who are away: docs/files.md."""
+    """Stores files in the data directory for users who are offline. See docs/files.md."""
 
-    bytes_max: Annotated[Positive, Meta(description="size of all files together")] = 10_737_418_240
+    bytes_max: Annotated[Positive, Meta(description="total size of all files")] = 10_737_418_240
     user_bytes_max: Annotated[
         Positive, Meta(description="size of the files that one user has sent; sessions without a user share it")
     ] = 1_073_741_824
-    files_max: Annotated[Positive, Meta(description="files, unfinished ones too")] = 10_000
+    files_max: Annotated[Positive, Meta(description="number of files, including incomplete ones")] = 10_000
     user_files_max: Annotated[Positive, Meta(description="files that one user has sent")] = 100
-    free_bytes_min: Annotated[Count, Meta(description="room on the disk that files leave for everything else")] = (
-        268_435_456
-    )
+    free_bytes_min: Annotated[Count, Meta(description="free disk space that uploads must leave")] = 268_435_456
     keep_s_max: Annotated[
-        PositiveSeconds, Meta(description="a file is deleted this long after it arrived, unless its sender says less")
+        PositiveSeconds,
+        Meta(description="a file is deleted this long after its upload, unless the sender asks for less"),
     ] = 604_800.0
     unfinished_s: Annotated[
-        PositiveSeconds, Meta(description="an unfinished file is deleted this long after it was last continued")
+        PositiveSeconds, Meta(description="an incomplete upload is deleted after this long without progress")
     ] = 86_400.0
-    uploads_max: Annotated[Positive, Meta(description="files that arrive at once; further senders wait")] = 256
+    uploads_max: Annotated[Positive, Meta(description="concurrent uploads; further senders wait")] = 256

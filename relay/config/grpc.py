@@ -1,4 +1,4 @@
-"""The section ``grpc`` of a listener."""
+"""Settings for gRPC: a listener's ``grpc`` section."""
 
 from __future__ import annotations
 
@@ -14,28 +14,29 @@ def _installed() -> bool:
     try:
         return find_spec("h2") is not None and find_spec("google.protobuf") is not None
     except ModuleNotFoundError:
-        return False  # there is no package google at all
+        return False  # the parent package ``google`` is missing
 
 
 INSTALLED: Final = _installed()
-"""Whether the extra ``grpc`` is there: the built-in listeners speak gRPC then."""
+"""Whether the ``grpc`` extra is installed. If so, the default listeners serve gRPC."""
 
 
 class Grpc(Section, frozen=True, kw_only=True):
-    """Clients of gRPC: docs/grpc.md."""
+    """Options for gRPC clients. See docs/grpc.md."""
 
     api: Annotated[
-        bool, Meta(description="serve the operations of the API; who may use them says `api`. Off: only sessions")
+        bool,
+        Meta(description="serve the admin API, with access controlled by the `api` section; off: serve only sessions"),
     ] = True
     calls_max: Annotated[
-        Annotated[int, Meta(gt=0, le=10_000)], Meta(description="calls and sessions at once on one connection")
+        Annotated[int, Meta(gt=0, le=10_000)], Meta(description="concurrent calls and sessions on one connection")
     ] = 100
     headers_bytes_max: Annotated[Positive, Meta(description="largest metadata of a call")] = 16_384
     idle_frames_max: Annotated[
         Positive,
         Meta(
-            description="frames without a purpose (pings, settings, cancelled calls) that may follow one another; more "
-            "end the connection"
+            description="consecutive frames that do no work (pings, settings, cancelled calls) after which the "
+            "connection is closed"
         ),
     ] = 1000
     idle_timeout_s: Annotated[

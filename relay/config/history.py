@@ -1,4 +1,4 @@
-"""The configuration of channel history: what a rule keeps, and the node's limits for recovery."""
+"""Settings for channel history: retention for each channel rule, and the node's recovery limits."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from relay.config.types import Count, Positive, Seconds, Section
 
 
 class ChannelHistory(Section, frozen=True, kw_only=True):
-    """How much of a channel's publications is kept. Beyond any of the limits, relay removes the oldest first."""
+    """Retention of a channel's publications. When any limit is exceeded, the oldest are deleted first."""
 
     kind: Annotated[
         Literal["memory", "durable", "redis"],
         Meta(
-            description="`memory`: while the node runs; `durable`: on the disk, acknowledged and delivered only when "
-            "it is there, in a cluster on a majority of the disks and for all nodes;"
-            " `redis`: in the Redis of the section `redis`, one history for all nodes that share it"
+            description="`memory`: lost when the node stops; `durable`: acknowledged and delivered only once on disk "
+            "(in a cluster, on a majority of the nodes, and shared by all); `redis`: stored in the server "
+            "of the `redis` section, and shared by all nodes that use it"
         ),
     ] = "memory"
-    messages_max: Annotated[Count, Meta(description="publications of one channel; 0: no such limit")] = 1000
-    bytes_max: Annotated[Count, Meta(description="bytes of one channel's publications; 0: no such limit")] = 8_388_608
-    age_s_max: Annotated[Seconds, Meta(description="largest age of a publication; 0: no such limit")] = 86_400.0
+    messages_max: Annotated[Count, Meta(description="publications kept per channel; 0: no limit")] = 1000
+    bytes_max: Annotated[Count, Meta(description="bytes kept per channel; 0: no limit")] = 8_388_608
+    age_s_max: Annotated[Seconds, Meta(description="maximum age of a publication; 0: no limit")] = 86_400.0
     ttl_s: Annotated[Seconds, Meta(description="lifetime of a publication without `ttl_ms`; 0: unlimited")] = 0.0
     retained: Annotated[
         bool,
@@ -31,20 +31,19 @@ class ChannelHistory(Section, frozen=True, kw_only=True):
 
 
 class HistoryLimits(Section, frozen=True, kw_only=True):
-    """Limits of history and recovery, for the node."""
+    """The node's limits for history and recovery."""
 
     idempotency_window_s: Annotated[
         Seconds, Meta(description="how long an idempotency key is remembered; 0: keys are ignored")
     ] = 120.0
     waiting_bytes_max: Annotated[
-        Positive,
-        Meta(description="size of the publications that wait for the store; further ones are refused as `full`"),
+        Positive, Meta(description="size of the publications waiting to be stored; further ones are refused as `full`")
     ] = 67_108_864
     under_way_max: Annotated[
         Positive,
         Meta(
-            description="size of one session's publications that wait for the store, before relay pauses reading from "
-            "the session"
+            description="one session's publications waiting to be stored, beyond which relay pauses reading from the "
+            "session"
         ),
     ] = 1000
     recovery_messages_max: Annotated[
@@ -57,22 +56,24 @@ class HistoryLimits(Section, frozen=True, kw_only=True):
     page_messages_max: Annotated[
         Positive, Meta(description="publications in one read of the store, for a recovery or an answer to `history`")
     ] = 1000
-    page_bytes_max: Annotated[Positive, Meta(description="the same in bytes; one publication may be larger")] = 262_144
+    page_bytes_max: Annotated[
+        Positive, Meta(description="size of one read of the store; a single publication may exceed it")
+    ] = 262_144
     live_bytes_max: Annotated[
         Positive,
         Meta(
-            description="new publications kept for a subscription while it recovers (further ones are read from the "
-            "store later), or until they are sent with `latest`"
+            description="new publications buffered for a subscription while it recovers (further ones are read from "
+            "the store later), or while they wait to be sent with `latest`"
         ),
     ] = 1_048_576
     session_live_bytes_max: Annotated[
         Positive,
         Meta(
-            description="the same for all subscriptions of a session together; with `latest`, publications beyond it "
-            "are sent early"
+            description="total of `live_bytes_max` for all of a session's subscriptions; with `latest`, publications "
+            "beyond it are sent early"
         ),
     ] = 16_777_216
-    reads_per_session_max: Annotated[Positive, Meta(description="`history` requests per session at once")] = 8
+    reads_per_session_max: Annotated[Positive, Meta(description="concurrent `history` requests per session")] = 8
     conflation_keys_max: Annotated[
         Positive, Meta(description="conflation keys of one subscription whose newest event waits to be sent")
     ] = 1000

@@ -1,4 +1,4 @@
-"""The section ``kcp`` of listeners."""
+"""Settings for the KCP transport: a listener's ``kcp`` section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.config.types import Count, Positive, PositiveSeconds, Secret, Section
 
 
 class Kcp(Section, frozen=True, kw_only=True):
-    """KCP on a listener with `transport: kcp`; `docs/kcp.md` says when to choose what."""
+    """Options for a listener with `transport: kcp`. `docs/kcp.md` explains how to choose them."""
 
     profile: Annotated[
         Literal["default", "game", "bulk"],

@@ -1,4 +1,4 @@
-"""Section ``last_values`` of the configuration: what channels without history have as their last values."""
+"""Settings for last values (retained messages): the ``last_values`` section."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from relay.config.types import Positive, Section
 
 
 class LastValues(Section, frozen=True, kw_only=True):
-    """The last value of each channel, for clients that subscribe later: publications with the flag `retained`, and all
-    publications of channels whose rule says `retained`."""
+    """Storage for each channel's last value (retained message), which new subscribers receive.
+
+    A publication becomes the last value if it has the `retained` flag, or if the channel's rule sets `retained`.
+    """
 
     kind: Annotated[
         Literal["durable", "memory"],
         Meta(
-            description="`durable`: they are also in the store (section `store`), and a publisher that asks for an "
-            "answer gets it when its value is there; `memory`: they are lost when the node stops. Channels with "
-            "`history` keep their last value with it"
+            description="`durable`: also saved in the store, and a publish is acknowledged once its value is saved; "
+            "`memory`: lost when the node stops. Channels with `history` store their last value in the "
+            "history"
         ),
     ] = "durable"
     values_max: Annotated[

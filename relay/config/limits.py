@@ -12,14 +12,14 @@ SlowPolicy = Literal["disconnect", "drop_oldest", "latest"]
 
 
 class Slow(Section, frozen=True, kw_only=True):
-    """What happens to a receiver that reads more slowly than relay sends."""
+    """The policy for slow consumers, which read more slowly than relay sends."""
 
     policy: Annotated[
         SlowPolicy,
         Meta(
-            description="what happens at the limit: `disconnect` closes the connection, `drop_oldest` drops the "
-            "oldest waiting frames, `latest` too, and before that keeps only the newest frame of each conflation key "
-            "also of channels with history"
+            description="action at the limit: `disconnect` closes the connection; `drop_oldest` drops the oldest "
+            "queued frames; `latest` does too, but first keeps only the newest frame for each conflation "
+            "key, even on channels with history"
         ),
     ] = "disconnect"
     queue_bytes_max: Annotated[
@@ -27,7 +27,7 @@ class Slow(Section, frozen=True, kw_only=True):
     ] = 1_048_576
     stalled_s_max: Annotated[
         PositiveSeconds,
-        Meta(description="a connection whose client reads nothing for this long is closed, whatever the policy"),
+        Meta(description="a client that reads nothing for this long is disconnected, regardless of the policy"),
     ] = 10.0
 
 
@@ -45,8 +45,8 @@ class Limits(Section, frozen=True, kw_only=True):
     unsent_bytes_max: Annotated[
         Annotated[int, Meta(gt=0, le=2**31 - 1)],
         Meta(
-            description="bytes that the kernel may hold unsent (TCP_NOTSENT_LOWAT) for a receiver of messages that a "
-            "newer one replaces, that expire or that may be dropped; what waits in relay can still be left out"
+            description="unsent bytes that the kernel may buffer (TCP_NOTSENT_LOWAT) for a receiver of conflated, "
+            "expiring or droppable messages; relay can drop only messages that it still holds"
         ),
     ] = 16_384
     frames_per_s_max: Annotated[Count, Meta(description="frames per second from one session; 0: no limit")] = 0
@@ -61,40 +61,44 @@ class Limits(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of the options (role, info, tags, position) of all subscriptions together")
     ] = 16_777_216
     registrations_max: Annotated[Positive, Meta(description="registered procedures")] = 1000
-    routes_max: Annotated[Positive, Meta(description="keys that its procedures have bound (`$route.bind`)")] = 10_000
+    routes_max: Annotated[
+        Positive, Meta(description="routing keys bound by the session's procedures (`$route.bind`)")
+    ] = 10_000
     patterns_max: Annotated[
-        Positive, Meta(description="patterns among the subscriptions, and as many among the registered procedures")
+        Positive, Meta(description="pattern subscriptions, and separately pattern registrations")
     ] = 256
     pending_pulls_max: Annotated[
-        Positive, Meta(description="calls (pulls) that wait for their answer, in each direction")
+        Positive, Meta(description="calls (pulls) awaiting a reply, in each direction")
     ] = 10_000
     pending_bytes_max: Annotated[
         Positive,
         Meta(
-            description="size of the calls (pulls) that relay keeps until they are answered: by handlers in the node, "
-            "by other nodes and by WAMP callees, who may leave them to others"
+            description="size of the calls (pulls) that relay buffers until they are answered: those to handlers in "
+            "the node, to other nodes, and to WAMP callees, which may decline them"
         ),
     ] = 67_108_864
     metadata_bytes_max: Annotated[
         int, Meta(gt=0, le=49_152, description="size of a message's metadata and other fields")
     ] = 8192
     inflate_ratio_max: Annotated[
-        Positive, Meta(description="how many times larger a compressed body may become when it is unpacked")
+        Positive, Meta(description="largest allowed ratio of a body's decompressed to compressed size")
     ] = 100
-    held_frames_max: Annotated[Positive, Meta(description="frames of one session that wait for a hook or a store")] = (
-        5000
-    )
-    channels_max: Annotated[Positive, Meta(description="channels and patterns with members, on the node")] = 1_000_000
-    channel_members_max: Annotated[Positive, Meta(description="members of one channel")] = 1_000_000
+    held_frames_max: Annotated[
+        Positive, Meta(description="frames buffered while the session waits for a hook or a store")
+    ] = 5000
+    channels_max: Annotated[
+        Positive, Meta(description="channels and patterns with subscribers, on the node")
+    ] = 1_000_000
+    channel_members_max: Annotated[Positive, Meta(description="subscribers of one channel")] = 1_000_000
     memberships_max: Annotated[
-        Positive, Meta(description="memberships of users that code in the node or an operator has made, on the node")
+        Positive, Meta(description="user subscriptions created by plugins or operators, on the node")
     ] = 100_000
-    presence_list_max: Annotated[Positive, Meta(description="members in one presence answer")] = 1000
+    presence_list_max: Annotated[Positive, Meta(description="members in one presence response")] = 1000
     absent_members_max: Annotated[
         Positive,
         Meta(
-            description="members and users whose leaving is held back for `presence_grace_s`, on the node; beyond it, "
-            "others see them leave at once"
+            description="members and users whose leave event is being delayed by `presence_grace_s`, on the node; "
+            "beyond it, the event is sent immediately"
         ),
     ] = 100_000
     info_bytes_max: Annotated[Positive, Meta(description="size of the JSON `info` that a member shows to others")] = (
@@ -105,10 +109,10 @@ class Limits(Section, frozen=True, kw_only=True):
         Positive, Meta(description="sessions without a connection that can be resumed, on the node")
     ] = 100_000
     moving_sessions_max: Annotated[
-        Positive, Meta(description="sessions that move to this node from other nodes at once; further ones wait")
+        Positive, Meta(description="concurrent session migrations to this node; further ones wait")
     ] = 500
     will_bytes_max: Annotated[
-        Positive, Meta(description="size of the message that relay publishes for a client that is lost (its will)")
+        Positive, Meta(description="size of the last will message that relay publishes when a client is lost")
     ] = 65_536
     deadline_s_default: Annotated[PositiveSeconds, Meta(description="deadline of a call (pull) that sets none")] = 30.0
     deadline_s_max: Annotated[PositiveSeconds, Meta(description="longest deadline that a call (pull) may set")] = 600.0

@@ -32,7 +32,7 @@ Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
 
 
 class Secure(Section, frozen=True, kw_only=True):
-    """The secure channel on a listener, where TLS is not used: docs/secure.md."""
+    """The secure channel, which encrypts connections without TLS. See docs/secure.md."""
 
     plain: Annotated[bool, Meta(description="also accept connections without the secure channel on the same port")] = (
         False
@@ -46,8 +46,8 @@ class WebSocket(Section, frozen=True, kw_only=True):
     origins: Annotated[
         tuple[Text, ...],
         Meta(
-            description="pages of other sites that may connect: Origin values, with `*` as wildcard. Pages of the same "
-            "host always may"
+            description="cross-origin pages that may connect, as Origin values with `*` as a wildcard; pages from the "
+            "same host are always allowed"
         ),
     ] = ()
     compression: Annotated[bool, Meta(description="offer permessage-deflate")] = False
@@ -57,7 +57,7 @@ class WebSocket(Section, frozen=True, kw_only=True):
 class Http(Section, frozen=True, kw_only=True):
     """HTTP on a listener."""
 
-    page: Annotated[bool, Meta(description="serve the page at / and the browser's module /relay.js")] = True
+    page: Annotated[bool, Meta(description="serve the demo page at / and the browser client at /relay.js")] = True
     files: Annotated[
         str,
         Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
@@ -68,13 +68,13 @@ class Http(Section, frozen=True, kw_only=True):
             description="who may read /metrics (Prometheus): nobody, this machine (not through a proxy), or everybody"
         ),
     ] = "local"
-    api: Annotated[bool, Meta(description="serve the HTTP API at /api/v1; who may use it says `api`")] = True
+    api: Annotated[bool, Meta(description="serve the HTTP API at /api/v1; the `api` section controls access")] = True
     events: Annotated[
         bool, Meta(description="serve channels to clients without a library at /events (docs/events.md)")
     ] = True
     event_channels_max: Annotated[Positive, Meta(description="channels and patterns in one request for /events")] = 50
     poll_s_max: Annotated[
-        PositiveSeconds, Meta(description="longest wait of a request for /events that polls, and the default")
+        PositiveSeconds, Meta(description="longest and default wait of a long-polling request to /events")
     ] = 25.0
     request_bytes_max: Annotated[Positive, Meta(description="largest request line and headers together")] = 16_384
     idle_timeout_s: Annotated[
@@ -87,7 +87,7 @@ class Http(Section, frozen=True, kw_only=True):
 
 
 class Proxies(Section, frozen=True, kw_only=True):
-    """HTTP proxies in front of a listener: the proxies whose client addresses relay trusts. docs/proxies.md."""
+    """The trusted HTTP proxies in front of a listener, which report client addresses. See docs/proxies.md."""
 
     trusted: Annotated[
         tuple[Text, ...],
@@ -104,7 +104,7 @@ class Proxies(Section, frozen=True, kw_only=True):
 
 
 class Listener(Section, frozen=True, kw_only=True):
-    """An address, a transport and the protocols on it, with limits of its own."""
+    """An address on which the node listens, with its transport, protocols and limits."""
 
     name: Annotated[
         str, Meta(max_length=NAME_BYTES_MAX, description="name in logs and metrics; empty: the address")
@@ -162,9 +162,7 @@ class Listener(Section, frozen=True, kw_only=True):
     reuse_port: Annotated[bool, Meta(description="let several processes listen on the same port (SO_REUSEPORT)")] = (
         False
     )
-    realm: Annotated[
-        Name, Meta(description="realm of sessions that name none, neither in their token nor in their hello")
-    ] = "default"
+    realm: Annotated[Name, Meta(description="realm for sessions that specify none in their token or hello")] = "default"
     allow: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that may connect; empty: all")] = ()
     deny: Annotated[
         tuple[Text, ...], Meta(description="networks (CIDR) that may not connect, even if `allow` has them")

@@ -23,7 +23,7 @@ class MajulaTarget(Section, frozen=True, kw_only=True):
 
 
 class MajulaForward(Section, frozen=True, kw_only=True):
-    """A port of relay whose connections lead to a service behind a linked node."""
+    """A local port that is forwarded to a service behind a linked node."""
 
     listen: Annotated[Text, Meta(description="`HOST:PORT`; everybody who reaches it may connect")]
     node: Annotated[NodeId, Meta(description="the node that connects to the service")]
@@ -32,15 +32,17 @@ class MajulaForward(Section, frozen=True, kw_only=True):
 
 
 class MajulaFiles(Section, frozen=True, kw_only=True):
-    """The folder from which linked nodes download files."""
+    """The directory from which linked nodes may download files."""
 
-    folder: Annotated[Text, Meta(description="its path; folders inside of it are out of reach")]
-    write: Annotated[bool, Meta(description="they may also upload new files")] = False
-    bytes_max: Annotated[Positive, Meta(description="size of all its files, beyond which uploads fail")] = 1_073_741_824
+    folder: Annotated[Text, Meta(description="path of the directory; subdirectories are not accessible")]
+    write: Annotated[bool, Meta(description="also allow linked nodes to upload new files")] = False
+    bytes_max: Annotated[
+        Positive, Meta(description="total size of the files, beyond which uploads fail")
+    ] = 1_073_741_824
 
 
 class Majula(Section, frozen=True, kw_only=True):
-    """relay as a node of Majula: docs/majula.md."""
+    """Runs relay as a node in a Majula network. See docs/majula.md."""
 
     node: Annotated[NodeId, Meta(description="relay's id among Majula's nodes")] = "relay"
     token: Annotated[
@@ -49,44 +51,54 @@ class Majula(Section, frozen=True, kw_only=True):
     peers: Annotated[
         tuple[Text, ...], Meta(description="nodes that relay dials: `tcp://HOST:PORT` or `kcp://HOST:PORT`")
     ] = ()
-    realm: Annotated[Name, Meta(description="the realm in which linked nodes meet relay's clients")] = "default"
+    realm: Annotated[Name, Meta(description="realm that linked nodes share with relay's clients")] = "default"
     permissions: Annotated[Permit, Meta(description="what linked nodes may do in relay")] = Permit(
         publish=ALL, subscribe=ALL, push=ALL, call=ALL, register=ALL
     )
     topics: Annotated[
-        tuple[Text, ...],
-        Meta(description="topics that relay subscribes to even while no client of this node is in their channels"),
+        tuple[Text, ...], Meta(description="topics that relay subscribes to even without local subscribers")
     ] = ()
-    targets: Annotated[tuple[MajulaTarget, ...], Meta(description="what tunnels of linked nodes may reach")] = ()
+    targets: Annotated[
+        tuple[MajulaTarget, ...], Meta(description="services that linked nodes may reach through tunnels")
+    ] = ()
     forwards: Annotated[tuple[MajulaForward, ...], Meta(description="tunnels from relay to linked nodes")] = ()
     files: Annotated[MajulaFiles | None, Meta(description="let linked nodes download and upload files")] = None
     started_max: Annotated[Positive, Meta(description="tunnels that the API may open, or register")] = 64
     streams_max: Annotated[Positive, Meta(description="tunnel connections and file transfers at a time")] = 256
     stream_window_bytes: Annotated[
-        Positive, Meta(description="what one of them has under way; keep it within a quarter of `slow.queue_bytes_max`")
+        Positive,
+        Meta(
+            description="bytes in flight per tunnel connection or file transfer; keep it within a quarter of "
+            "`slow.queue_bytes_max`"
+        ),
     ] = 262_144
-    stream_idle_s: Annotated[PositiveSeconds, Meta(description="one without traffic for this long is closed")] = 600.0
+    stream_idle_s: Annotated[
+        PositiveSeconds,
+        Meta(description="a tunnel connection or file transfer is closed after this long without traffic"),
+    ] = 600.0
     fragment_bytes: Annotated[
         int, Meta(ge=64, le=65_536, description="largest fragment that relay sends; Majula's `frame_size`")
     ] = 4096
     idle_timeout_s: Annotated[
         Annotated[float, Meta(ge=3, le=3600)],
-        Meta(description="a link that is silent for this long is closed; a distant one without news is forgotten"),
+        Meta(description="a direct link is closed, and a remote link expires, after this long without traffic"),
     ] = 10.0
     clock_skew_s_max: Annotated[
-        PositiveSeconds, Meta(description="how far the time in a register may be from the node's")
+        PositiveSeconds, Meta(description="largest allowed difference between a register message's time and the node's")
     ] = 300.0
     call_timeout_s: Annotated[PositiveSeconds, Meta(description="deadline of a call that a linked node makes")] = 6.0
-    nodes_max: Annotated[Positive, Meta(description="nodes that relay knows of")] = 256
-    links_max: Annotated[Positive, Meta(description="links that relay knows of; also the limit of its own")] = 2048
-    topics_max: Annotated[Positive, Meta(description="topics of one node, relay included; also its functions")] = 1000
+    nodes_max: Annotated[Positive, Meta(description="nodes that relay tracks")] = 256
+    links_max: Annotated[Positive, Meta(description="links that relay tracks; also limits its own links")] = 2048
+    topics_max: Annotated[
+        Positive, Meta(description="topics per node, including relay; also limits its functions")
+    ] = 1000
     seen_max: Annotated[
-        Positive, Meta(description="messages, and registers, that relay remembers in order to drop their copies")
+        Positive, Meta(description="messages and register messages remembered for duplicate detection")
     ] = 100_000
 
 
 class MajulaSignaling(Section, frozen=True, kw_only=True):
-    """Majula's signaling server: docs/majula.md."""
+    """Options for the Majula signaling server. See docs/majula.md."""
 
     nodes_max: Annotated[Positive, Meta(description="nodes that `/api/nodes` lists, and that are remembered")] = 10_000
     offline_s: Annotated[Seconds, Meta(description="how long a node that has left is listed as offline")] = 300.0

@@ -1,4 +1,4 @@
-"""The section ``mesh`` of the configuration: nodes that find each other."""
+"""Settings for a mesh of nodes that discover each other: the ``mesh`` section."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ MULTICAST = "multicast"
 
 
 class Mesh(Section, frozen=True, kw_only=True):
-    """Nodes that find each other and exchange messages, without a majority and without files that name them;
-    `docs/mesh.md`."""
+    """A mesh: nodes that discover each other and exchange messages, with no quorum or peer list.
+
+    See `docs/mesh.md`.
+    """
 
     secret: Annotated[
         Secret, Meta(description="shared secret of all nodes: authenticates and encrypts the links between them")
@@ -23,11 +25,11 @@ class Mesh(Section, frozen=True, kw_only=True):
         tuple[Text, ...],
         Meta(
             min_length=1,
-            description="where to look for other nodes: `multicast` in the local network; `HOST:PORT` at every address "
-            "of that name, which is asked again every `look_s`; `registry` in the server of that section",
+            description="where to look for other nodes: `multicast` on the local network; `HOST:PORT` at every "
+            "address of that name, resolved again every `look_s`; `registry` in the configured registry",
         ),
     ] = (MULTICAST,)
-    name: Annotated[Name, Meta(description="nodes with the same name and secret belong together")] = "relay"
+    name: Annotated[Name, Meta(description="nodes with the same name and secret form one mesh")] = "relay"
     listen: Annotated[
         str,
         Meta(
@@ -39,14 +41,19 @@ class Mesh(Section, frozen=True, kw_only=True):
     interface: Annotated[
         str, Meta(description="address of the network interface for multicast; empty: the system's choice")
     ] = ""
-    look_s: Annotated[PositiveSeconds, Meta(description="interval for announcing this node, and for looking")] = 2.0
+    look_s: Annotated[PositiveSeconds, Meta(description="interval between discovery announcements and lookups")] = 2.0
     nodes_max: Annotated[int, Meta(gt=0, le=1024, description="other nodes; further ones are refused")] = 32
     hub: Annotated[
-        bool, Meta(description="all nodes link to this one, and it passes on messages of those without a direct link")
+        bool,
+        Meta(
+            description="make this node a hub: all nodes link to it, and it forwards messages between nodes without a "
+            "direct link"
+        ),
     ] = False
     direct_max: Annotated[
-        int,
-        Meta(gt=0, le=1024, description="a node that finds so many others, and hubs among them, links to hubs only"),
+        int, Meta(gt=0, le=1024, description="a node that finds this many others, including a hub, links only to hubs")
     ] = 32
-    forget_s: Annotated[PositiveSeconds, Meta(description="relay forgets a lost node after this time")] = 30.0
+    forget_s: Annotated[
+        PositiveSeconds, Meta(description="a lost node is removed from the mesh after this time")
+    ] = 30.0
     messages: ClusterMessages = ClusterMessages()

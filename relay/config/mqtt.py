@@ -1,4 +1,4 @@
-"""The section ``mqtt`` of a listener."""
+"""Settings for MQTT: a listener's ``mqtt`` section."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ U16: Final = 65_535
 
 
 class Mqtt(Section, frozen=True, kw_only=True):
-    """Clients of MQTT: docs/mqtt.md."""
+    """Options for MQTT clients. See docs/mqtt.md."""
 
     session_s_max: Annotated[
         Seconds,
         Meta(
-            description="longest time that a session waits for its client; those of MQTT 3.1.1 with `clean_session` "
-            "off wait as long. 0: sessions end with their connection"
+            description="longest session expiry; also the expiry of MQTT 3.1.1 sessions with `clean_session` off. 0: "
+            "sessions end with their connection"
         ),
     ] = 604_800.0
     keep_alive_s_max: Annotated[
@@ -30,23 +30,23 @@ class Mqtt(Section, frozen=True, kw_only=True):
     ] = 0.0
     receive_max: Annotated[
         Annotated[int, Meta(gt=0, le=U16)],
-        Meta(description="messages with QoS 1 and 2 that MQTT 5 clients are told to send at most without an answer"),
+        Meta(
+            description="Receive Maximum sent to MQTT 5 clients: unacknowledged QoS 1 and 2 messages that they may "
+            "send"
+        ),
     ] = 1000
     in_flight_max: Annotated[
         Annotated[int, Meta(gt=0, le=U16)],
-        Meta(
-            description="messages with QoS 1 and 2 that one client is sent before it acknowledges; a client may ask "
-            "for fewer"
-        ),
+        Meta(description="unacknowledged QoS 1 and 2 messages sent to one client; a client may ask for fewer"),
     ] = 100
     waiting_max: Annotated[
         Positive,
         Meta(
-            description="messages with QoS 1 and 2 that wait behind these; the connection ends when there are more, "
-            "and the session goes on with the next one"
+            description="QoS 1 and 2 messages queued beyond `in_flight_max`; with more, the connection is closed but "
+            "the session remains"
         ),
     ] = 10_000
-    waiting_bytes_max: Annotated[Positive, Meta(description="the same in bytes of their payloads")] = 16_777_216
+    waiting_bytes_max: Annotated[Positive, Meta(description="total payload size of these queued messages")] = 16_777_216
     topic_aliases_max: Annotated[
         Annotated[int, Meta(ge=0, le=U16)], Meta(description="topic aliases that a client may use; 0: none")
     ] = 100
@@ -54,14 +54,14 @@ class Mqtt(Section, frozen=True, kw_only=True):
     procedures: Annotated[
         tuple[Name, ...],
         Meta(
-            description="names and patterns of procedures, in relay's names: what MQTT 5 clients publish there with a "
-            "response topic is a call, and the result comes to that topic"
+            description="procedure names and patterns (in relay's syntax); an MQTT 5 publish to one with a response "
+            "topic is a call, and the result goes to that topic"
         ),
     ] = ()
     guess_payload: Annotated[
         bool,
         Meta(
-            description="tell relay's clients that a payload is JSON if it is an object or an array, and text if it is "
-            "UTF-8; off: only if the MQTT client says so, else it is bytes"
+            description="report a payload to relay's clients as JSON if it is an object or array, or as text if it is "
+            "UTF-8; off: report bytes unless the MQTT client declares a type"
         ),
     ] = True

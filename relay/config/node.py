@@ -48,17 +48,17 @@ _GRPC = ("grpc",) if GRPC_INSTALLED else ()
 
 
 class ChannelRule(Section, frozen=True, kw_only=True):
-    """Options of the channels whose name matches; the first rule that matches counts."""
+    """Options for the channels that match a pattern. The first matching rule applies."""
 
     pattern: Annotated[Name, Meta(description="name or pattern of channels")]
-    echo: Annotated[bool, Meta(description="send publications to their publisher, too, if it is a member")] = True
-    presence: Annotated[bool, Meta(description="clients may ask who is here, and hear who joins and leaves")] = True
+    echo: Annotated[bool, Meta(description="also deliver publications to their publisher, if it is subscribed")] = True
+    presence: Annotated[bool, Meta(description="let clients list the members and receive join and leave events")] = True
     presence_grace_s: Annotated[Seconds | None, Meta(description="replaces `timing.presence_grace_s`")] = None
     joined_left: Annotated[
         bool,
         Meta(
-            description="tell members who joins and leaves; turn it off for large channels, whose count can still be "
-            "asked for"
+            description="send join and leave events to members; turn it off for large channels, whose member count "
+            "remains available"
         ),
     ] = True
     slow: Annotated[SlowPolicy | None, Meta(description="policy for slow receivers; replaces the listener's")] = None
@@ -67,14 +67,14 @@ class ChannelRule(Section, frozen=True, kw_only=True):
         bool,
         Meta(description="treat every publication as the channel's last value, as if it had the flag `retained`"),
     ] = False
-    subscribe_for: Annotated[tuple[Name, ...], Meta(description="users whose sessions are always members")] = ()
+    subscribe_for: Annotated[tuple[Name, ...], Meta(description="users whose sessions are always subscribed")] = ()
     history: Annotated[
         ChannelHistory | None, Meta(description="keep publications, so that clients get what they missed")
     ] = None
 
 
 class Handlers(Section, frozen=True, kw_only=True):
-    """Application code in the node."""
+    """Settings for plugins and application handlers."""
 
     plugins: Annotated[
         tuple[Text, ...],
@@ -84,11 +84,11 @@ class Handlers(Section, frozen=True, kw_only=True):
     slow_operation_ms: Annotated[
         Positive, Meta(description="a hook or handler that runs longer than this is logged")
     ] = 100
-    running_max: Annotated[Positive, Meta(description="handlers that run at once")] = 10_000
+    running_max: Annotated[Positive, Meta(description="handlers that may run concurrently")] = 10_000
 
 
 class Log(Section, frozen=True, kw_only=True):
-    """What is written to the log."""
+    """Log format, destination and levels."""
 
     format: Annotated[Literal["text", "json"], Meta(description="one line of text per entry, or one JSON object")] = (
         "text"
@@ -100,12 +100,12 @@ class Log(Section, frozen=True, kw_only=True):
     level: Annotated[Level, Meta(description="lowest level that is written")] = "info"
     levels: Annotated[
         dict[str, Level],
-        Meta(description="levels of single parts, by the name at the beginning of their lines: `relay.core: debug`"),
+        Meta(description="levels for individual loggers, by the name at the start of their lines: `relay.core: debug`"),
     ] = msgspec.field(default_factory=lambda: {"twisted": "warn", "log_legacy": "warn"})
 
 
 class Config(Section, frozen=True, kw_only=True):
-    """One node."""
+    """The configuration of one node."""
 
     data: Annotated[Text, Meta(description="data directory; relay creates it if it is missing")] = "./relay-data"
     reactor: Annotated[
@@ -154,8 +154,8 @@ class Config(Section, frozen=True, kw_only=True):
     handlers: Handlers = Handlers()
     direct: Direct = Direct()
     proxy: Proxy = Proxy()
-    files: Annotated[FileStore | None, Meta(description="store files for users who are away")] = None
-    tunnels: Annotated[Tunnels | None, Meta(description="let clients make their services reachable here")] = None
+    files: Annotated[FileStore | None, Meta(description="store files for offline users")] = None
+    tunnels: Annotated[Tunnels | None, Meta(description="let clients expose their services through this node")] = None
     rooms: Rooms = Rooms()
     majula: Majula = Majula()
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None

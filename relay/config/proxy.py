@@ -1,4 +1,4 @@
-"""The configuration of the reverse proxy: its table of routes and pools, its limits, and what carries it out."""
+"""Settings for the reverse proxy: its routes, backend pools, limits and driver."""
 
 from __future__ import annotations
 
@@ -11,21 +11,27 @@ from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Sectio
 Policy = Literal["round_robin", "weighted", "least_connections", "two_choices", "hash", "cookie"]
 PoolName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z")]
 WEIGHT_MAX = 256
-"""HAProxy takes no more."""
+"""The largest weight that HAProxy accepts."""
 
 
 class Route(Section, frozen=True, kw_only=True):
-    """Which requests go to which pool. Of the routes that fit a request, the highest `priority` counts, then the most
-    exact host, then the longest path."""
+    """Sends matching requests to a pool.
+
+    If several routes match, the highest `priority` wins, then the most specific host, then the longest path.
+    """
 
     host: Annotated[str, Meta(description="`example.org`; `*.example.org` for all names below it; empty: all")] = ""
-    path: Annotated[str, Meta(description="this path and all below it: `/api` takes `/api/users`, not `/apis`")] = "/"
+    path: Annotated[
+        str, Meta(description="path prefix, matched by whole segments: `/api` matches `/api/users` but not `/apis`")
+    ] = "/"
     priority: Annotated[int, Meta(ge=-1_000_000, le=1_000_000, description="a higher one comes first")] = 0
     pool: Annotated[Text, Meta(description="name of the pool that answers")]
     strip_prefix: Annotated[bool, Meta(description="remove `path` from the beginning of the request's path")] = False
     https_only: Annotated[bool, Meta(description="redirect requests without TLS to `https://`")] = False
     allow: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that may use the route; empty: all")] = ()
-    deny: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that may not, even if `allow` has them")] = ()
+    deny: Annotated[
+        tuple[Text, ...], Meta(description="networks (CIDR) that may not use the route, even if `allow` includes them")
+    ] = ()
 
 
 class Backend(Section, frozen=True, kw_only=True):
@@ -36,26 +42,31 @@ class Backend(Section, frozen=True, kw_only=True):
         int, Meta(ge=1, le=WEIGHT_MAX, description="its share of the requests; `round_robin` ignores it")
     ] = 1
     draining: Annotated[
-        bool, Meta(description="send it no new clients; requests under way and clients with its cookie go on")
+        bool,
+        Meta(
+            description="send no new clients to this backend; requests in flight and clients with its cookie continue"
+        ),
     ] = False
 
 
 class Health(Section, frozen=True, kw_only=True):
-    """Active checks: relay asks each backend at regular times. A status from 200 to 399 passes."""
+    """Active health checks. relay polls each backend, and a status from 200 to 399 passes."""
 
-    path: Annotated[str, Meta(pattern=r"^/[!-~]*\Z", description="path that is asked for with GET")] = "/"
-    host: Annotated[str, Meta(pattern=r"^[!-~]*\Z", description="its Host header; empty: `localhost`")] = ""
+    path: Annotated[str, Meta(pattern=r"^/[!-~]*\Z", description="path to request with GET")] = "/"
+    host: Annotated[str, Meta(pattern=r"^[!-~]*\Z", description="Host header of the request; empty: `localhost`")] = ""
     every_s: Annotated[PositiveSeconds, Meta(description="time between two checks")] = 5.0
     timeout_s: Annotated[PositiveSeconds, Meta(description="a check without an answer after this long fails")] = 2.0
     fall: Annotated[Positive, Meta(description="failed checks in a row after which a backend is down")] = 2
-    rise: Annotated[Positive, Meta(description="passed checks in a row after which it is up again")] = 2
+    rise: Annotated[Positive, Meta(description="passed checks in a row after which a backend is up again")] = 2
 
 
 class Pool(Section, frozen=True, kw_only=True):
-    """Backends that do the same job."""
+    """A group of interchangeable backends."""
 
     name: Annotated[PoolName, Meta(description="name for routes, logs and metrics")]
-    backends: Annotated[tuple[Backend, ...], Meta(description="its servers; without any it answers 503")] = ()
+    backends: Annotated[
+        tuple[Backend, ...], Meta(description="the pool's servers; an empty pool responds with 503")
+    ] = ()
     policy: Annotated[Policy, Meta(description="how a backend is chosen; docs/proxy.md")] = "round_robin"
     hash_by: Annotated[
         str,
@@ -64,32 +75,40 @@ class Pool(Section, frozen=True, kw_only=True):
             description="for `hash`: the client's `address`, the `path`, or `header:NAME`",
         ),
     ] = "address"
-    cookie: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]+\Z", description="for `cookie`: its name")] = "relay_backend"
+    cookie: Annotated[
+        str, Meta(pattern=r"^[A-Za-z0-9_-]+\Z", description="for `cookie`: the cookie's name")
+    ] = "relay_backend"
     health: Annotated[Health | None, Meta(description="active checks; without them only failed requests count")] = None
     fails_max: Annotated[
-        Count, Meta(description="failed requests in a row after which a backend rests; 0: it never does")
+        Count, Meta(description="consecutive failed requests after which a backend is suspended; 0: never")
     ] = 3
-    rest_s: Annotated[PositiveSeconds, Meta(description="how long it rests, unless no other backend is left")] = 10.0
+    rest_s: Annotated[
+        PositiveSeconds, Meta(description="how long a failing backend is suspended, unless no other backend is left")
+    ] = 10.0
     slow_start_s: Annotated[
-        Seconds, Meta(description="the share of a backend that is added or returns grows over this time")
+        Seconds, Meta(description="time over which a new or recovered backend ramps up to its full share")
     ] = 0.0
-    requests_max: Annotated[Positive, Meta(description="requests at once for one backend, with WebSockets")] = 10_000
+    requests_max: Annotated[
+        Positive, Meta(description="concurrent requests per backend, including WebSockets")
+    ] = 10_000
     body_bytes_max: Annotated[Positive, Meta(description="largest body of a request")] = 1_073_741_824
-    answer_s: Annotated[PositiveSeconds, Meta(description="time from a request's end to its answer's head")] = 60.0
+    answer_s: Annotated[
+        PositiveSeconds, Meta(description="time limit from the end of a request to the response headers")
+    ] = 60.0
     silence_s: Annotated[
-        PositiveSeconds, Meta(description="an answer or a WebSocket is cut off after this long without a byte")
+        PositiveSeconds, Meta(description="a response or WebSocket is closed after this long without data")
     ] = 600.0
 
 
 class Table(Section, frozen=True, kw_only=True):
-    """Routes and pools."""
+    """The proxy's routing table: routes and pools."""
 
     routes: Annotated[tuple[Route, ...], Meta(description="which requests go to which pool")] = ()
     pools: Annotated[tuple[Pool, ...], Meta(description="groups of backends")] = ()
 
 
 class Acme(Section, frozen=True, kw_only=True):
-    """The hook for an ACME client such as certbot, which fetches certificates."""
+    """Runs an ACME client, such as certbot, to obtain certificates."""
 
     webroot: Annotated[
         Text, Meta(description="directory whose `.well-known/acme-challenge/` the proxy serves for every host")
@@ -104,10 +123,12 @@ class Acme(Section, frozen=True, kw_only=True):
 
 
 class Outside(Section, frozen=True, kw_only=True):
-    """The HAProxy or nginx that relay starts and controls."""
+    """The external HAProxy or nginx process that relay starts and controls."""
 
-    listen: Annotated[str, Meta(description="`HOST:PORT` on which it takes requests")] = "127.0.0.1:8088"
-    program: Annotated[str, Meta(description="its program; empty: `haproxy` or `nginx` from the PATH")] = ""
+    listen: Annotated[
+        str, Meta(description="`HOST:PORT` on which the external proxy accepts requests")
+    ] = "127.0.0.1:8088"
+    program: Annotated[str, Meta(description="path of the executable; empty: `haproxy` or `nginx` from the PATH")] = ""
     directives: Annotated[
         tuple[Text, ...],
         Meta(description="further lines for HAProxy's `frontend` or for each `server` of nginx, such as for TLS"),
@@ -118,20 +139,21 @@ class Outside(Section, frozen=True, kw_only=True):
     include: Annotated[
         str,
         Meta(
-            description="nginx that runs already: a file that its `http` block includes. relay writes it and has "
-            "nginx reload, and starts none"
+            description="for an nginx that is already running: a file that its `http` block includes. relay writes "
+            "the file and reloads nginx instead of starting one"
         ),
     ] = ""
     arguments: Annotated[
-        tuple[Text, ...], Meta(description="with `include`: arguments that name that nginx, such as `-c FILE`")
+        tuple[Text, ...],
+        Meta(description="with `include`: arguments that identify the running nginx, such as `-c FILE`"),
     ] = ()
 
 
 class Proxy(Table, frozen=True, kw_only=True):
-    """The reverse proxy, on listeners with the protocol `proxy`: docs/proxy.md."""
+    """The reverse proxy, which serves listeners with the `proxy` protocol. See docs/proxy.md."""
 
     driver: Annotated[
-        Literal["builtin", "haproxy", "nginx"], Meta(description="what forwards requests")
+        Literal["builtin", "haproxy", "nginx"], Meta(description="the proxy implementation that forwards requests")
     ] = "builtin"
     outside: Outside = Outside()
     acme: Annotated[Acme | None, Meta(description="get certificates for the hosts of routes and tunnels")] = None
@@ -139,10 +161,10 @@ class Proxy(Table, frozen=True, kw_only=True):
     tries_max: Annotated[Positive, Meta(description="backends that are tried for one request")] = 3
     idle_connections_max: Annotated[Count, Meta(description="unused connections kept for each backend")] = 256
     idle_s: Annotated[PositiveSeconds, Meta(description="how long an unused connection is kept")] = 4.0
-    answer_head_bytes_max: Annotated[Positive, Meta(description="largest status line and headers of an answer")] = (
-        65_536
-    )
+    answer_head_bytes_max: Annotated[
+        Positive, Meta(description="largest status line and headers of a response")
+    ] = 65_536
     procedure_bytes_max: Annotated[Positive, Meta(description="largest body of a request to a procedure")] = 524_288
-    routes_max: Annotated[Positive, Meta(description="routes in the table, and as many for tunnels")] = 10_000
-    backends_max: Annotated[Positive, Meta(description="backends in the table, and as many pools")] = 10_000
-    drain_s: Annotated[Seconds, Meta(description="a stopping node waits this long for requests under way")] = 10.0
+    routes_max: Annotated[Positive, Meta(description="routes in the table, and separately routes for tunnels")] = 10_000
+    backends_max: Annotated[Positive, Meta(description="backends in the table, and separately pools")] = 10_000
+    drain_s: Annotated[Seconds, Meta(description="a stopping node waits this long for requests in flight")] = 10.0

@@ -1,4 +1,4 @@
-"""The configuration of queues: rules by name, when a push goes to an inbox, and the limits of the node."""
+"""Settings for work queues: the ``queues``, ``pushes`` and ``queue_limits`` sections."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from relay.config.types import Count, Name, Positive, PositiveSeconds, Seconds, 
 
 
 class QueueRule(Section, frozen=True, kw_only=True):
-    """Options of the queues whose name matches; the first rule that matches counts.
+    """Options for the queues that match a pattern. The first matching rule applies.
 
-    Inboxes are called `$inbox` here; a pattern matches them only when it begins with `$`.
+    User inboxes are named `$inbox` here, and only match patterns that start with `$`.
     """
 
     pattern: Annotated[Name, Meta(description="name or pattern of queues")]
     lease_s: Annotated[
         PositiveSeconds,
-        Meta(description="time to acknowledge a delivery or renew its lease; then another consumer gets the message"),
+        Meta(
+            description="ack timeout: time to acknowledge a delivery or renew its lease before the message is "
+            "redelivered"
+        ),
     ] = 30.0
     lease_s_max: Annotated[PositiveSeconds, Meta(description="longest lease that a consumer may ask for")] = 3600.0
     absence_s: Annotated[
@@ -29,10 +32,10 @@ class QueueRule(Section, frozen=True, kw_only=True):
         ),
     ] = 5.0
     deliveries_max: Annotated[
-        Positive, Meta(description="deliveries without success after which a message is dead")
+        Positive, Meta(description="failed deliveries after which a message becomes a dead letter")
     ] = 16
     backoff_s_min: Annotated[
-        Seconds, Meta(description="wait before the second delivery; doubles with each further one")
+        Seconds, Meta(description="delay before the first retry; doubles with each further retry")
     ] = 1.0
     backoff_s_max: Annotated[Seconds, Meta(description="longest wait between two deliveries")] = 300.0
     ttl_s: Annotated[
@@ -49,7 +52,8 @@ class QueueRule(Section, frozen=True, kw_only=True):
         Meta(ge=8, le=65_536, description="messages of the queue held in memory for delivery, besides delivered ones"),
     ] = 256
     window_bytes: Annotated[
-        Positive, Meta(description="the same in bytes; one message is always held, whatever its size")
+        Positive,
+        Meta(description="size of the messages held in memory for delivery; one message is always held, however large"),
     ] = 1_048_576
     held_bytes_max: Annotated[
         Positive, Meta(description="bytes that one consumer may hold unacknowledged; one message is always allowed")
@@ -61,18 +65,17 @@ class QueueRule(Section, frozen=True, kw_only=True):
     bytes_max: Annotated[
         Positive,
         Meta(
-            description="the same in bytes, including dead messages; each message counts 128 bytes more than its frame"
+            description="size of the queue, including dead letters; each message counts 128 bytes more than its frame"
         ),
     ] = 1_073_741_824
     consumers_max: Annotated[Positive, Meta(description="consumers of one queue")] = 1000
     dead_letter: Annotated[
-        str, Meta(max_length=255, description="channel on which dead messages are published; empty: none")
+        str, Meta(max_length=255, description="channel on which dead letters are published; empty: none")
     ] = ""
 
 
 class PushRule(Section, frozen=True, kw_only=True):
-    """Options of pushes to users whose name matches; the first rule that matches counts. A `level` in the push counts
-    before it."""
+    """Options for pushes to users, by message name. The first matching rule applies; a push's `level` overrides it."""
 
     pattern: Annotated[Name, Meta(description="name or pattern of pushes")]
     inbox: Annotated[
@@ -82,21 +85,23 @@ class PushRule(Section, frozen=True, kw_only=True):
 
 
 class QueueLimits(Section, frozen=True, kw_only=True):
-    """Limits of queues, of the node unless the description says otherwise."""
+    """Queue limits. They apply to the whole node unless the description says otherwise."""
 
     queues_max: Annotated[Positive, Meta(description="queues with a message or a consumer, on the node")] = 250_000
     consumers_max: Annotated[Positive, Meta(description="queues that one session may consume")] = 1000
-    credits_max: Annotated[Positive, Meta(description="messages that one consumer may hold unacknowledged")] = 10_000
+    credits_max: Annotated[
+        Positive, Meta(description="largest prefetch: messages that one consumer may hold unacknowledged")
+    ] = 10_000
     pending_max: Annotated[
         Positive,
         Meta(
-            description="new messages that wait for the store; further ones are refused. Also the number of waiting "
-            "acknowledgements at which delivery pauses"
+            description="new messages waiting to be stored; further ones are refused. Delivery also pauses while this "
+            "many acknowledgements are waiting"
         ),
-    ] = 20_000  # fmt: skip
-    pending_bytes_max: Annotated[Positive, Meta(description="size of the new messages that wait for the store")] = (
-        67_108_864
-    )
+    ] = 20_000
+    pending_bytes_max: Annotated[
+        Positive, Meta(description="size of the new messages waiting to be stored")
+    ] = 67_108_864
     memory_bytes_max: Annotated[
         Positive,
         Meta(
@@ -106,15 +111,15 @@ class QueueLimits(Section, frozen=True, kw_only=True):
     early_max: Annotated[
         Count,
         Meta(
-            description="requests that wait while the node reads its queues at the start; further ones, and those "
+            description="requests buffered while the node loads its queues at start-up; further ones, and those "
             "beyond `pending_bytes_max`, are refused"
         ),
     ] = 10_000
     metrics_max: Annotated[
-        Positive, Meta(description="queues with lines of their own on /metrics; the others are counted together")
+        Positive, Meta(description="queues with their own series on /metrics; the others are counted together")
     ] = 100
-    peek_max: Annotated[Positive, Meta(description="messages in one answer")] = 1000
+    peek_max: Annotated[Positive, Meta(description="messages in one peek response")] = 1000
     peek_bytes_max: Annotated[
-        Positive, Meta(description="size of the messages in one answer; it always has at least one")
+        Positive, Meta(description="size of the messages in one peek response, which always includes at least one")
     ] = 262_144
     offsets_max: Annotated[Positive, Meta(description="messages in one ack, nack or requeue")] = 10_000

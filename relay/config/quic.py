@@ -1,4 +1,4 @@
-"""The section ``quic`` of listeners."""
+"""Settings for the QUIC transport: a listener's ``quic`` section."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 
 class Quic(Section, frozen=True, kw_only=True):
-    """QUIC on a listener with `transport: quic`, which needs `tls` and the package `aioquic`; docs/quic.md."""
+    """Options for a listener with `transport: quic`, which needs `tls` and the `aioquic` package. See docs/quic.md."""
 
     mtu_bytes: Annotated[
-        int, Meta(ge=1200, le=65_507, description="bytes of a datagram that is sent, at most; the path is not probed")
+        int, Meta(ge=1200, le=65_507, description="largest datagram that relay sends; there is no path MTU discovery")
     ] = 1200
     idle_timeout_s: Annotated[
         PositiveSeconds, Meta(description="a connection that sends nothing for this long is closed")
@@ -29,7 +29,7 @@ class Quic(Section, frozen=True, kw_only=True):
             "which clients must prove their address"
         ),
     ] = 64
-    opening_max: Annotated[Positive, Meta(description="unfinished handshakes at once")] = 1024
+    opening_max: Annotated[Positive, Meta(description="concurrent incomplete handshakes")] = 1024
     streams_max: Annotated[
         int, Meta(ge=1, le=1024, description="single-message streams that a client may open next to its session")
     ] = 16

@@ -1,4 +1,4 @@
-"""The section ``redis`` of the configuration: a Redis that nodes share."""
+"""Settings for a Redis server that nodes share: the ``redis`` section."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
 
 
 class RedisUsers(Section, frozen=True, kw_only=True):
-    """Users whose channels, or passwords, a back end keeps in the Redis."""
+    """Reads users' channels and passwords from Redis, where a back end maintains them."""
 
     join_prefix: Annotated[
         str,
@@ -24,32 +24,35 @@ class RedisUsers(Section, frozen=True, kw_only=True):
     auth_prefix: Annotated[
         str,
         Meta(
-            description="the user's password is the text `PREFIXUSER`, for example `cable-user-auth:ann`; then who "
-            "names a user needs it. Empty: not read"
+            description="a user's password is the string at the key `PREFIXUSER`, for example `cable-user-auth:ann`; "
+            "clients that give a user name must then supply it. Empty: not read"
         ),
     ] = ""
     realm: Annotated[Name, Meta(description="the realm of these users")] = "default"
     follow_s: Annotated[
-        PositiveSeconds, Meta(description="changes of a connected user's channels count within this time")
+        PositiveSeconds, Meta(description="changes to a connected user's channels take effect within this time")
     ] = 5.0
-    permissions: Annotated[Permit, Meta(description="what users with a password of `auth_prefix` may do")] = EVERYTHING
+    permissions: Annotated[
+        Permit, Meta(description="permissions of users who log in with a password from `auth_prefix`")
+    ] = EVERYTHING
 
 
 class Redis(Section, frozen=True, kw_only=True):
-    """A Redis 6.2 or newer; `docs/bridges.md`.
+    """A Redis server, version 6.2 or newer. See `docs/bridges.md`.
 
-    Nodes without the section `cluster` exchange messages by it. Nodes with one may take `users` from it.
+    Nodes without a `cluster` section exchange messages through it. Cluster nodes can still read `users` from it.
     """
 
     address: Annotated[
         Text,
         Meta(
-            description="where it is, a Twisted client endpoint string: `tcp:10.0.0.5:6379`, `tls:redis.example:6380`, "
-            "`unix:/run/redis/redis.sock`. With `sentinels` only its kind and options count"
+            description="the server's address as a Twisted client endpoint string: `tcp:10.0.0.5:6379`, "
+            "`tls:redis.example:6380`, `unix:/run/redis/redis.sock`. With `sentinels`, only its type and "
+            "options are used"
         ),
     ] = "tcp:127.0.0.1:6379"
     sentinels: Annotated[
-        tuple[Text, ...], Meta(description="`HOST:PORT` of each Sentinel; they say where the primary is")
+        tuple[Text, ...], Meta(description="`HOST:PORT` of each Sentinel, used to locate the primary")
     ] = ()
     service: Annotated[Name, Meta(description="the name under which the Sentinels know the primary")] = "mymaster"
     username: Annotated[str, Meta(description="user name (Redis ACL); empty: the default user")] = ""
@@ -59,10 +62,10 @@ class Redis(Section, frozen=True, kw_only=True):
         Name, Meta(description="prefix of all keys and channels in the Redis; nodes with the same prefix work together")
     ] = "relay"
     nodes_max: Annotated[
-        int, Meta(gt=0, le=1024, description="other nodes with which this one exchanges messages; more are left out")
+        int, Meta(gt=0, le=1024, description="other nodes with which this one exchanges messages; any more are ignored")
     ] = 64
     messages: ClusterMessages = ClusterMessages()
     users: Annotated[
-        RedisUsers | None, Meta(description="take channels and passwords of users from the Redis, as Cable keeps them")
+        RedisUsers | None, Meta(description="read users' channels and passwords from Redis, in Cable's format")
     ] = None
     silent_s: Annotated[PositiveSeconds, Meta(description="relay reconnects after this long without an answer")] = 5.0

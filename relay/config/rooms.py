@@ -1,4 +1,4 @@
-"""The configuration of rooms."""
+"""Settings for game rooms: the ``rooms`` section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.config.types import Positive, PositiveSeconds, Section, Text
 
 
 class Rooms(Section, frozen=True, kw_only=True):
-    """Rooms for games: docs/rooms.md. What concerns one kind of room is said by its class."""
+    """Game rooms. Options for one kind of room are attributes of its class. See docs/rooms.md."""
 
     classes: Annotated[
         tuple[Text, ...], Meta(description="subclasses of `Room`, as `module:attribute`; the same on all nodes")
@@ -18,14 +18,16 @@ class Rooms(Section, frozen=True, kw_only=True):
     rooms_max: Annotated[Positive, Meta(description="rooms on this node")] = 1000
     rooms_per_session_max: Annotated[Positive, Meta(description="rooms that one session is in")] = 4
     rooms_per_creator_max: Annotated[
-        Positive, Meta(description="rooms on this node that one user has made, or one session without a user")
+        Positive, Meta(description="rooms on this node created by one user, or by one session without a user")
     ] = 100
-    joins_waiting_max: Annotated[Positive, Meta(description="joins that wait for their turn on this node")] = 1000
+    joins_waiting_max: Annotated[Positive, Meta(description="join requests queued on this node")] = 1000
     listed_max: Annotated[Positive, Meta(description="rooms in one list")] = 100
     input_bytes_max: Annotated[Positive, Meta(description="largest input of a player")] = 1024
-    request_bytes_max: Annotated[Positive, Meta(description="largest join or question of a client")] = 8192
+    request_bytes_max: Annotated[
+        Positive, Meta(description="largest join request or room request from a client")
+    ] = 8192
     move_bytes_max: Annotated[
-        Positive, Meta(description="largest room, as it is saved with its members, that moves to another node")
+        Positive, Meta(description="largest serialized room, including its members, that can migrate to another node")
     ] = 524_288
     nodes_timeout_s: Annotated[PositiveSeconds, Meta(description="time within which another node must answer")] = 5.0
     lost_s: Annotated[

@@ -1,4 +1,4 @@
-"""The configuration of schedules: messages that the node puts into queues again and again."""
+"""Settings for recurring (cron) jobs: the ``schedules`` section."""
 
 from __future__ import annotations
 
@@ -10,23 +10,21 @@ from relay.config.types import Name, Seconds, Section, Text
 
 
 class Schedule(Section, frozen=True, kw_only=True):
-    """A recurring job: at each of its times the node puts one message into a queue, once, also when it is restarted.
+    """A recurring job, which enqueues one message at each scheduled time. A restart does not repeat it.
 
-    `cron` has minute, hour, day of the month, month and day of the week, as in crontab(5), or a sixth field for seconds
-    in front; or it is `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`.
+    `cron` has the five fields of crontab(5): minute, hour, day of month, month and day of week. An optional leading
+    sixth field gives seconds. You can also use `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`.
     """
 
-    name: Annotated[Name, Meta(description="unique name; relay remembers under it which times are done")]
+    name: Annotated[Name, Meta(description="unique name, under which relay records completed runs")]
     cron: Annotated[Text, Meta(description="cron expression: `0 3 * * *` is every night at three")]
     timezone: Annotated[
         Text, Meta(description="time zone, such as `Europe/Berlin`; a clock change neither skips nor repeats a job")
     ] = "UTC"
-    queue: Annotated[Name, Meta(description="the queue")]
+    queue: Annotated[Name, Meta(description="queue to which the message is added")]
     value: Annotated[Any, Meta(description="the message: text, or any other value as JSON")] = None
     realm: Annotated[Name, Meta(description="the realm of the queue")] = "default"
     missed_s: Annotated[
         Seconds,
-        Meta(
-            description="if the node was down at a job's time, it runs the job once afterwards, up to this much later"
-        ),
+        Meta(description="a run that was missed while the node was down is made up once, if it is at most this late"),
     ] = 300.0

@@ -1,4 +1,4 @@
-"""Section ``store`` of the configuration."""
+"""Settings for the message store: the ``store`` section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.config.types import WHOLE_MAX, Count, Positive, PositiveSeconds, Sect
 
 
 class Store(Section, frozen=True, kw_only=True):
-    """Where histories, queues and last-seen times are kept, and how much of them."""
+    """The store for histories, queues and last-seen times, and its limits."""
 
     kind: Annotated[
         Literal["sqlite", "memory"],
@@ -32,12 +32,13 @@ class Store(Section, frozen=True, kw_only=True):
     realm_bytes_max: Annotated[
         Count,
         Meta(
-            description="size of one realm's histories and queues in each store, counted in the same way; 0: no limit"
+            description="size of one realm's histories and queues in each store, including 128 bytes per message; 0: "
+            "no limit"
         ),
     ] = 0
-    user_bytes_max: Annotated[Positive, Meta(description="size of one user's inbox, counted in the same way")] = (
-        16_777_216
-    )
+    user_bytes_max: Annotated[
+        Positive, Meta(description="size of one user's inbox, including 128 bytes per message")
+    ] = 16_777_216
     waiting_bytes_max: Annotated[
         Positive, Meta(description="size of the writes that wait for the disk; further ones are refused as `full`")
     ] = 67_108_864
@@ -54,7 +55,8 @@ class Store(Section, frozen=True, kw_only=True):
         Positive, Meta(description="idempotency keys remembered in each store; the oldest are dropped first")
     ] = 1_000_000
     users_max: Annotated[
-        Positive, Meta(description="users per realm whose last-seen time is kept; those away longest are dropped first")
+        Positive,
+        Meta(description="users per realm whose last-seen time is kept; the least recently seen are dropped first"),
     ] = 1_000_000
     trim_rows: Annotated[
         Positive, Meta(description="messages removed in one step of trimming; each commit may include one step")

@@ -1,4 +1,4 @@
-"""The section ``teleport`` of a listener."""
+"""Settings for the Teleport (erpc) protocol: a listener's ``teleport`` section."""
 
 from __future__ import annotations
 
@@ -13,22 +13,25 @@ Naming = Literal["http", "rpc"]
 
 
 class Teleport(Section, frozen=True, kw_only=True):
-    """Peers of Teleport and erpc: docs/teleport.md."""
+    """Options for Teleport and erpc peers. See docs/teleport.md."""
 
     version: Annotated[
         Version,
         Meta(
-            description="of their frames; `3-late` is 3.4 to 3.9. `auto`: as the peer's first frame, and 7 for what "
-            "is sent to it before"
+            description="frame format version; `3-late` is 3.4 to 3.9. `auto`: detect it from the peer's first frame, "
+            "and use 7 until then"
         ),
     ] = "auto"
     naming: Annotated[
-        Naming, Meta(description="how relay writes the name `a.b` to them: `http` as `/a/b`, `rpc` as `a.b`")
+        Naming, Meta(description="how the name `a.b` is sent to peers: `http` as `/a/b`, `rpc` as `a.b`")
     ] = "http"
     auth: Annotated[
         bool,
-        Meta(description="their first frame is AUTH_CALL, with a token or `USER:PASSWORD`; else all are anonymous"),
+        Meta(
+            description="expect AUTH_CALL with a token or `USER:PASSWORD` as the first frame; off: all peers are "
+            "anonymous"
+        ),
     ] = False
     provides: Annotated[
-        tuple[Name, ...], Meta(description="procedures, or patterns of them, that every peer of this listener answers")
+        tuple[Name, ...], Meta(description="procedures or patterns that every peer on this listener provides")
     ] = ()

@@ -1,4 +1,4 @@
-"""The section ``timing``."""
+"""Settings for heartbeats, timeouts, session resumption and shutdown: the ``timing`` section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.config.types import Positive, PositiveSeconds, Seconds, Section
 
 
 class Timing(Section, frozen=True, kw_only=True):
-    """Heartbeats, time-outs and resume."""
+    """Heartbeats, timeouts, session resumption and shutdown."""
 
     handshake_timeout_s: Annotated[
         PositiveSeconds, Meta(description="a connection that has not logged in after this long is closed")
@@ -30,48 +30,50 @@ class Timing(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of the frames kept for a session until the client confirms them")
     ] = 1_048_576
     resume_ack_bytes: Annotated[
-        Positive, Meta(description="each side confirms received frames at least every so many bytes")
+        Positive, Meta(description="each side acknowledges received frames at least once per this many bytes")
     ] = 65_536
     presence_grace_s: Annotated[
         Seconds,
         Meta(
-            description="a member or user who is back within this time was never away in the eyes of others; a "
-            "session that can still be resumed has not left"
+            description="no leave event is sent for a member or user who returns within this time; a resumable "
+            "session has not left"
         ),
     ] = 0.0
-    close_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for closing a connection in order")] = 5.0
+    close_timeout_s: Annotated[
+        PositiveSeconds, Meta(description="time limit for closing a connection gracefully")
+    ] = 5.0
     drain_s: Annotated[
         Seconds | None,
         Meta(
-            description="a stopping node closes its connections one after the other over this time; 0: all at once; "
-            "null: 500 a second, and all within 3 seconds; where other nodes take its sessions, within "
-            "`handover_max_s` less `handover_s`"
+            description="time over which a stopping node gradually closes its connections; 0: all at once; null: 500 "
+            "a second but within 3 seconds, or within `handover_max_s` minus `handover_s` if other nodes "
+            "take over its sessions"
         ),
     ] = None
     handover_s: Annotated[
         Seconds,
         Meta(
-            description="a stopping node of several waits for its sessions to go on at the other nodes until none has "
-            "for this long; it ends as soon as all have"
+            description="a stopping node waits for its sessions to migrate to other nodes, until all have or none has "
+            "for this long"
         ),
     ] = 4.0
     handover_max_s: Annotated[
         Seconds,
         Meta(
-            description="it waits no longer than this from its first goodbye, or than `handover_s` from its last; keep "
-            "it below the time that the service manager leaves a node to stop"
+            description="longest wait for sessions to migrate, from the first goodbye frame (or `handover_s` from the "
+            "last); keep it below the service manager's stop timeout"
         ),
     ] = 20.0
     unready_s: Annotated[
         Seconds,
         Meta(
-            description="a stopping node answers `/readyz` with 503 for this long before it accepts no more "
-            "connections; with a load balancer: the interval of its checks"
+            description="a stopping node answers `/readyz` with 503 for this long before it stops accepting "
+            "connections; set it to your load balancer's check interval"
         ),
     ] = 0.5
 
     def heartbeat_for(self, wished_ms: int) -> float:
-        """The heartbeat, in seconds, of a client that wishes ``wished_ms`` (0: no wish)."""
+        """Return the heartbeat interval in seconds for a client that requests ``wished_ms`` (0 for no preference)."""
         if not wished_ms:
             return self.heartbeat_s
         return max(self.heartbeat_s_min, min(wished_ms / 1000, self.heartbeat_s))

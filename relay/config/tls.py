@@ -1,4 +1,4 @@
-"""The configuration of TLS on a listener."""
+"""Settings for TLS: a listener's ``tls`` section."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from relay.config.types import PositiveSeconds, Secret, Section, Text
 
 
 class Tls(Section, frozen=True, kw_only=True):
-    """Certificates of a listener; the files are watched and reloaded."""
+    """A listener's TLS certificates. relay reloads the files when they change."""
 
     certificate: Annotated[Text, Meta(description="PEM file with the certificate and its intermediate certificates")]
     key: Annotated[Text, Meta(description="PEM file with the private key")]
     directory: Annotated[
         str,
         Meta(
-            description="directory with further certificates, chosen by the name that a client asks for: `NAME.crt` "
-            "with `NAME.key`, or `NAME/fullchain.pem` with `NAME/privkey.pem`"
+            description="directory with additional certificates, selected by SNI: `NAME.crt` with `NAME.key`, or "
+            "`NAME/fullchain.pem` with `NAME/privkey.pem`"
         ),
     ] = ""
     key_password: Annotated[Secret | None, Meta(description="password of an encrypted private key")] = None

@@ -1,4 +1,4 @@
-"""The section ``tracing`` of the configuration: where spans go, and how many there are."""
+"""Settings for OpenTelemetry tracing: the ``tracing`` section."""
 
 from __future__ import annotations
 
@@ -10,30 +10,29 @@ from relay.config.types import Count, Name, Positive, PositiveSeconds, Section, 
 
 
 class Tracing(Section, frozen=True, kw_only=True):
-    """Sends spans of messages to a collector of OpenTelemetry, by OTLP over HTTP (docs/operating.md#traces).
+    """Exports message spans to an OpenTelemetry collector, using OTLP over HTTP (docs/operating.md#traces).
 
-    Needs the extra `otel`: `pip install 'relay-messaging[otel]'`.
+    Requires the `otel` extra: `pip install 'relay-messaging[otel]'`.
     """
 
     url: Annotated[
-        Text,
-        Meta(description="`http://` or `https://` URL that takes spans: `http://127.0.0.1:4318/v1/traces`"),
+        Text, Meta(description="`http://` or `https://` URL of the collector: `http://127.0.0.1:4318/v1/traces`")
     ]
     service: Annotated[Name, Meta(description="name of the service in the traces")] = "relay"
     one_in: Annotated[
         Count,
         Meta(
-            description="one in so many messages without a `traceparent` begins a trace; 1: all, 0: none. "
-            "With one, its sender decides"
+            description="sampling: start a trace for one in this many messages without a `traceparent`; 1: all, 0: "
+            "none. If a message has one, its sender decides"
         ),
     ] = 100
     traced_per_s_max: Annotated[
         Positive, Meta(description="messages per second that get spans; others keep their `traceparent`")
     ] = 200
     spans_max: Annotated[
-        Positive, Meta(description="spans that wait for the collector; new ones beyond this are left out")
+        Positive, Meta(description="spans buffered for the collector; further ones are dropped")
     ] = 4096
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a request to the collector")] = 5.0
     pause_s: Annotated[
-        PositiveSeconds, Meta(description="time without new spans after the collector did not take some")
+        PositiveSeconds, Meta(description="how long to stop recording spans after a failed export")
     ] = 10.0

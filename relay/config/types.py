@@ -1,7 +1,7 @@
-"""The types that the configuration's structs are made of: numbers with bounds, names, secrets by reference.
+"""Value types shared by the configuration's structs: bounded numbers, names and secrets.
 
-Units: ``_s`` seconds, ``_ms`` milliseconds, ``_bytes`` bytes, ``_per_s`` a second. ``_max`` and ``_min`` are limits; a
-number without a unit counts things.
+Setting names include their unit: ``_s`` for seconds, ``_ms`` for milliseconds, ``_bytes`` for bytes and ``_per_s`` for
+rates. ``_max`` and ``_min`` mark limits. A number without a unit is a count.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec import Meta
 WHOLE_MAX: Final = 2**53 - 1
 """The largest whole number that every JSON parser reads exactly."""
 SECONDS_MAX: Final = 366 * 24 * 3600
-"""The longest time that can be configured, a year; also keeps infinity out."""
+"""The longest configurable duration, one year. The bound also rules out infinity."""
 NAME_BYTES_MAX: Final = 255
 
 Count = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
@@ -27,11 +27,11 @@ Name = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Unknown keys are mistakes."""
+    """Base class of configuration sections. Unknown keys are errors."""
 
 
 class SecretRef(Section, frozen=True, kw_only=True):
-    """A secret kept in a file or an environment variable: give one of the two."""
+    """A reference to a secret in a file or an environment variable. Set exactly one of the two."""
 
     file: Annotated[str, Meta(description="file that contains the secret; newlines at its end are ignored")] = ""
     env: Annotated[str, Meta(description="environment variable that holds the secret")] = ""
@@ -41,8 +41,8 @@ Secret = str | SecretRef
 
 
 class Sent(NamedTuple):
-    """A configuration that is in no file."""
+    """Configuration that is supplied as text instead of as a file."""
 
     text: str
     format: Literal["yaml", "toml"]
-    """``yaml`` is JSON, too."""
+    """Use ``yaml`` for JSON as well."""

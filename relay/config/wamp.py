@@ -1,4 +1,4 @@
-"""The section ``wamp`` of a listener."""
+"""Settings for WAMP: a listener's ``wamp`` section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.config.types import Name, Positive, Section
 
 
 class Wamp(Section, frozen=True, kw_only=True):
-    """Clients of WAMP: docs/wamp.md."""
+    """Options for WAMP clients. See docs/wamp.md."""
 
     realms: Annotated[
         tuple[Name, ...],
@@ -21,14 +21,17 @@ class Wamp(Section, frozen=True, kw_only=True):
         ),
     ] = ()
     timeout_unit: Annotated[
-        Literal["ms", "s"], Meta(description="what `timeout` of a call counts; Crossbar's clients may mean seconds")
+        Literal["ms", "s"],
+        Meta(description="unit of a call's `timeout` option; clients written for Crossbar may use seconds"),
     ] = "ms"
     cancel_error: Annotated[
         Literal["auto", "always", "never"],
         Meta(
-            description="whether a caller that cancels is answered; `auto`: not autobahn-js, which closes its "
-            "connection over the answer, except with the mode `kill`"
+            description="whether a cancelled call gets an error reply; `auto`: yes, except for autobahn-js (which "
+            "would disconnect) unless the mode is `kill`"
         ),
     ] = "auto"
-    testaments_max: Annotated[Positive, Meta(description="events that a session may leave for when it is gone")] = 100
-    testament_bytes_max: Annotated[Positive, Meta(description="size of all these events together")] = 1_048_576
+    testaments_max: Annotated[
+        Positive, Meta(description="testaments (events published after a session ends) per session")
+    ] = 100
+    testament_bytes_max: Annotated[Positive, Meta(description="total size of a session's testaments")] = 1_048_576

@@ -1,4 +1,4 @@
-"""The configuration of webhooks: who is told by HTTP of what happens in the node."""
+"""Settings for event webhooks: the ``webhooks`` section."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ OCCURRENCES: Final[tuple[OccurrenceName, ...]] = get_args(OccurrenceName)
 
 
 class Webhook(Section, frozen=True, kw_only=True):
-    """A URL that relay notifies, by POST, of sessions, users and members of channels.
+    """A URL to which relay posts session, user and channel membership events.
 
-    Waiting events are kept in the store and delivered at least once, in order for each channel; docs/presence.md says
-    how a receiver checks the signature.
+    Pending events are stored and delivered at least once, in order for each channel. docs/presence.md explains how to
+    verify the signature.
     """
 
     name: Annotated[Name, Meta(description="unique name, in logs and metrics; waiting events are stored under it")]
@@ -29,21 +29,20 @@ class Webhook(Section, frozen=True, kw_only=True):
     channels: Annotated[
         tuple[Name, ...], Meta(description="channels whose `joined`, `left`, `occupied` and `vacated` are sent")
     ] = ("**",)
-    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for an answer")] = 10.0
+    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a response")] = 10.0
     retry_s_min: Annotated[
-        PositiveSeconds,
-        Meta(description="wait after a failure, partly random; doubles with each further one"),
+        PositiveSeconds, Meta(description="initial retry delay, with jitter; doubles after each failure")
     ] = 1.0
-    retry_s_max: Annotated[PositiveSeconds, Meta(description="longest wait")] = 300.0
+    retry_s_max: Annotated[PositiveSeconds, Meta(description="longest retry delay")] = 300.0
     batch_max: Annotated[Positive, Meta(description="events in one request")] = 100
-    parallel_max: Annotated[Positive, Meta(description="requests at once")] = 4
-    pending_max: Annotated[Positive, Meta(description="events that wait; more are dropped and counted")] = 100_000
-    pending_bytes_max: Annotated[Positive, Meta(description="bytes that wait; more are dropped and counted")] = (
-        67_108_864
-    )
+    parallel_max: Annotated[Positive, Meta(description="concurrent requests")] = 4
+    pending_max: Annotated[Positive, Meta(description="pending events; more are dropped and counted")] = 100_000
+    pending_bytes_max: Annotated[
+        Positive, Meta(description="size of the pending events; more are dropped and counted")
+    ] = 67_108_864
     attempts_max: Annotated[
         Count, Meta(description="attempts after which an event is dropped and counted; 0: no limit")
     ] = 0
     age_s_max: Annotated[
-        PositiveSeconds, Meta(description="longest wait of an event; then it is dropped and counted")
+        PositiveSeconds, Meta(description="longest time that an event may be pending before it is dropped and counted")
     ] = 259_200.0

@@ -1,1 +1,4 @@
-"""The configuration files of other servers as relay's: docs/migrating.md."""
+"""Converts the configuration files of other servers (Cable, due and Majula) to relay's format.
+
+``source_file`` reads the original file, and each other module converts one server's settings. See docs/migrating.md.
+"""

@@ -1,4 +1,4 @@
-"""Cable's ``config.yaml``."""
+"""Converts Cable's ``config.yaml`` to a relay configuration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NOBODY: Final = {"anonymous": {"enabled": False}}
 
 
 def imported(old: ForeignConfig) -> Json:
-    """relay's configuration. Raises ``ConfigError``."""
+    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
     method = old.take("auth.method", "pass")

@@ -1,4 +1,4 @@
-"""The ``etc.toml`` of a gate of due."""
+"""Converts a due gate's ``etc.toml`` to a relay configuration."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PACKET: Final = {
 
 
 def imported(old: ForeignConfig) -> Json:
-    """relay's configuration. Raises ``ConfigError``."""
+    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for a due gate."""
     packet = {name: old.take(f"packet.{key}", default) for key, (name, default) in PACKET.items()}
     served = [each for each in NETWORKS if old.parts(f"network.{each}.server")]
     if not served:

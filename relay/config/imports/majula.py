@@ -1,4 +1,4 @@
-"""The YAML of a node of Majula, or of its signaling server."""
+"""Converts the YAML file of a Majula node or signaling server to a relay configuration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from relay.config.imports.source_file import ForeignConfig, Json
 from relay.errors import ConfigError
 
 KCP: Final = {"cipher": "null", "smux": False, "error_correction": "10/3"}
-"""As Majula has kcp-go."""
+"""The kcp-go settings that Majula uses."""
 KEYED: Final = {"auth": {"anonymous": {"enabled": False}}, "api": {"this_machine": "operate"}}
 KEY_NOTE: Final = (
     "programs on this machine may operate the node without a key (api.this_machine); others need one now: "
@@ -18,7 +18,7 @@ KEY_NOTE: Final = (
 
 
 def imported(old: ForeignConfig) -> Json:
-    """relay's configuration. Raises ``ConfigError``."""
+    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Majula."""
     if old.parts("network"):
         return _signaling_server(old)
     node, token = old.take("node_id", ""), old.take("token", "")
@@ -39,7 +39,7 @@ def imported(old: ForeignConfig) -> Json:
 
 
 def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
-    """The listeners, and what the section ``majula`` has of all channels."""
+    """Convert Majula's channels to listeners and to options for the ``majula`` section."""
     listeners, peers, fragments, silences = [], [], [], []
     for each in old.parts("channels"):
         key = f"channels.{each}"
@@ -117,7 +117,7 @@ def _stream(host: str, port: int) -> str:
 
 
 def _network(key: str, text: str) -> str:
-    """Majula compares beginnings: ``10.0.`` is a network."""
+    """Convert an allow-list entry to CIDR. Majula matches by prefix, so ``10.0.`` means a network."""
     parts = text.rstrip(".").split(".")
     if text.endswith(".") and len(parts) < 4:
         text = ".".join([*parts, "0", "0", "0"][:4]) + f"/{8 * len(parts)}"

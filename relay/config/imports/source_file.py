@@ -1,4 +1,4 @@
-"""The file of another server, read setting by setting, so that what nobody has asked for can be named at the end."""
+"""Reads another server's configuration one setting at a time, so that unconverted settings can be reported."""
 
 from __future__ import annotations
 
@@ -12,20 +12,24 @@ from relay.errors import ConfigError
 
 T = TypeVar("T")
 Json = dict[str, Any]
-"""Any: as a file has it."""
+"""A parsed configuration, whose values may have any type."""
 UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
 
 
 class ForeignConfig:
-    """``tree`` is what the file holds. ``notes``: sentences about what is not carried over as it was."""
+    """The settings of another server's parsed configuration file (``tree``), addressed by dotted keys.
+
+    Attributes:
+        notes: Messages about settings that could not be converted exactly.
+    """
 
     def __init__(self, tree: object) -> None:
         self._left = dict(_flat(tree, ""))
         self.notes: list[str] = []
 
     def take(self, key: str, default: T) -> T:
-        """The setting at ``key``, such as ``redis.db``, as the type of ``default``. Raises ``ConfigError``."""
+        """Consume the setting ``key``, such as ``redis.db``, as the type of ``default``. Raises ``ConfigError``."""
         value = self._left.pop(key, None)
         if value is None:
             return default
@@ -36,23 +40,23 @@ class ForeignConfig:
         return found
 
     def seconds(self, key: str, default: str) -> float:
-        """A time as Go writes it: ``1m30s``. Raises ``ConfigError``."""
+        """Consume a Go duration such as ``1m30s``, and return it in seconds. Raises ``ConfigError``."""
         text = self.take(key, default)
         if not re.fullmatch(f"({_TIME})+", text):
             raise ConfigError(f"{key}: expected a time such as 10s")
         return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
 
     def parts(self, key: str) -> list[str]:
-        """The keys, or the places in a list, that are directly below ``key``."""
+        """Return the keys or list indexes directly under ``key``."""
         below = (each.removeprefix(f"{key}.") for each in self._left if each.startswith(f"{key}."))
         return list(dict.fromkeys(each.partition(".")[0] for each in below))
 
     def texts(self, key: str) -> list[str]:
-        """A list of them."""
+        """Consume the list of strings at ``key``."""
         return [self.take(f"{key}.{each}", "") for each in self.parts(key)]
 
     def drop(self, key: str, why: str = "") -> None:
-        """All at and below ``key`` is done with; ``why`` is noted if there was something."""
+        """Discard ``key`` and everything under it. If anything was set there, add ``why`` to the notes."""
         found = [each for each in self._left if each == key or each.startswith(f"{key}.")]
         for each in found:
             del self._left[each]
@@ -60,7 +64,7 @@ class ForeignConfig:
             self.notes.append(f"{key}: {why}")
 
     def remarks(self) -> list[str]:
-        """``notes``, and one for each setting that is left; without its value, which may be a secret."""
+        """Return ``notes``, plus one for each unconverted setting. Values are omitted because they may be secret."""
         return [*self.notes, *(f"{key}: relay has no such setting" for key in self._left)]
 
 

@@ -1,9 +1,11 @@
-"""``RELAY_…`` environment variables over the configuration's tree.
+"""Overrides settings with ``RELAY_*`` environment variables.
 
-``RELAY_LIMITS__FRAME_BYTES_MAX=65536`` sets ``limits.frame_bytes_max``; two underscores go one level in, and in lists
-numbers count from 0 (``RELAY_LISTENERS__0__ADDRESS``; the number after the last one appends). A value is YAML, so also
-JSON; for settings that are text it is taken as it is. Where the file does not say, the default is what is changed.
-Variables without two underscores that are no setting are not relay's (``RELAY_PORT`` of a container platform).
+``RELAY_LIMITS__FRAME_BYTES_MAX=65536`` sets ``limits.frame_bytes_max``. A double underscore separates levels. List
+indexes start at 0, as in ``RELAY_LISTENERS__0__ADDRESS``, and the index after the last entry appends. Values are parsed
+as YAML or JSON, except for text settings. If the file omits a section, the variable modifies its default.
+
+A variable that has no double underscore and names no setting is ignored, because container platforms set variables such
+as ``RELAY_PORT``.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ LEVEL: Final = "__"
 
 
 def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, str]:
-    """Set in ``tree`` what ``RELAY_…`` variables say; the paths that were set, with their variables.
+    """Apply the ``RELAY_*`` variables to ``tree``, and return the variable name for each path that was set.
 
-    Raises ``ConfigError`` where a variable leads nowhere; wrong values and names show when the tree is converted.
+    Raises ``ConfigError`` if a variable names no setting. Invalid values are detected later, during validation.
     """
     named = []
     for variable, value in environ.items():
@@ -38,14 +40,14 @@ def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, st
             if len(steps) > 1 or shapes.at((steps[0],)) is not None:
                 named.append(([(int(step), "") if step.isdecimal() else (0, step) for step in steps], variable, value))
     done: dict[Path, str] = {}
-    # Whole sections before what is in them, entries of lists by number.
+    # Apply whole sections before the settings in them, and list entries in index order.
     for _, variable, value in sorted(named, key=lambda each: (len(each[0]), each[0])):
         _set(tree, variable, value, done)
     return done
 
 
 def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]) -> None:
-    """Set one value in ``tree``; ``done`` gets its path, and those of the sections made for it."""
+    """Set one value in ``tree``. Record its path, and those of any sections created for it, in ``done``."""
     place: Tree = tree
     shape: inspect.Type = shapes.root()
     path: Path = ()
@@ -73,7 +75,7 @@ def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]
 
 
 def _nowhere(shape: inspect.Type, place: Tree, path: Path, step: str | int) -> str:
-    """Why there is nothing at ``step`` of ``path``."""
+    """Explain why ``step`` does not exist under ``path``."""
     if isinstance(place, list):
         return f"{dotted(path)} is a list of {len(place)}: expected a number from 0 to {len(place)}, got {step}"
     section = shapes.section(shape)
@@ -104,7 +106,7 @@ def _empty(shape: inspect.Type) -> Tree:
 
 
 def _default(shape: inspect.Type, step: str | int) -> Tree:
-    """The default of a setting as a tree; None where it has none."""
+    """Return a setting's default as plain data, or None if it has none."""
     section = shapes.section(shape)
     field = shapes.field(section, step) if section is not None and isinstance(step, str) else None
     if field is None or field.required:
@@ -113,14 +115,14 @@ def _default(shape: inspect.Type, step: str | int) -> Tree:
 
 
 def _listed(tree: Tree) -> Tree:
-    """``tree`` with lists for tuples, so that entries can be set."""
+    """Return ``tree`` with tuples converted to lists, so that their entries can be set."""
     if isinstance(tree, dict):
         return {name: _listed(value) for name, value in tree.items()}
     return [_listed(value) for value in tree] if isinstance(tree, list | tuple) else tree
 
 
 def _value(text: str, shape: inspect.Type) -> Tree:
-    """A variable's value: YAML, but for what is text."""
+    """Parse a variable's value as YAML, unless the setting expects text."""
     try:
         value = _parsed(text)
     except (yaml.YAMLError, ConfigError, ValueError, RecursionError):
@@ -133,7 +135,7 @@ def _value(text: str, shape: inspect.Type) -> Tree:
 
 
 def _parsed(text: str) -> Tree:
-    """JSON, where it is that: PyYAML does not join the two halves of a character that JSON escapes. Else YAML."""
+    """Parse ``text`` as JSON if possible, else as YAML. PyYAML does not combine JSON's escaped surrogate pairs."""
     try:
         return parse_json(text)
     except json.JSONDecodeError:
@@ -141,7 +143,7 @@ def _parsed(text: str) -> Tree:
 
 
 def variable_at(overrides: Mapping[Path, str], place: Path) -> str | None:
-    """The variable that set what is at ``place``, or around it."""
+    """Return the variable that set this path or a section containing it, or None."""
     for length in range(len(place), 0, -1):
         if place[:length] in overrides:
             return overrides[place[:length]]

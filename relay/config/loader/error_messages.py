@@ -1,11 +1,11 @@
-"""Sentences for mistakes in a configuration: where it is, what was expected, and the nearest right name.
+"""Builds configuration error messages that give the location, the expected value and the closest valid name.
 
     relay.yaml:12: limits.frame_byte_max: there is no such setting; did you mean frame_bytes_max?
     relay.yaml:14: timing.drain_s: expected a number of at least 0 …, got "10s"; write `drain_s: 10`
     relay.yaml:3: listeners[0].protocols[1]: expected one of http, relay, websocket, got "websockets"; did you mean …
     RELAY_TIMING__DRAIN_S: timing.drain_s: expected a number of at least 0 and at most 31622400, got "soon"
 
-msgspec finds the mistake and names its place (``$.limits``); what was expected is looked up in the shape.
+msgspec detects the error and reports its path, such as ``$.limits``. The expected type comes from ``schema``.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ _MISSING: Final = re.compile(r"Object missing required field `(.*)`")
 
 
 def nearest(wrong: str, right: Iterable[str]) -> str:
-    """ "; did you mean …?" with the right name nearest to ``wrong``, or the list of those there are."""
+    """Return a message suffix that suggests the valid name closest to ``wrong``, or lists the valid names."""
     names = sorted(right)
     close = difflib.get_close_matches(wrong.lower().replace("-", "_"), names, 1, 0.5)
     if close:
         return f"; did you mean {close[0]}?"
     if not names or len(names) > shapes.NAMES_LISTED_MAX:
         return ""
-    return f"; there are {', '.join(names)}" if len(names) > 1 else f"; there is {names[0]}"
+    return f"; the valid names are {', '.join(names)}" if len(names) > 1 else f"; the only valid name is {names[0]}"
 
 
 def shown(value: object) -> str:
-    """``value`` for a sentence: short, on one line, without secrets."""
+    """Format ``value`` for an error message: truncated, on one line and with secrets masked."""
     try:
         text = json.dumps(masked(value), ensure_ascii=False, default=str)
-    except (TypeError, ValueError, RecursionError):  # YAML has names that are no text, and lists that hold themselves
+    except (TypeError, ValueError, RecursionError):  # YAML allows non-string keys and recursive lists
         text = f"a {type(value).__name__}"
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"
 
@@ -56,9 +56,9 @@ def shown(value: object) -> str:
 def explain(
     error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]
 ) -> str:
-    """The sentence for what is wrong in ``tree``; ``source`` says where the value at a path comes from."""
+    """Return the message for a validation error in ``tree``. ``source(path)`` gives a value's origin."""
     place = _PLACE.fullmatch(str(error))
-    assert place is not None  # the pattern takes every text
+    assert place is not None  # the pattern matches any string
     path, shape, value = _find(tree, place["path"] or "")
     what = place["what"]
     if place["key"] or (isinstance(value, dict) and not all(isinstance(key, str) for key in value)):
@@ -79,12 +79,12 @@ def explain(
 
 
 def mend(error: msgspec.ValidationError, tree: Any) -> Path:
-    """Put something right in the place of the mistake, so that the next one can be found; where it was.
+    """Replace the invalid value in ``tree`` with a valid one, so that validation can continue. Return its path.
 
-    Raises ``LookupError`` when nothing can be done about it.
+    Raises ``LookupError`` if it cannot be replaced.
     """
     place = _PLACE.fullmatch(str(error))
-    assert place is not None  # the pattern takes every text
+    assert place is not None  # the pattern matches any string
     path, shape, value = _find(tree, place["path"] or "")
     if isinstance(value, dict) and (wrong := [key for key in value if not isinstance(key, str)]):
         for key in wrong:
@@ -112,27 +112,29 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
 
 
 def follows(sentence: str, place: Path) -> bool:
-    """Whether a sentence about settings that do not fit together may be due to what ``mend`` has put at ``place``; a
-    listener's address depends on nothing beside it."""
+    """Return whether a cross-setting error may have been caused by the placeholder that ``mend`` inserted.
+
+    An error in a listener's address is independent of the listener's other settings.
+    """
     section = _section(place)
     apart = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)
     return section in sentence and not (apart and sentence.startswith(f"{section}.address: "))
 
 
 def sourced(sentence: str, source: Callable[[Path], str]) -> str:
-    """A sentence about settings that do not fit together, with where the one comes from that it begins with."""
+    """Prefix a cross-setting error with the origin of the setting that it starts with."""
     found = _SETTING.match(sentence)
     steps = [] if found is None else _STEP.findall(f".{found[0]}")
     return f"{source(tuple(int(index) if index else name for name, index in steps))}: {sentence}"
 
 
 def _section(place: Path) -> str:
-    """The section with the place, as sentences name it; of a list the entry."""
+    """Return the dotted name of the top-level section or list entry that contains a path."""
     return dotted(place[:2] if len(place) > 1 and isinstance(place[1], int) else place[:1])
 
 
 def not_one_of(allowed: Iterable[str], value: str) -> str:
-    """What was expected where a word had to be one of ``allowed``, and the nearest of them."""
+    """Return the message for a value that is not in ``allowed``, suggesting the closest match."""
     names = sorted(allowed)
     return f"expected one of {', '.join(names)}, got {shown(value)}{_meant(value, names)}"
 
@@ -153,13 +155,13 @@ def _expected(shape: inspect.Type, value: object) -> str:
 
 
 def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:
-    """The path that msgspec wrote, what is expected there, and the value there."""
+    """Parse a path from a msgspec error, and return it with the expected type and the actual value."""
     path: Path = ()
     shape: inspect.Type | None = shapes.root()
     value = tree
     for name, index in _STEP.findall(place):
         step: str | int = name
-        if index == "...":  # msgspec does not say which key of a dict
+        if index == "...":  # msgspec does not report the dict key
             step = _culprit(value, shapes.child(shape, "") if shape is not None else None)
         elif index:
             step = int(index)
@@ -173,14 +175,14 @@ def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:
 
 
 def _around(tree: Any, path: Path) -> Any:
-    """The section or list in which the value at ``path`` stands."""
+    """Return the section or list that contains the value at ``path``."""
     for step in path[:-1]:
         tree = tree[step]
     return tree
 
 
 def _culprit(values: dict[str, object], shape: inspect.Type | None) -> str:
-    """The key of the first value that is not one of the literals of ``shape``."""
+    """Return the key of the first value that is not one of the literals of ``shape``."""
     literal = shapes.bare(shape) if shape is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")

@@ -1,11 +1,10 @@
-"""Reading the configuration: a file, then ``RELAY_…`` variables over it, then secrets by reference.
+"""Loads the configuration: reads the file, applies ``RELAY_*`` variables, validates, and resolves secrets.
 
-    load(path, environ)     file ─▶ tree ─▶ with variables ─▶ Config ─▶ with secrets read
-                            files           env               node      here; explained: mistakes
-    review(path, environ)   the same, going on behind each mistake
-    differences(old, new)   what a running node can take over, and what needs a restart
+    load(path, environ)     returns the Config, or raises for the first error
+    review(path, environ)   continues after errors, and reports all of them
+    differences(old, new)   lists the changes that apply to a running node, and those that need a restart
 
-An empty file, or none, is the defaults. Checks across settings are in ``relay.node.checks.config``.
+An empty file, or no file, gives the defaults. Checks across settings are in ``relay.node.checks.config``.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ from relay.errors import BadBody, ConfigError
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 MISTAKES_MAX: Final = 100
-"""So many of one file are told at once."""
+"""Maximum number of errors to report for one file."""
 MASK: Final = redaction.MASK
 SENT: Final = "configuration"
-"""What mistakes call one that is in no file."""
+"""The name that error messages use for a configuration that did not come from a file."""
 
 
 class SecretText(str):
-    """A secret that does not show itself when a struct with it is printed."""
+    """A string whose ``repr`` is masked, so that printing a struct does not reveal the secret."""
 
     __slots__ = ()
 
@@ -50,7 +49,7 @@ class SecretText(str):
 
 
 def load(path: str | None, environ: Mapping[str, str]) -> Config:
-    """The configuration with secrets read. Raises ``ConfigError`` with one sentence for the first mistake."""
+    """Load the configuration and resolve its secrets. Raises ``ConfigError`` for the first error."""
     config = read(path, environ)
     try:
         return follow_secrets(located(config, environ, os.path.dirname(path or "")), environ)
@@ -59,7 +58,7 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
 
 
 def read(path: str | None, environ: Mapping[str, str]) -> Config:
-    """The configuration with references to secrets left as they are. Raises ``ConfigError``."""
+    """Load the configuration without resolving references to secrets. Raises ``ConfigError``."""
     tree, source = _whole(path, environ)
     try:
         config = msgspec.convert(tree, Config)
@@ -73,9 +72,15 @@ def read(path: str | None, environ: Mapping[str, str]) -> Config:
 
 
 def read_listener(name: str, settings: object, environ: Mapping[str, str], folder: str = "") -> Listener:
-    """One listener as the configuration has it, with secrets read: an object, or the text of one in YAML. ``folder``:
-    where its files may be, too. Raises ``BadBody`` with one sentence for what is no listener, ``ConfigError`` for what
-    does not work."""
+    """Parse one listener's settings, given as a dictionary or YAML text, and resolve its secrets.
+
+    Args:
+        folder: An additional directory in which to look for its files.
+
+    Raises:
+        BadBody: The settings are malformed.
+        ConfigError: A protocol is unknown, or a path or secret cannot be resolved.
+    """
     config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
     for mistake in _unspoken(config, lambda path: "settings"):
         raise ConfigError(mistake)
@@ -83,8 +88,14 @@ def read_listener(name: str, settings: object, environ: Mapping[str, str], folde
 
 
 def read_part(part: object, called: str, example: str, section: str, name: str | None = None) -> Config:
-    """A configuration that has only ``part`` as its ``section``: an object, or the text of one in YAML. With a ``name``
-    it is the one member of a list. Raises ``BadBody`` with one sentence, in which the part is ``called`` so."""
+    """Return a ``Config`` in which only ``section`` is set. Raises ``BadBody`` if ``part`` is invalid.
+
+    Args:
+        part: The section's value, as a dictionary or YAML text.
+        called: The name for ``part`` in error messages.
+        example: A valid value to show in error messages.
+        name: If given, the section is a list and ``part`` is its only entry, with this name.
+    """
     if isinstance(part, str):
         text = part
         try:
@@ -109,9 +120,15 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
 def review(
     path: str | None, environ: Mapping[str, str], sent: Sent | None = None
 ) -> tuple[Config, list[str], list[Path], Callable[[Path], str]]:
-    """As ``load``, telling all mistakes at once: the configuration with something right in their place, a sentence for
-    each, where they are, and what tells where the value at a path comes from. ``sent``: what is to be read in place of
-    the file. Raises ``ConfigError`` where nothing can be read."""
+    """Load the configuration like ``load``, but collect all errors. Raises ``ConfigError`` if it cannot continue.
+
+    Args:
+        sent: Configuration text to read instead of the file.
+
+    Returns:
+        The configuration with valid placeholders for invalid values, the error messages, the paths of the invalid
+        values, and a function that gives the origin of the value at a path.
+    """
     sentences: list[str] = []
     tree, source = _whole(path, environ, sentences, sent)
     places: list[Path] = []
@@ -153,7 +170,7 @@ def review(
 def _whole(
     path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
 ) -> tuple[Tree, Callable[[Path], str]]:
-    """As ``_own``, laid over the copy of what the registry has, if there is one."""
+    """Read the local settings, and merge them over the cached remote configuration if there is one."""
     own, source = _own(path, environ, tabs, sent)
     key = _at(own, ("registry", "config_key"))
     data = _at(own, ("data",)) or Config().data
@@ -177,12 +194,15 @@ def _whole(
 
 
 def central_copy(data: str, key: str) -> str:
-    """Where a node keeps the text of ``registry.config_key``."""
+    """Return the path at which a node caches the remote configuration from ``registry.config_key``."""
     return os.path.join(data, "registry", "config" + os.path.splitext(key)[1].lower())
 
 
 def centre_of(path: str | None, environ: Mapping[str, str]) -> tuple[Registry, str] | None:
-    """The registry that has more of the configuration, and the data directory. Raises ``ConfigError``."""
+    """Return the registry that holds remote configuration and the data directory, or None if there is none.
+
+    Raises ``ConfigError`` if these settings are invalid.
+    """
     tree, source = _own(path, environ)
     if not _at(tree, ("registry", "config_key")):
         return None
@@ -197,7 +217,7 @@ def centre_of(path: str | None, environ: Mapping[str, str]) -> tuple[Registry, s
 
 
 def _at(tree: Tree, place: Path) -> Tree:
-    """None: nothing is there."""
+    """Return the value at a path in ``tree``, or None if there is none."""
     for step in place:
         try:
             tree = None if isinstance(tree, str) else tree[step]
@@ -207,7 +227,7 @@ def _at(tree: Tree, place: Path) -> Tree:
 
 
 def _over(under: Tree, over: Tree) -> Tree:
-    """Sections are joined; any other value, a list too, replaces the one under it."""
+    """Merge ``over`` into ``under``. Sections are merged recursively; other values, including lists, are replaced."""
     if not (isinstance(under, dict) and isinstance(over, dict)):
         return over
     return under | {name: _over(under.get(name), value) for name, value in over.items()}
@@ -216,7 +236,7 @@ def _over(under: Tree, over: Tree) -> Tree:
 def _own(
     path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
 ) -> tuple[Tree, Callable[[Path], str]]:
-    """What file and environment say, and what tells where the value at a path comes from. Raises ``ConfigError``."""
+    """Read the file and environment. Return the settings, and a function that gives a value's origin."""
     tree: Tree = {}
     line = None
     if sent is not None:
@@ -240,7 +260,7 @@ def _own(
 
 
 def _unspoken(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
-    """Protocols that there are not; which there are is known to a table only."""
+    """Yield an error for each unknown protocol. The dialect registry defines them, so the schema cannot check."""
     for number, listener in enumerate(config.listeners):
         for place, name in enumerate(listener.protocols):
             if name not in protocols():
@@ -249,7 +269,7 @@ def _unspoken(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
 
 
 def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) -> dict[str, Tree]:
-    """Sections of which only the name is there (``limits:`` in YAML is null) are left out: they are the defaults."""
+    """Drop empty sections (``limits:`` alone is null in YAML), so that their defaults apply."""
     found = {}
     for name, value in tree.items():
         field = shapes.field(shape, name) if isinstance(name, str) else None
@@ -263,21 +283,21 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
     return found
 
 
-# --- what changed -------------------------------------------------------------------------------------------------
+# --- comparing configurations -------------------------------------------------------------------------------------
 
 RESTART: Final = (
     "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file", "due_cluster",
     "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
     "rooms.classes", "bus", "bridges", "majula",
 )  # fmt: skip
-"""Settings, or beginnings of their paths, that a running node cannot take over."""
+"""The settings and sections that cannot be changed without a restart."""
 
 
 def differences(old: Config, new: Config) -> tuple[list[str], list[str]]:
-    """Paths of the settings that differ: those that can change in a running node, and those that need a restart.
+    """Return the paths of the changed settings: those that apply to a running node, and those that need a restart.
 
-    Listeners are told apart by their name, ``listeners.web``, other lists are one setting. A listener whose address
-    changed can be replaced while the node runs, so it is no reason for a restart.
+    Listeners are compared by name, as in ``listeners.web``. Any other list counts as one setting. Changing a listener's
+    address needs no restart, because the listener can be replaced.
     """
     changed: list[str] = []
     _compare(old, new, "", changed)
@@ -307,7 +327,7 @@ def _compare(old: msgspec.Struct, new: msgspec.Struct, prefix: str, changed: lis
 
 
 def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
-    """``config`` with every secret's text in place of its reference. Raises ``ConfigError``."""
+    """Return ``config`` with each secret reference replaced by its value. Raises ``ConfigError``."""
 
     found = _with_secrets(config, (), lambda secret, path: _secret_text(secret, path, environ))
     assert isinstance(found, Config)
@@ -315,7 +335,7 @@ def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
 
 
 def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
-    """One secret's text. Raises ``ConfigError``."""
+    """Resolve one secret from its literal value, file or environment variable. Raises ``ConfigError``."""
     if isinstance(secret, str):
         return SecretText(secret)
     if bool(secret.file) == bool(secret.env):
@@ -333,7 +353,7 @@ def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]
 
 
 def mask_secrets(config: Config) -> Config:
-    """``config`` for showing: secrets that stand in it are replaced by asterisks, references stay."""
+    """Return ``config`` for display, with literal secrets replaced by asterisks. References are left unchanged."""
 
     def mask(secret: str | SecretRef, path: Path) -> str | SecretRef:
         return MASK if isinstance(secret, str) else secret
@@ -344,7 +364,7 @@ def mask_secrets(config: Config) -> Config:
 
 
 def _with_secrets(value: Any, path: Path, use: Callable[[Any, Path], object]) -> Any:
-    """``value`` with ``use(secret, path)`` for every secret in it."""
+    """Return ``value`` with each secret replaced by ``use(secret, path)``."""
     if isinstance(value, tuple):
         return tuple(_with_secrets(each, (*path, index), use) for index, each in enumerate(value))
     if not isinstance(value, msgspec.Struct):

@@ -1,6 +1,6 @@
-"""Files of the configuration: YAML, JSON and TOML into a tree of dicts, lists and scalars; names given twice refused.
+"""Parses YAML, JSON and TOML configuration files into dicts, lists and scalars. Duplicate keys are errors.
 
-The format is told by the extension. For YAML the line of a setting can be looked up, so that mistakes can name it.
+The file extension selects the format. For YAML, a setting's line number can be looked up for error messages.
 """
 
 from __future__ import annotations
@@ -27,26 +27,27 @@ _PLAINLY: Final = (
     ("the indentation of this line does not fit the lines above it", "expected <block end>"),
     ("a colon is not possible here; check the indentation, or put the text in quotes", "mapping values are"),
 )
-"""What PyYAML means by its words about the commonest mistakes."""
+"""Plain explanations of PyYAML's most common errors, each with the PyYAML text that it replaces."""
 
 Tree = Any
-"""What a file holds. Any: it is not yet known to be right."""
+"""Parsed data that has not been validated yet."""
 Line = Callable[[Path], int | None]
-"""Gives the line of what is at a path; None where that is not known."""
+"""Returns the line number of the value at a path, or None if it is unknown."""
 
 
 def read_sent(sent: Sent, name: str, tabs: list[str]) -> tuple[Tree, Line]:
-    """As ``read_file``; sentences call it ``name``."""
+    """Parse configuration text as ``read_file`` parses a file. Error messages refer to it as ``name``."""
     text = sent.text.removeprefix("\ufeff")
-    if text.lstrip().startswith("{"):  # JSON, whose indentation means nothing
+    if text.lstrip().startswith("{"):  # JSON, in which indentation is insignificant
         text = re.sub(r"^[ \t]+", lambda found: found[0].expandtabs(2), text, flags=re.MULTILINE)
     return _parsed(text, _PARSERS[f".{sent.format}"], name, tabs)
 
 
 def read_file(path: str, tabs: list[str] | None = None) -> tuple[Tree, Line]:
-    """What the file holds (nothing: an empty dict), and where. Raises ``ConfigError``.
+    """Parse a file, and return its data and a line number lookup. Raises ``ConfigError``.
 
-    With ``tabs`` a YAML file that is indented by tabs is read nevertheless, and each such line told there.
+    An empty file gives an empty dict. If ``tabs`` is a list, YAML that is indented with tabs is parsed anyway, and an
+    error message for each such line is appended to the list.
     """
     parse = _PARSERS.get(FilePath(path).suffix.lower())
     if parse is None:
@@ -63,7 +64,7 @@ def _parsed(
         tree, line = parse(text)
     except ConfigError as error:
         raise ConfigError(f"{path}{error}") from None
-    except (ValueError, OverflowError) as error:  # a date or number that Python has no value for
+    except (ValueError, OverflowError) as error:  # a date or number that Python cannot represent
         raise ConfigError(f"{path}: {error}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply") from None
@@ -71,7 +72,7 @@ def _parsed(
 
 
 def read_text(path: str, bytes_max: int, what: str) -> str:
-    """The text of a file of at most ``bytes_max`` bytes. Raises ``ConfigError`` that begins with ``what``."""
+    """Read a text file of at most ``bytes_max`` bytes. Raises ``ConfigError``, with ``what`` as the prefix."""
     try:
         with open(path, "rb") as file:
             data = file.read(bytes_max + 1)
@@ -79,7 +80,7 @@ def read_text(path: str, bytes_max: int, what: str) -> str:
         raise ConfigError(f"{what}: {getattr(error, 'strerror', None) or error}") from None
     if len(data) > bytes_max:
         raise ConfigError(f"{what}: the file has more than {bytes_max} bytes")
-    # Some editors of Windows write UTF-16, all of them with a mark at the beginning.
+    # Some Windows editors write UTF-16, always with a byte order mark.
     encoding = "utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
         return data.decode(encoding)
@@ -89,12 +90,12 @@ def read_text(path: str, bytes_max: int, what: str) -> str:
 
 
 def parse_yaml(text: str) -> Tree:
-    """The tree of a YAML text. Raises ``yaml.YAMLError`` or ``ValueError``."""
+    """Parse YAML text. Raises ``yaml.YAMLError`` or ``ValueError``."""
     return yaml.load(text, _Loader)  # a subclass of SafeLoader
 
 
 def parse_json(text: str) -> Tree:
-    """The tree of a JSON text. Raises ``json.JSONDecodeError``, or ``ConfigError`` for a name given twice."""
+    """Parse JSON text. Raises ``json.JSONDecodeError``, or ``ConfigError`` for a duplicate key."""
 
     def unique(pairs: list[tuple[str, Tree]]) -> dict[str, Tree]:
         found: dict[str, Tree] = {}
@@ -108,10 +109,10 @@ def parse_json(text: str) -> Tree:
 
 
 class _Loader(yaml.SafeLoader):
-    """YAML in which a name cannot be given twice."""
+    """A safe YAML loader that rejects duplicate keys."""
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        """Compose, then look for names given twice."""
+        """Compose a mapping, and check it for duplicate keys."""
         node = super().compose_mapping_node(anchor)
         seen: dict[str, int] = {}
         for key, _ in node.value:
@@ -141,9 +142,9 @@ def _yaml(text: str) -> tuple[Tree, Line]:
 
 
 def said(error: yaml.MarkedYAMLError, text: str) -> str:
-    """What is wrong with ``text``, in PyYAML's words or plainer ones, without its place and without secrets."""
+    """Describe a YAML syntax error, without its position and without revealing secrets."""
     mark, problem = error.problem_mark, error.problem or ""
-    # What stands on the line may be in PyYAML's words: a password that begins with *, & or !. At the end nothing does.
+    # PyYAML may quote the line, such as a password that starts with *, & or !. End-of-file errors quote nothing.
     written = "" if mark is None else "".join(text.splitlines()[mark.line : mark.line + 1])
     if masked_line(written) != written and not any(each in problem for each in ("is given twice", "'<stream end>'")):
         return "this line cannot be read; put the value in quotes"
@@ -152,7 +153,7 @@ def said(error: yaml.MarkedYAMLError, text: str) -> str:
 
 
 def _tabbed(text: str) -> dict[int, str]:
-    """The lines that begin with a tab, by number from 0, as they should be."""
+    """Return the lines that are indented with tabs, corrected to spaces, by zero-based line number."""
     found = {}
     for number, line in enumerate(text.splitlines()):
         indentation = line[: len(line) - len(line.lstrip())]
@@ -162,7 +163,7 @@ def _tabbed(text: str) -> dict[int, str]:
 
 
 def _without_tabs(text: str, path: str, told: list[str]) -> str:
-    """``text``, unless tabs keep it from being read: then with spaces for them, and each line in ``told``."""
+    """If tabs prevent ``text`` from parsing, replace them with spaces and record an error for each such line."""
     tabbed = _tabbed(text)
     if not tabbed:
         return text
@@ -172,12 +173,12 @@ def _without_tabs(text: str, path: str, told: list[str]) -> str:
         told += [f"{path}:{number + 1}: {_TAB}; write `{masked_line(line)}`" for number, line in tabbed.items()]
         return "\n".join(tabbed.get(number, line) for number, line in enumerate(text.splitlines()))
     except (ValueError, RecursionError):
-        pass  # it is told where the text is read in earnest
+        pass  # the caller reports this when it parses the text
     return text
 
 
 def _yaml_line(node: yaml.Node | None, path: Path) -> int | None:
-    """The line of what is at ``path``, or of the innermost thing around it."""
+    """Return the line number of the value at ``path``, or of its closest existing ancestor."""
     line = None
     for step in path:
         found = None

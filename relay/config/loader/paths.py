@@ -1,7 +1,7 @@
-"""Files that a configuration names, as a shell would find them: ``~``, ``$NAME`` and ``${NAME}`` are replaced.
+"""Expands ``~``, ``$NAME`` and ``${NAME}`` in the file paths of a configuration.
 
-What exists under the name as it is written is taken as it is. A file to read that is not in the working directory is
-looked for beside the configuration file.
+A path that exists as written is not expanded. An input file that is not in the working directory is also looked for in
+the configuration file's directory.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ READ: Final[dict[type, tuple[str, ...]]] = {
     Registry: ("ca",), OutsideService: ("ca",),
     Acme: ("webroot",), Http: ("files",),
 }  # fmt: skip
-"""The settings that name files which have to be there."""
+"""The settings that name input files, which must exist."""
 MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",), MajulaFiles: ("folder",)}
-"""The settings that name what the node makes."""
+"""The settings that name files or directories that the node creates."""
 
 _VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 
@@ -39,7 +39,7 @@ Section = TypeVar("Section", bound=msgspec.Struct)
 
 
 def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
-    """``path`` with everything replaced; ``folder``: where it may be, too. Raises ``ConfigError``."""
+    """Expand ``path``, falling back to ``folder`` if it exists only there. Raises ``ConfigError``."""
     if not path or "\0" in path or os.path.lexists(path):
         return path
 
@@ -59,7 +59,7 @@ def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
 
 
 def located(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
-    """``value`` with every file's path as :func:`found` has it. Raises ``ConfigError``."""
+    """Return ``value`` with all of its file paths expanded. Raises ``ConfigError``."""
     changes: dict[str, Any] = {}
     for name in value.__struct_fields__:
         old = new = getattr(value, name)

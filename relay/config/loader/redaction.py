@@ -1,4 +1,4 @@
-"""Secrets in what messages repeat of a configuration: what stands behind the name of one is shown as asterisks."""
+"""Masks secrets in the configuration excerpts that error messages quote."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from relay.config.loader import schema as shapes
 
 MASK: Final = "********"
 _ALSO: Final = frozenset(("passwd", "password", "secret", "token"))
-"""What people call secrets where the configuration has another name, or none."""
+"""Common names for secrets, which are masked even where they are not valid settings."""
 
 
 def masked(value: Any) -> Any:
-    """``value`` without the secrets in it."""
+    """Return ``value`` with its secrets replaced by asterisks."""
     if isinstance(value, dict):
         return {key: MASK if key in _names() else masked(each) for key, each in value.items()}
     return [masked(each) for each in value] if isinstance(value, list) else value
 
 
 def masked_line(line: str) -> str:
-    """A line of a file; what follows the name of a secret is not shown."""
+    """Mask the rest of a line after the name of a secret setting."""
     found = _pattern().search(line)
     return line if found is None else line[: found.end()] + MASK
 

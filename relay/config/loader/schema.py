@@ -1,8 +1,8 @@
-"""The configuration's structs as a shape to walk: which settings there are, and what each expects, in words.
+"""Inspects the configuration's structs to list the settings and describe their types.
 
-Used to tell mistakes (``relay.config.loader.error_messages``), to read environment variables
-(``relay.config.loader.env``) and to write the documentation. A path is a tuple of names and indexes: ``("listeners", 0,
-"tls")`` is written ``listeners[0].tls``.
+Error messages, environment overrides and the generated documentation use this module. A "shape" is a
+``msgspec.inspect.Type``. A path is a tuple of names and indexes: ``("listeners", 0, "tls")`` is written
+``listeners[0].tls``.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from relay.config.types import WHOLE_MAX, SecretRef
 Path = tuple[str | int, ...]
 
 SAMPLES: Final = ("x", "/", "0" * 64, f"sha256${'0' * 64}", f"{'A' * 43}=")
-"""Texts: each pattern of a setting that is required, or of a list's entries, takes one of them."""
+"""Sample strings. One of them must match the pattern of each required setting and list entry."""
 
 NAMES_LISTED_MAX: Final = 12
-"""So many names are listed where none is near to the wrong one."""
+"""Maximum number of valid names to list when none is close to the misspelled one."""
 
 
 @functools.cache
 def struct(cls: type[msgspec.Struct]) -> inspect.StructType:
-    """The shape of one section."""
+    """Return the type information for a section class."""
     found = inspect.type_info(cls)
     assert isinstance(found, inspect.StructType)
     return found
 
 
 def root() -> inspect.StructType:
-    """The shape of the whole configuration."""
+    """Return the type information for the whole configuration."""
     return struct(Config)
 
 
 def dotted(path: Path) -> str:
-    """``path`` as people write it."""
+    """Format ``path`` in dotted form, such as ``listeners[0].tls``."""
     text = ""
     for step in path:
         text += f"[{step}]" if isinstance(step, int) else f".{step}" if text else step
@@ -49,48 +49,48 @@ def dotted(path: Path) -> str:
 
 
 def bare(shape: inspect.Type) -> inspect.Type:
-    """``shape`` without its description."""
+    """Return ``shape`` without its metadata."""
     while isinstance(shape, inspect.Metadata):
         shape = shape.type
     return shape
 
 
 def description(shape: inspect.Type) -> str:
-    """What the setting is for, '' where it does not say."""
+    """Return a setting's description, or "" if it has none."""
     if isinstance(shape, inspect.Metadata):
         return str((shape.extra_json_schema or {}).get("description", "")) or description(shape.type)
     return ""
 
 
 def choices(shape: inspect.Type) -> list[inspect.Type]:
-    """The kinds of value that are allowed: the members of a union, else the one."""
+    """Return the members of a union type, or a list with just the type itself."""
     found = bare(shape)
     return [bare(each) for each in found.types] if isinstance(found, inspect.UnionType) else [found]
 
 
 def section(shape: inspect.Type) -> inspect.StructType | None:
-    """The struct that a value may be."""
+    """Return the struct type among the alternatives of ``shape``, or None."""
     return next((each for each in choices(shape) if isinstance(each, inspect.StructType)), None)
 
 
 def is_secret(shape: inspect.Type) -> bool:
-    """Whether values are secrets, which no message may show."""
+    """Return whether ``shape`` is the type of a secret, whose value must never appear in a message."""
     found = section(shape)
     return found is not None and found.cls is SecretRef
 
 
 def field(shape: inspect.StructType, name: str) -> inspect.Field | None:
-    """The setting ``name`` of a section."""
+    """Return a section's setting ``name``, or None."""
     return next((each for each in shape.fields if each.encode_name == name), None)
 
 
 def default(setting: inspect.Field) -> object:
-    """The value of a setting that is not given; it must not be required."""
+    """Return the default value of an optional setting."""
     return setting.default if setting.default is not msgspec.NODEFAULT else setting.default_factory()
 
 
 def child(shape: inspect.Type, step: str | int) -> inspect.Type | None:
-    """What is expected one step further in; None where there is nothing."""
+    """Return the type of a field or entry of ``shape``, or None if there is none."""
     for each in choices(shape):
         if isinstance(each, inspect.StructType) and isinstance(step, str):
             found = field(each, step)
@@ -104,7 +104,7 @@ def child(shape: inspect.Type, step: str | int) -> inspect.Type | None:
 
 
 def sample(shape: inspect.Type) -> object:
-    """Some value that would be right, as a file holds it."""
+    """Return an arbitrary valid value for ``shape``, as plain data."""
     found = choices(shape)[0]
     match found:
         case inspect.BoolType():
@@ -127,7 +127,7 @@ def sample(shape: inspect.Type) -> object:
 
 
 def at(path: Path) -> inspect.Type | None:
-    """What is expected at ``path``; None where there is no such setting."""
+    """Return the type of the setting at ``path``, or None if it does not exist."""
     found: inspect.Type | None = root()
     for step in path:
         found = child(found, step) if found is not None else None
@@ -135,7 +135,7 @@ def at(path: Path) -> inspect.Type | None:
 
 
 def words(shape: inspect.Type) -> str:
-    """What a value has to be, as the end of "expected …"."""
+    """Describe the valid values of ``shape``, to follow "expected" in a message."""
     if is_secret(shape):
         kinds = ["text", "{file: PATH}", "{env: NAME}"]
     else:
@@ -169,7 +169,7 @@ def _words(shape: inspect.Type) -> str:
 
 
 def bounds(shape: inspect.IntType | inspect.FloatType) -> str:
-    """The bounds of a number, as the end of a sentence."""
+    """Describe a number's bounds, as a suffix such as " of at least 1"."""
     least = f" above {_number(shape.gt)}" if shape.gt is not None else ""
     if shape.ge is not None:
         least = f" of at least {_number(shape.ge)}"

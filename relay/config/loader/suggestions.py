@@ -1,5 +1,6 @@
-"""The line that somebody meant who made a common mistake in a configuration.
+"""Suggests corrected lines for common configuration errors.
 
+    written                        suggested
     address: 127.0.0.1:8080        address: tcp:8080:interface=127.0.0.1
     port: 8080   (a listener)      address: tcp:8080
     protocols: relay               protocols: [relay]
@@ -24,10 +25,10 @@ from relay.config.loader.schema import Path
 
 LINE_CHARACTERS_MAX: Final = 80
 HOMES_MAX: Final = 3
-"""A name that more sections have belongs to none of them in particular."""
+"""If more sections than this have a setting of the same name, none of them is suggested."""
 PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")
 HOSTS: Final = ("host", "interface", "ip", "bind_address")
-"""What other servers call the parts of an address."""
+"""Names that other servers use for the host in an address. ``PORTS`` has their names for the port."""
 
 _AMOUNT: Final = re.compile(r"([+-]?\d+(?:\.\d+)?)\s*([a-zA-Z]*)")
 _SECONDS: Final = {
@@ -41,15 +42,17 @@ _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(
 
 
 def line_for(name: str, value: object) -> str:
-    """``name: value`` as YAML; '' when that is too long for a hint."""
+    """Format ``name: value`` as one line of YAML. Return "" if it is too long for a hint."""
     text = str(yaml.safe_dump(masked(value), allow_unicode=True, default_flow_style=True, width=1000))
     line = f"{name}: {text.removesuffix('...' + chr(10)).strip()}"
     return "" if "\n" in line or len(line) > LINE_CHARACTERS_MAX else line
 
 
 def corrected_value(path: Path, shape: inspect.Type, value: object, around: object) -> str:
-    """The line with the value that was meant at ``path``; '' when nothing near to ``value`` would be right.
-    ``around``: the section or list that it stands in."""
+    """Return a corrected line for the invalid ``value`` at ``path``, or "" if there is no obvious correction.
+
+    ``around`` is the section or list that contains the value.
+    """
     name = next((step for step in reversed(path) if isinstance(step, str)), "")
     if not name or shapes.is_secret(shape):
         return ""
@@ -68,7 +71,7 @@ def corrected_value(path: Path, shape: inspect.Type, value: object, around: obje
 
 
 def _meant(name: str, shape: inspect.Type, value: object) -> object | None:
-    """``value`` as the kind that ``shape`` is; None when it cannot be that."""
+    """Convert ``value`` to the type ``shape``, or return None if that is not possible."""
     match shape:
         case inspect.BoolType():
             return _TRUTH.get(str(value).lower())
@@ -85,7 +88,7 @@ def _meant(name: str, shape: inspect.Type, value: object) -> object | None:
 
 
 def _number(name: str, shape: inspect.IntType | inspect.FloatType, value: object) -> float | None:
-    """The number in a text, with its unit turned into that of the setting."""
+    """Parse a number with a unit, such as ``10s`` or ``1mb``, and convert it to the setting's unit."""
     found = _AMOUNT.fullmatch(value.strip()) if isinstance(value, str) else None
     if found is None:
         return None
@@ -107,13 +110,13 @@ def _number(name: str, shape: inspect.IntType | inspect.FloatType, value: object
     return whole if whole is not None else None if isinstance(shape, inspect.IntType) else number
 
 
-# --- names that stand in the wrong place -----------------------------------------------------------------------------
+# --- misplaced settings -------------------------------------------------------------------------------------------
 
 
 def corrected_name(path: Path, beside: Any) -> str:
-    """What to write instead of a setting that is unknown at ``path``; ``beside``: the section that it stands in.
+    """Return a hint for an unknown setting at ``path``, or "" if the name is not valid anywhere.
 
-    '' when the name is known nowhere. Any: what was read, of whatever kind.
+    ``beside`` is the unvalidated section that contains the setting.
     """
     name = path[-1]
     if not isinstance(name, str) or not isinstance(beside, dict):
@@ -141,14 +144,14 @@ def corrected_name(path: Path, beside: Any) -> str:
 
 
 def _address(listener: dict[str, Any]) -> str:
-    """The address of a listener that has host and port apart."""
+    """Return a hint for a listener that has separate host and port settings."""
     port = next((listener[each] for each in PORTS if each in listener), None)
     address = endpoint_for(port, _host(listener))
     return f"write `{line_for('address', address)}`" if address else "write it into address: tcp:PORT:interface=IP"
 
 
 def without_parts(listener: dict[str, Any]) -> None:
-    """Some address for a listener in place of its parts, which are told together."""
+    """Replace a listener's separate host and port with a placeholder address, so that they cause only one error."""
     for name in (*PORTS, *HOSTS):
         listener.pop(name, None)
     listener.setdefault("address", "tcp:0")
@@ -160,7 +163,7 @@ def _host(section: dict[str, Any]) -> str:
 
 @functools.cache
 def _homes() -> dict[str, tuple[str, ...]]:
-    """Each setting's name, with the sections that have it; '' is the top level."""
+    """Map each setting name to the sections that have it. "" is the top level."""
     found: dict[str, dict[str, None]] = {}
     for section, name in _settings(shapes.root(), ""):
         found.setdefault(name, {})[section] = None

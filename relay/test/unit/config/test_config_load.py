@@ -145,7 +145,7 @@ class SentenceTests(ConfigCase):
         """Where none is near, the names that there are are listed."""
         self.assertEqual(
             self.sentence("slow: {xyzzy: 1}"),
-            "FILE:1: slow.xyzzy: there is no such setting; there are policy, queue_bytes_max, stalled_s_max",
+            "FILE:1: slow.xyzzy: there is no such setting; the valid names are policy, queue_bytes_max, stalled_s_max",
         )
 
     def test_wrong_kind(self):
