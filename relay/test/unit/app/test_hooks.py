@@ -359,7 +359,7 @@ class SlowTests(HooksTestCase):
         hooks = self.hooks(Plugin("mod", before_message=hook))
         for _ in range(3):
             hooks.before_message(self.session, message())
-        self.assertEqual(len(self.texts("slow: mod.before_message took 250 ms, 250 ms of them")), 1)
+        self.assertEqual(len(self.texts("slow: mod.before_message took 250 ms, and blocked the node for 250 ms")), 1)
         self.assertEqual(hooks.seconds["mod.before_message"], 0.75)
 
     def test_fast(self):
@@ -381,7 +381,7 @@ class SlowTests(HooksTestCase):
         self.assertEqual(len(self.texts("slow")), 1)
         gate.callback(None)
         self.successResultOf(result)
-        self.assertEqual(len(self.texts("slow: mod.before_message took 10100 ms, 0 ms of them")), 1)
+        self.assertEqual(len(self.texts("slow: mod.before_message took 10100 ms, and blocked the node for 0 ms")), 1)
 
     def test_waiting_shortly(self):
         """One that is over in time is not reported, and leaves no timer behind for long."""
