@@ -59,7 +59,7 @@ QUEUES: Final = (
     ("gone-meanwhile-not-told", "core.queues.cluster.proxy", "if present is None and answer.kind != kinds.ERROR:",
      "if False:"),
     ("leaderless-consumer-gives-up", "core.queues.cluster.proxy",
-     "            self._hub.wheel.after(LOOK_S, self.look)  # it goes on as soon as somebody leads\n", ""),
+     "            self._hub.wheel.after(LOOK_S, self.look)  # retry until the queue has a leader\n", ""),
     ("waiting-requests-dropped", "core.queues.cluster.proxy",
      "        self.requests.send_waiting(consuming)\n\n    def told", "\n    def told"),
     ("consumes-at-a-lost-node", "core.queues.cluster.proxy",

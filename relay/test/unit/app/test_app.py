@@ -299,13 +299,13 @@ class WaitingTests(AppTestCase):
     def test_slow(self):
         """One that does not give way for ``slow_operation_ms`` is reported with route and time; waiting is free."""
         self.call("waits.blocks")
-        self.assertEqual(len(self.texts("slow: waits.blocks took 250 ms, 250 ms of them")), 1)
+        self.assertEqual(len(self.texts("slow: waits.blocks took 250 ms, and blocked the node for 250 ms")), 1)
         self.call("waits.sleeps", b"3")
         self.clock.advance(3)
         self.assertEqual(self.texts("waits.sleeps"), [])
         self.call("waits.blocks_then_waits")
         self.clock.advance(1)
-        self.assertEqual(len(self.texts("slow: waits.blocks_then_waits took 250 ms, 250 ms of them")), 1)
+        self.assertEqual(len(self.texts("slow: waits.blocks_then_waits took 250 ms, and blocked the node for 250 ms")), 1)
 
     def test_counted(self):
         """Calls and time are counted by route."""
