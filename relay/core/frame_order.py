@@ -72,7 +72,7 @@ class FrameSequencer:
 
     def __init__(self, hub: Hub, goes_to: Callable[[Session, Message], str], held: Container[Session]) -> None:
         self._hub = hub
-        self._goes_to = goes_to
+        self._store_for = goes_to
         self._held = held
         self.lines: dict[Session, SessionBacklog] = {}
 
@@ -80,75 +80,75 @@ class FrameSequencer:
         """Record ``count`` new writes to the store ``where``. Call ``end`` for them later, even if they fail."""
         if session.ended:
             return
-        line = self.lines.get(session)
-        if line is None:
-            line = self.lines[session] = SessionBacklog()
-        line.where = where if not line.under_way or where == line.where else ""
-        line.under_way += count
-        if line.under_way >= self._hub.config.history.under_way_max:
-            self._pace(session, line)
+        backlog = self.lines.get(session)
+        if backlog is None:
+            backlog = self.lines[session] = SessionBacklog()
+        backlog.where = where if not backlog.under_way or where == backlog.where else ""
+        backlog.under_way += count
+        if backlog.under_way >= self._hub.config.history.under_way_max:
+            self._update_pause(session, backlog)
 
     def end(self, session: Session, count: int = 1) -> None:
         """Record that ``count`` writes have finished and that their events and replies have been sent."""
-        line = self.lines.get(session)
-        if line is None:
+        backlog = self.lines.get(session)
+        if backlog is None:
             return  # the session has ended meanwhile
-        line.under_way -= count
-        if not line.under_way:
+        backlog.under_way -= count
+        if not backlog.under_way:
             self.drain(session)
-        elif line.paused:
-            self._pace(session, line)
+        elif backlog.paused:
+            self._update_pause(session, backlog)
 
     def waits(self, session: Session, message: Message) -> bool:
         """Return whether ``order`` would delay ``message``."""
-        line = self.lines.get(session)
-        return line is not None and (bool(line.waiting) or not self._goes_on(line, session, message))
+        backlog = self.lines.get(session)
+        return backlog is not None and (bool(backlog.waiting) or not self._can_start(backlog, session, message))
 
     def order(self, session: Session, message: Message, then: Routed) -> None:
         """Call ``then(session, message)`` once earlier frames allow it. ``then`` must handle its own errors."""
         if not self.waits(session, message):
             then(session, message)
             return
-        line = self.lines[session]
-        if len(line.waiting) >= self._hub.config.limits.held_frames_max:
+        backlog = self.lines[session]
+        if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
             self._hub.refuse(
                 session, message,
                 errors.RateExceeded("too many frames are waiting for a store (limits.held_frames_max)"),
             )
             return
         self._hub.metrics.held += 1
-        line.waiting.append((message, then))
-        self._pace(session, line)
+        backlog.waiting.append((message, then))
+        self._update_pause(session, backlog)
 
     def first(self, session: Session, message: Message, then: Routed) -> None:
         """Like ``order``, but put the frame at the front of the backlog if it has to wait.
 
         This is for a frame that was already next in order when a hook rewrote it.
         """
-        line = self.lines.get(session)
-        if line is None or self._goes_on(line, session, message):
+        backlog = self.lines.get(session)
+        if backlog is None or self._can_start(backlog, session, message):
             then(session, message)
         else:
-            line.waiting.appendleft((message, then))
-            self._pace(session, line)
+            backlog.waiting.appendleft((message, then))
+            self._update_pause(session, backlog)
 
     def after(self, session: Session, function: Callable[[], None]) -> None:
         """Call ``function`` after the waiting frames have been handled, or immediately if there are none."""
-        line = self.lines.get(session)
-        if line is None or not line.waiting:
+        backlog = self.lines.get(session)
+        if backlog is None or not backlog.waiting:
             function()
         else:
-            line.waiting.append((NOTHING, lambda session, message: function()))
+            backlog.waiting.append((NOTHING, lambda session, message: function()))
 
     def drain(self, session: Session) -> None:
         """Handle waiting frames in order until one of them has to wait again."""
-        line = self.lines.get(session)
-        if line is None:
+        backlog = self.lines.get(session)
+        if backlog is None:
             return
-        waiting = line.waiting
+        waiting = backlog.waiting
         while waiting and session not in self._held and not session.ended:
             message, then = waiting[0]
-            if not self._goes_on(line, session, message):
+            if not self._can_start(backlog, session, message):
                 break
             waiting.popleft()
             try:
@@ -156,30 +156,31 @@ class FrameSequencer:
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
-        if not waiting and not line.under_way:
+        if not waiting and not backlog.under_way:
             self.lines.pop(session, None)
-        self._pace(session, line)
+        self._update_pause(session, backlog)
 
     def attached(self, session: Session) -> None:
         """Pause the session's new connection if its previous one was paused."""
-        line = self.lines.get(session)
-        if line is not None and line.paused and session.peer is not None:
+        backlog = self.lines.get(session)
+        if backlog is not None and backlog.paused and session.peer is not None:
             session.peer.pause(PAUSE)
 
     def forget(self, session: Session) -> None:
         """Discard the waiting frames of a session that has ended."""
         self.lines.pop(session, None)
 
-    def _goes_on(self, line: SessionBacklog, session: Session, message: Message) -> bool:
+    def _can_start(self, backlog: SessionBacklog, session: Session, message: Message) -> bool:
         """Return whether a frame can start now: no write is in flight, or it goes to the same store as those that are.
         """
-        return not line.under_way or (line.where != "" and self._goes_to(session, message) == line.where)
+        return not backlog.under_way or (backlog.where != "" and self._store_for(session, message) == backlog.where)
 
-    def _pace(self, session: Session, line: SessionBacklog) -> None:
+    def _update_pause(self, session: Session, backlog: SessionBacklog) -> None:
         """Pause or resume the connection. It resumes only once in-flight writes have fallen to half the limit."""
-        most = self._hub.config.history.under_way_max
-        wanted = bool(line.waiting) or line.under_way >= most or (line.paused and line.under_way * 2 > most)
-        if wanted != line.paused:
-            line.paused = wanted
+        limit = self._hub.config.history.under_way_max
+        in_flight = backlog.under_way
+        wanted = bool(backlog.waiting) or in_flight >= limit or (backlog.paused and in_flight * 2 > limit)
+        if wanted != backlog.paused:
+            backlog.paused = wanted
             if session.peer is not None:
                 (session.peer.pause if wanted else session.peer.resume)(PAUSE)

@@ -239,13 +239,13 @@ class Hub:
         if by is not None and metadata is not None and DISCLOSE in metadata:
             # Modify the original, because it is also sent to other nodes and stored in histories.
             fields[kinds.METADATA] = metadata = {**metadata, DISCLOSE: by.identity.known_as}
-        kept = {number: value for number, value in fields.items() if number in which}
-        if sum(map(_field_bytes, kept.values())) > self.config.limits.metadata_bytes_max:
+        selected = {number: value for number, value in fields.items() if number in which}
+        if sum(map(_field_bytes, selected.values())) > self.config.limits.metadata_bytes_max:
             raise errors.LimitExceeded(
                 f"metadata and fields have more than {self.config.limits.metadata_bytes_max} bytes "
                 "(limits.metadata_bytes_max)"
             )
-        return kept or None
+        return selected or None
 
     # --- out ------------------------------------------------------------------------------------------------------
 
@@ -259,26 +259,26 @@ class Hub:
         Args:
             policy: A slow-consumer policy that overrides the listener's.
         """
-        loosely = reached = bytes_out = 0
+        out_of_band = reached = bytes_out = 0
         frames: dict[int, Frame] = {}
         key, flags = None, DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOOSE_SHIFT
         fields: Any = message.fields
         # Fast path: no fields, or only a history position.
         special = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
-        if special and kinds.FILTERS in fields and (parts := self._parts(message, receivers := list(receivers))):
+        if special and kinds.FILTERS in fields and (parts := self._forms(message, receivers := list(receivers))):
             return sum(self.deliver(*each, skip, policy) for each in parts)
         if special or policy is not None or message.flags & kinds.LATEST:
-            receivers, key, flags = self._worth(message, receivers, policy)
+            receivers, key, flags = self._delivery_options(message, receivers, policy)
         if message.flags & APART and self.apart and not message.seq:
-            loosely, receivers = self._loosely(message, receivers, skip)
+            out_of_band, receivers = self._deliver_out_of_band(message, receivers, skip)
         # Consecutive receivers usually share an encoding, so the dict is consulted only when it changes.
         encoding, size = -1, 0
         frame: Frame = None
         unable: errors.RelayError | None = None
         others = receivers
         if spread is not None and type(receivers) is dict and len(receivers) >= SPREAD_MIN:
-            most, others = self.config.timing.resume_bytes_max, []
-            reached, bytes_out = spread(message, receivers, skip, key, flags, kept_bytes, most, frames, others)
+            limit, others = self.config.timing.resume_bytes_max, []
+            reached, bytes_out = spread(message, receivers, skip, key, flags, kept_bytes, limit, frames, others)
         for session in (left := iter(others)):
             if session is skip:
                 continue
@@ -308,11 +308,11 @@ class Hub:
         metrics.frames_out[message.kind] += reached
         metrics.bytes_out[message.kind] += bytes_out
         if self.on_delivered is not None:
-            self.on_delivered(message, receivers, reached + loosely)
-        reached += loosely
-        return reached if unable is None else self._without(session, message, left, skip, policy, reached, unable)
+            self.on_delivered(message, receivers, reached + out_of_band)
+        reached += out_of_band
+        return reached if unable is None else self._deliver_rest(session, message, left, skip, policy, reached, unable)
 
-    def _without(
+    def _deliver_rest(
         self, unable: Session, message: Message, left: Iterable[Session], skip: Session | None, policy: str | None,
         reached: int, error: errors.RelayError,
     ) -> int:  # fmt: skip
@@ -340,7 +340,7 @@ class Hub:
         except errors.RelayError:
             return 0
 
-    def _worth(
+    def _delivery_options(
         self, message: Message, receivers: Iterable[Session], policy: str | None
     ) -> tuple[Iterable[Session], str | None, int]:
         """Return the receivers in the message's audience, and the outbox key and flags that control dropping it."""
@@ -363,7 +363,7 @@ class Hub:
             _freshen(receivers)
         return receivers, key, flags
 
-    def _loosely(
+    def _deliver_out_of_band(
         self, message: Message, receivers: Iterable[Session], skip: Session | None
     ) -> tuple[int, list[Session]]:
         """Send ``message`` out of band to the receivers whose transport supports it.
@@ -399,7 +399,7 @@ class Hub:
         metrics.frames_out[message.kind] += carried
         return carried, left + large
 
-    def _parts(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
+    def _forms(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
         """Pair the filtered and the plain form of ``message`` with the receivers that need each.
 
         Returns an empty list if every receiver supports the filters. Raises ``FilterError`` before anything is sent.

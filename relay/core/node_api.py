@@ -102,8 +102,8 @@ class NodeApi:
         return len(addressed) + others, self._hub.deliver(push, addressed) + others
 
     def _sessions_of(self, realm: str, user: str, device: str) -> list[Session]:
-        place = self._hub.realms.get(realm)
-        sessions = list(place.users.get(user, ())) if place is not None else []
+        local_realm = self._hub.realms.get(realm)
+        sessions = list(local_realm.users.get(user, ())) if local_realm is not None else []
         return [each for each in sessions if not device or each.device == device]
 
     def publish(self, *given: Any, **options: Any) -> Any:
@@ -156,8 +156,8 @@ class NodeApi:
         limits = self._hub.config.history
         events: list[Event] = []
         while True:
-            most = min(limit - len(events), limits.page_messages_max)
-            wanted = HistoryQuery(realm, channel, after, before, since_time, most, limits.page_bytes_max, backwards)
+            count = min(limit - len(events), limits.page_messages_max)
+            wanted = HistoryQuery(realm, channel, after, before, since_time, count, limits.page_bytes_max, backwards)
             read: Deferred[HistoryResult] = Deferred()
             store.read(wanted, read.callback)
             page = await read

@@ -69,19 +69,19 @@ class MessageObservers:
         self._hub = hub
         self._all: tuple[MessageObserver, ...] = ()
 
-    def add(self, witness: MessageObserver) -> None:
+    def add(self, observer: MessageObserver) -> None:
         """Register an observer."""
-        self._set((*self._all, witness))
-        self._hub.on_sent += (witness.sent,)
+        self._set((*self._all, observer))
+        self._hub.on_sent += (observer.sent,)
 
-    def remove(self, witness: MessageObserver) -> None:
+    def remove(self, observer: MessageObserver) -> None:
         """Unregister an observer."""
-        self._set(tuple(each for each in self._all if each is not witness))
-        self._hub.on_sent = tuple(told for told in self._hub.on_sent if told != witness.sent)
+        self._set(tuple(each for each in self._all if each is not observer))
+        self._hub.on_sent = tuple(callback for callback in self._hub.on_sent if callback != observer.sent)
 
     def _set(self, witnesses: tuple[MessageObserver, ...]) -> None:
         hub, self._all = self._hub, witnesses
-        hub.on_accepted = _accepting(witnesses)
+        hub.on_accepted = _accept_callback(witnesses)
         hub.wanted = witnesses[0].wants if len(witnesses) == 1 else None
         hub.on_stored = _all([each.stored for each in witnesses])
         hub.on_delivered = _all([each.delivered for each in witnesses])
@@ -94,7 +94,7 @@ class MessageObservers:
             hub.elsewhere = watched
 
 
-def _accepting(witnesses: tuple[MessageObserver, ...]) -> Accepted | None:
+def _accept_callback(witnesses: tuple[MessageObserver, ...]) -> Accepted | None:
     """Build the ``Hub.on_accepted`` callback, or return None if there are no observers."""
     if not witnesses:
         return None
@@ -135,28 +135,28 @@ class ObservedRemoteNodes:
 
     def publish(self, realm: str, event: Message, *more: Any) -> int:
         """Forward a publication with its trace ID, and report it."""
-        nodes: int = self.watched.publish(realm, event, *more, _mark(event))
+        nodes: int = self.watched.publish(realm, event, *more, _trace_id(event))
         self._passed(event, nodes)
         return nodes
 
     def tell(self, realm: str, target: Any, message: Message, *more: Any) -> int:
         """Forward a push with its trace ID, and report it."""
-        nodes: int = self.watched.tell(realm, _marked(target, message), message, *more)
+        nodes: int = self.watched.tell(realm, _with_trace_id(target, message), message, *more)
         self._passed(message, nodes)
         return nodes
 
     def pull(self, node: int, realm: str, target: Any, message: Message, *more: Any) -> Any:
         """Forward a call with its trace ID, and report it."""
         self._passed(message, 1)
-        return self.watched.pull(node, realm, _marked(target, message), message, *more)
+        return self.watched.pull(node, realm, _with_trace_id(target, message), message, *more)
 
 
-def _mark(message: Message) -> str:
+def _trace_id(message: Message) -> str:
     """Return the trace ID that lets other nodes follow ``message``, or "" if it is not being traced."""
     followed = message.get(kinds.FOLLOWED)
     return "" if followed is None else str(followed)
 
 
-def _marked(target: Target, message: Message) -> Target:
-    mark = _mark(message)
-    return structs.replace(target, way=mark) if mark else target
+def _with_trace_id(target: Target, message: Message) -> Target:
+    trace_id = _trace_id(message)
+    return structs.replace(target, way=trace_id) if trace_id else target

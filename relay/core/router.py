@@ -66,12 +66,12 @@ class Router:
         self._hub = hub
         self.held: dict[Session, deque[Message]] = {}
         """The sessions with a suspended hook, and the frames waiting for it."""
-        self.behind = FrameSequencer(hub, self._goes_to, self.held)
+        self.behind = FrameSequencer(hub, self._store_for, self.held)
         self.histories = histories(self.behind)
         self.presence = Presence(hub, seen)
-        turns = RecoveryLimiter(hub)
+        read_slots = RecoveryLimiter(hub)
         self.last_values = self.histories.last_values
-        self.channels = Channels(hub, self.presence, self.histories, self.last_values, turns)
+        self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots)
         self.procedures = ProcedureRouter(hub, random)
         self.queues = Queues(hub, self.channels.send, self.behind)
         self._storing = self.behind.lines
@@ -86,8 +86,8 @@ class Router:
             kinds.CANCEL: self.procedures.cancel,
             kinds.SUBSCRIBE: self._subscribe,
             kinds.UNSUBSCRIBE: self.channels.unsubscribe,
-            kinds.HISTORY: HistoryRequestHandler(hub, self.histories, turns).history,
-            kinds.LAST_VALUES: LastValueRequestHandler(hub, turns, self.last_values).ask,
+            kinds.HISTORY: HistoryRequestHandler(hub, self.histories, read_slots).history,
+            kinds.LAST_VALUES: LastValueRequestHandler(hub, read_slots, self.last_values).ask,
             kinds.PRESENCE: self.presence.ask,
             kinds.REGISTER: self.procedures.register,
             kinds.UNREGISTER: self.procedures.unregister,
@@ -141,7 +141,7 @@ class Router:
             return
         self.behind.order(session, message, self._accept)
 
-    def _goes_to(self, session: Session, message: Message) -> str:
+    def _store_for(self, session: Session, message: Message) -> str:
         """Return the store that a frame is written to, or "" if there is none."""
         try:
             if message.kind == kinds.PUBLISH:
@@ -165,7 +165,7 @@ class Router:
     def _begin(self, session: Session, message: Message) -> None:
         before = self._hub.hooks.before_message
         if before is None:
-            self._asked(session, message)
+            self._route_approved(session, message)
             return
         try:
             result = before(session, message)
@@ -184,9 +184,9 @@ class Router:
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
             return
-        self.behind.first(session, message, self._asked)
+        self.behind.first(session, message, self._route_approved)
 
-    def _asked(self, session: Session, message: Message) -> None:
+    def _route_approved(self, session: Session, message: Message) -> None:
         self.route(session, message, True)
 
     def _unknown(self, message: Message) -> None:
@@ -244,17 +244,17 @@ class Router:
         if before is None:
             self.channels.publish(session, message)
             return
-        publish = self.guarded(self._publish_made)
+        publish = self.guarded(self._publish_checked)
         result = before(session, message)
         if isinstance(result, Message):
             if result is message or session not in self._storing:
-                self._publish_made(session, result)
+                self._publish_checked(session, result)
             else:
                 self.behind.first(session, result, publish)
         else:
             self.suspend(session, message, result, partial(self.behind.first, then=publish))
 
-    def _publish_made(self, session: Session, message: Message) -> None:
+    def _publish_checked(self, session: Session, message: Message) -> None:
         """Publish a message that a hook has approved and possibly rewritten."""
         self.channels.publish(session, self._hub.check_made(message))
 

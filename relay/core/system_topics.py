@@ -51,7 +51,7 @@ class SystemTopics:
         self._timer: TimerCall | None = None
         self._before: dict[str, int] = {}
         self._loads: dict[tuple[str, str], float] = {}
-        self._most = 0
+        self._clients_max = 0
 
     def subscribe(self, session: Session, wanted: bool) -> None:
         """Subscribe ``session``, or unsubscribe it if ``wanted`` is false. Raises ``Denied`` if it lacks permission."""
@@ -89,13 +89,13 @@ class SystemTopics:
         """Return the current numbers of clients, subscriptions and stored messages."""
         sessions = self._hub.sessions.values()
         connected = sum(each.peer is not None for each in sessions)
-        self._most = max(self._most, connected)
+        self._clients_max = max(self._clients_max, connected)
         away = len(sessions) - connected
         waiting = [each for each in sessions if each.peer is None and each.unacked is not None]
         messages = sum(len(each.unacked or ()) for each in waiting)
         return {
             "clients/connected": connected, "clients/active": connected, "clients/disconnected": away,
-            "clients/inactive": away, "clients/total": len(sessions), "clients/maximum": self._most,
+            "clients/inactive": away, "clients/total": len(sessions), "clients/maximum": self._clients_max,
             "subscriptions/count": sum(len(each.subscriptions) for each in sessions),
             "messages/stored": messages, "store/messages/count": messages,
             "store/messages/bytes": sum(each.unacked_bytes for each in waiting),

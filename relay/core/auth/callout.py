@@ -74,7 +74,7 @@ class CallOutAuthenticator:
         self._headers = {b"Content-Type": b"application/json", b"Accept": b"application/json"}
         if config.secret is not None:
             self._headers[b"Authorization"] = b"Bearer " + secret_text(config.secret, where).encode()
-        self._seldom = LogThrottle(clock)
+        self._log_throttle = LogThrottle(clock)
         self.pending = 0
         self.failures = 0
 
@@ -100,7 +100,7 @@ class CallOutAuthenticator:
             )
         )
 
-    async def _ask(self, question: CallOutRequest) -> Identity:
+    async def _ask(self, request: CallOutRequest) -> Identity:
         self.pending += 1
         try:
             answer = await fetch(
@@ -109,7 +109,7 @@ class CallOutAuthenticator:
                 b"POST",
                 self._config.url,
                 headers=self._headers,
-                body=msgspec.json.encode(question),
+                body=msgspec.json.encode(request),
                 timeout_s=self._config.timeout_s,
                 bytes_max=self._config.response_bytes_max,
             )
@@ -133,7 +133,7 @@ class CallOutAuthenticator:
 
     def _unavailable(self, why: str) -> AuthUnavailable:
         self.failures += 1
-        others = self._seldom.due("unavailable")
+        others = self._log_throttle.due("unavailable")
         if others is not None:
             log.warn(
                 "{url} returned no usable response: {why} ({others} more since the last report)",

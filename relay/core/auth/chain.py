@@ -102,7 +102,7 @@ class AuthenticatorChain:
         unix_time: Returns Unix time in seconds.
         check: Raises ``Unauthenticated`` if an identity has been revoked.
         alone: False if authentication is also configured outside ``config``.
-        asking: Calls dynamic authenticator procedures.
+        caller: Calls dynamic authenticator procedures.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -118,38 +118,38 @@ class AuthenticatorChain:
         unix_time: Callable[[], float],
         check: Callable[[Identity], None] = lambda identity: None,
         alone: bool = True,
-        asking: ProcedureCaller | None = None,
+        caller: ProcedureCaller | None = None,
     ) -> None:
         self._pending_max = config.pending_max
         self._check = check
-        self._seldom = LogThrottle(reactor)
+        self._log_throttle = LogThrottle(reactor)
         self.pending = 0
         self.failures = 0
-        self._asked: list[IAuthenticator] = [each for each in plugins if getattr(each, "authenticate", None)]
+        self._chain: list[IAuthenticator] = [each for each in plugins if getattr(each, "authenticate", None)]
         procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
         wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
         if config.wamp:
-            self._asked.append(wamp)
+            self._chain.append(wamp)
         if config.janus is not None:
             from relay.core.auth.janus import JanusAuthenticator
 
-            self._asked.append(JanusAuthenticator(config.janus, unix_time))
+            self._chain.append(JanusAuthenticator(config.janus, unix_time))
         known = _authenticators(config, reactor, agent, threads, unix_time, wamp.names, alone)
-        if procedures is not None and asking is not None:
-            known[PROCEDURE].append(ProcedureAuthenticator(procedures, asking, unix_time))
+        if procedures is not None and caller is not None:
+            known[PROCEDURE].append(ProcedureAuthenticator(procedures, caller, unix_time))
         for name in config.order:
             if name not in known:
                 close = difflib.get_close_matches(name, known, 1)
                 hint = f", did you mean {close[0]!r}?" if close else f"; there are {', '.join(known)}"
                 raise ConfigError(f"auth.order: {name!r} is not an authenticator{hint}")
-            self._asked += [each for each in known[name] if each not in self._asked]
+            self._chain += [each for each in known[name] if each not in self._chain]
         checks = " or ".join(PROOFS[each] for each in proofs(config))
-        self._needed = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
+        self._no_credentials = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
 
     @property
     def methods(self) -> tuple[str, ...]:
         """The authenticators' names, in the order in which they are tried."""
-        return tuple(each.name for each in self._asked)
+        return tuple(each.name for each in self._chain)
 
     def identify(self, hello: Hello, peer: IPeer, realm: str = "default") -> Identity | Awaitable[Identity]:
         """Authenticate ``hello``, using ``realm`` (the listener's) if the credentials name none.
@@ -160,13 +160,13 @@ class AuthenticatorChain:
         Raises:
             Unauthenticated, Expired, AuthUnavailable: Either directly or from the awaitable.
         """
-        return self._ask(hello, peer, realm, 0, None)
+        return self._try_from(hello, peer, realm, 0, None)
 
     async def of_token(self, token: str) -> Identity:
         """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
         hello = Hello(token=token)
         why: Declined | None = None
-        for each in self._asked:
+        for each in self._chain:
             if isinstance(each, JwtAuthenticator):
                 try:
                     found = each.identify(hello)
@@ -175,7 +175,7 @@ class AuthenticatorChain:
                     why = why or error
                     continue
                 if identity is not None:
-                    return self._settled(identity, hello, "default")
+                    return self._finalize(identity, hello, "default")
         raise Unauthenticated("no token issuer is configured (auth.jwt)" if why is None else str(why))
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -183,25 +183,25 @@ class AuthenticatorChain:
         if not token:
             raise Unauthenticated("a new token is needed")
         hello = Hello(token=token, realm=identity.realm, device=identity.device)
-        found = self._ask(hello, peer, identity.realm, 0, None)
-        return _same(found, identity) if isinstance(found, Identity) else self._refreshed(found, identity)
+        found = self._try_from(hello, peer, identity.realm, 0, None)
+        return _check_same_user(found, identity) if isinstance(found, Identity) else self._refreshed(found, identity)
 
     def stop(self) -> None:
         """Cancel key set requests that are in flight."""
-        for each in self._asked:
+        for each in self._chain:
             if isinstance(each, JwtAuthenticator):
                 each.stop()
 
     async def _refreshed(self, found: Awaitable[Identity], identity: Identity) -> Identity:
-        return _same(await found, identity)
+        return _check_same_user(await found, identity)
 
-    def _ask(
+    def _try_from(
         self, hello: Hello, peer: IPeer, realm: str, first: int, why: Declined | None
     ) -> Identity | Awaitable[Identity]:
         """Try the authenticators from index ``first`` onwards. ``why`` is the first ``Declined`` error so far."""
-        for index in range(first, len(self._asked)):
+        for index in range(first, len(self._chain)):
             try:
-                found = self._asked[index].authenticate(hello, peer)
+                found = self._chain[index].authenticate(hello, peer)
             except Declined as error:
                 why = why or error
                 continue
@@ -210,18 +210,18 @@ class AuthenticatorChain:
             except MISTAKES as error:
                 raise self._failed(index) from error
             if isinstance(found, Identity):
-                return self._settled(found, hello, realm)
+                return self._finalize(found, hello, realm)
             if found is not None:
-                return self._later(found, hello, peer, realm, index, why)
-        raise Unauthenticated(str(why) if why is not None else self._needed)
+                return self._start_waiting(found, hello, peer, realm, index, why)
+        raise Unauthenticated(str(why) if why is not None else self._no_credentials)
 
-    def _later(
+    def _start_waiting(
         self, found: Awaitable[Identity | None], hello: Hello, peer: IPeer, realm: str, index: int, why: Declined | None
     ) -> Awaitable[Identity]:
         if self.pending >= self._pending_max:
-            for give_up in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
-                if hasattr(found, give_up):
-                    getattr(found, give_up)()
+            for method in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
+                if hasattr(found, method):
+                    getattr(found, method)()
                     break
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         return self._wait(found, hello, peer, realm, index, why)
@@ -242,11 +242,11 @@ class AuthenticatorChain:
         finally:
             self.pending -= 1
         if identity is not None:
-            return self._settled(identity, hello, realm)
-        rest = self._ask(hello, peer, realm, index + 1, why)
+            return self._finalize(identity, hello, realm)
+        rest = self._try_from(hello, peer, realm, index + 1, why)
         return rest if isinstance(rest, Identity) else await rest
 
-    def _settled(self, identity: Identity, hello: Hello, realm: str) -> Identity:
+    def _finalize(self, identity: Identity, hello: Hello, realm: str) -> Identity:
         """Fill in the identity's realm. Raises ``Unauthenticated`` if it is revoked or ``hello`` names another realm.
         """
         found = identity.realm or realm
@@ -259,8 +259,8 @@ class AuthenticatorChain:
     def _failed(self, index: int) -> AuthUnavailable:
         """Log an authenticator's unexpected exception. Must be called while that exception is being handled."""
         self.failures += 1
-        name = self._asked[index].name
-        others = self._seldom.due(name)
+        name = self._chain[index].name
+        others = self._log_throttle.due(name)
         if others is not None:
             log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=others)
         return AuthUnavailable()
@@ -305,7 +305,7 @@ def _add(known: dict[str, list[IAuthenticator]], kind: str, authenticator: IAuth
         known[name] = [authenticator]
 
 
-def _same(found: Identity, before: Identity) -> Identity:
+def _check_same_user(found: Identity, before: Identity) -> Identity:
     if (found.realm, found.user) != (before.realm, before.user):
         raise Unauthenticated("the new token belongs to another user")
     return found

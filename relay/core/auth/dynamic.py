@@ -110,11 +110,11 @@ class ProcedureAuthenticator:
 
     name = NAME
 
-    def __init__(self, settings: Procedures, asking: ProcedureCaller, unix_time: Callable[[], float]) -> None:
+    def __init__(self, settings: Procedures, caller: ProcedureCaller, unix_time: Callable[[], float]) -> None:
         for role in settings.roles:
             check_permit(role.permissions, f"auth.procedures.roles, {role.name!r}")
         self._settings = settings
-        self._asking = asking
+        self._caller = caller
         self._roles = {role.name: role.permissions for role in settings.roles}
         self._signatures = WampAuthenticator((), unix_time)
 
@@ -153,7 +153,7 @@ class ProcedureAuthenticator:
         settings = self._settings
         args = [hello.realm or settings.realm, hello.user, details]
         try:
-            found = await self._asking.ask(settings, settings.authenticator, args, str | Principal)
+            found = await self._caller.ask(settings, settings.authenticator, args, str | Principal)
         except errors.ApplicationError as error:
             raise errors.Unauthenticated(str(error)) from None
         principal = Principal(found) if isinstance(found, str) else found
@@ -173,9 +173,9 @@ class ProcedureAuthorizer:
 
     name = "authorizer"
 
-    def __init__(self, hub: Hub, asking: ProcedureCaller) -> None:
+    def __init__(self, hub: Hub, caller: ProcedureCaller) -> None:
         self._hub = hub
-        self._asking = asking
+        self._caller = caller
         self._known: WeakKeyDictionary[Session, dict[tuple[str, str, str], AuthorizerResult]] = WeakKeyDictionary()
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
@@ -190,10 +190,10 @@ class ProcedureAuthorizer:
             return None  # a later chunk of a call that was already authorized
         beginning = message.get(kinds.BEYOND, "")  # may be True for a Centrifuge token
         prefix = beginning if isinstance(beginning, str) else ""
-        match, uri = uri_and_match(_wanted(message).removeprefix("$"), prefix)
+        match, uri = uri_and_match(_target_name(message).removeprefix("$"), prefix)
         verdict = self._known.get(session, {}).get((action, match, uri))
         if verdict is not None:
-            return _allowed(verdict, session, message, uri)
+            return _apply_verdict(verdict, session, message, uri)
         return self._ask(settings, session, message, (action, match, uri))
 
     async def _ask(
@@ -203,7 +203,7 @@ class ProcedureAuthorizer:
         options = {} if match == EXACT else {"match": match}
         args = [session_details(session) | {"realm": session.realm.name}, uri, action, options]
         try:
-            found = await self._asking.ask(settings, settings.authorizer, args, bool | AuthorizerResult)
+            found = await self._caller.ask(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
             raise errors.Denied(str(error)) from None
         verdict = AuthorizerResult(found) if isinstance(found, bool) else found
@@ -212,10 +212,10 @@ class ProcedureAuthorizer:
             if len(known) >= settings.cached_max:
                 known.clear()
             known[what] = verdict
-        return _allowed(verdict, session, message, uri)
+        return _apply_verdict(verdict, session, message, uri)
 
 
-def _wanted(message: Message) -> str:
+def _target_name(message: Message) -> str:
     """Return the name to authorize: the ``procedure`` field of a call or push to a procedure, else the message name."""
     fields = message.fields
     if message.kind not in (kinds.PULL, kinds.PUSH) or fields is None or kinds.PROCEDURE not in fields:
@@ -223,7 +223,7 @@ def _wanted(message: Message) -> str:
     return message.name if kinds.USER in fields or kinds.SESSION in fields else str(fields[kinds.PROCEDURE])
 
 
-def _allowed(verdict: AuthorizerResult, session: Session, message: Message, uri: str) -> Message:
+def _apply_verdict(verdict: AuthorizerResult, session: Session, message: Message, uri: str) -> Message:
     """Apply the authorizer's result and return the message to route. Raises ``Denied`` if it is not allowed."""
     if not verdict.allow:
         raise errors.Denied(f"the authorizer does not allow {ACTIONS[message.kind]} of {uri}")

@@ -54,8 +54,8 @@ class JanusAuthenticator:
         if plain is None:
             raise Declined("the token was not encrypted with auth.janus.key")
         try:
-            said = FlatMessage(plain)
-            account, until_s = said.number(ACCOUNT), said.number(TIMEOUT)
+            fields = FlatMessage(plain)
+            account, until_s = fields.number(ACCOUNT), fields.number(TIMEOUT)
         except Malformed as error:
             raise Unauthenticated(f"the token cannot be read: {error}") from None
         if until_s < self._unix_time():

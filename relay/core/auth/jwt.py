@@ -105,16 +105,18 @@ class JwtAuthenticator:
         keys = self._keys.find(kid, algorithm)
         if isinstance(keys, Sequence):
             return self._identify(token, keys, hello, apart)
-        return self._later(token, keys, hello, apart)
+        return self._identify_when_fetched(token, keys, hello, apart)
 
-    async def _later(self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, apart: bool) -> Identity:
+    async def _identify_when_fetched(
+        self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, apart: bool
+    ) -> Identity:
         return self._identify(token, await keys, hello, apart)
 
     def _header(self, token: str) -> tuple[str, str]:
         """Return the algorithm and key ID from the token's header."""
         if len(token) > self._config.token_bytes_max:
-            most = self._config.token_bytes_max
-            raise Declined(f"the token has more than {most} bytes (token_bytes_max of auth.jwt)")
+            limit = self._config.token_bytes_max
+            raise Declined(f"the token has more than {limit} bytes (token_bytes_max of auth.jwt)")
         # Fast path: an earlier token had the same header.
         header_text = hs256.header_of(token)
         if header_text is not None:

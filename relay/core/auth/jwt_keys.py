@@ -180,9 +180,9 @@ class RemoteKeys:
         self._pause_s = REFETCH_S_MIN
         self._keys: list[VerifyKey] | None = None
         self._fetched_at = 0.0
-        self._asked_at: float | None = None
+        self._requested_at: float | None = None
         self._waiting: list[Deferred[None]] | None = None
-        self._flight: Deferred[None] | None = None
+        self._request: Deferred[None] | None = None
         self.fetches = 0
         self.failures = 0
 
@@ -194,27 +194,27 @@ class RemoteKeys:
             if keys or (self._waiting is None and self._too_early(now)):
                 return keys
         elif self._waiting is None and self._too_early(now):
-            return self._known(kid, algorithm)
-        return self._ask(kid, algorithm)
+            return self._cached(kid, algorithm)
+        return self._fetch_and_find(kid, algorithm)
 
     def stop(self) -> None:
         """Cancel the request in flight. Its waiters are treated as if it had failed."""
-        if self._flight is not None:
-            self._flight.cancel()
+        if self._request is not None:
+            self._request.cancel()
 
     def _too_early(self, now: float) -> bool:
-        return self._asked_at is not None and now - self._asked_at < self._pause_s
+        return self._requested_at is not None and now - self._requested_at < self._pause_s
 
-    def _known(self, kid: str, algorithm: str) -> list[VerifyKey]:
+    def _cached(self, kid: str, algorithm: str) -> list[VerifyKey]:
         """Return matching keys from the cached set. Raises ``AuthUnavailable`` if it is missing or too stale."""
         if self._keys is None or self._clock.seconds() - self._fetched_at > max(STALE_S_MAX, self._cache_s):
             raise AuthUnavailable("the keys that verify tokens cannot be fetched; try again")
         return suitable(self._keys, kid, algorithm)
 
-    async def _ask(self, kid: str, algorithm: str) -> list[VerifyKey]:
+    async def _fetch_and_find(self, kid: str, algorithm: str) -> list[VerifyKey]:
         failures = self.failures
         await self._fetched()
-        keys = self._known(kid, algorithm)
+        keys = self._cached(kid, algorithm)
         if not keys and self.failures != failures:
             raise AuthUnavailable(
                 "the token was signed with an unknown key, and newer keys cannot be fetched; try again"
@@ -223,25 +223,25 @@ class RemoteKeys:
 
     def _fetched(self) -> Deferred[None]:
         """Start a request unless one is in flight. Return a Deferred that fires when it ends and never fails."""
-        mine: Deferred[None] = Deferred(self._gone)
+        waiter: Deferred[None] = Deferred(self._remove_waiter)
         if self._waiting is not None:
-            self._waiting.append(mine)
-            return mine
-        self._waiting = [mine]
-        self._asked_at = self._clock.seconds()
-        self._flight = Deferred.fromCoroutine(self._fetch())
-        self._flight.addErrback(lambda failure: log.failure("fetching keys failed", failure=failure))
-        self._flight.addCallback(self._landed)
-        return mine
+            self._waiting.append(waiter)
+            return waiter
+        self._waiting = [waiter]
+        self._requested_at = self._clock.seconds()
+        self._request = Deferred.fromCoroutine(self._fetch())
+        self._request.addErrback(lambda failure: log.failure("fetching keys failed", failure=failure))
+        self._request.addCallback(self._notify_waiters)
+        return waiter
 
-    def _gone(self, who: Deferred[None]) -> None:
+    def _remove_waiter(self, who: Deferred[None]) -> None:
         """Remove a cancelled waiter. The request continues for the others."""
         if self._waiting is not None:
             self._waiting.remove(who)
 
-    def _landed(self, _: object) -> None:
+    def _notify_waiters(self, _: object) -> None:
         waiting, self._waiting = self._waiting or [], None
-        self._flight = None
+        self._request = None
         for each in waiting:
             each.callback(None)
 

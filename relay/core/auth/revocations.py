@@ -101,26 +101,26 @@ class Revocations:
             Unavailable: If the file cannot be written. The revocation still applies until the node stops.
         """
         if len(self) >= count_max:
-            self._forget_old()
+            self._remove_expired()
         if len(self) >= count_max:
             raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
-        self._take(wanted)
+        self._apply(wanted)
         if not self._writes:
             return
         try:
             await self._in_thread(_append, self._file, msgspec.json.encode(wanted))
         except OSError as error:
-            sentence = f"revoked until the node stops, but {self._file} cannot be written: {error.strerror}"
-            raise Unavailable(sentence, outcome="unknown") from None
+            text = f"revoked until the node stops, but {self._file} cannot be written: {error.strerror}"
+            raise Unavailable(text, outcome="unknown") from None
 
-    def _take(self, line: Revocation) -> None:
+    def _apply(self, line: Revocation) -> None:
         if line.token:
             self._tokens[line.realm, line.token] = line.until
         else:
             key = (line.realm, line.user)
             self._users[key] = max(self._users.get(key, 0), line.issued_before)
 
-    def _forget_old(self) -> None:
+    def _remove_expired(self) -> None:
         now = self._unix_time()
         self._tokens = {key: until for key, until in self._tokens.items() if not until or now < until}
 
@@ -135,19 +135,19 @@ class Revocations:
             if not line:
                 continue
             try:
-                self._take(_LINE.decode(line))
+                self._apply(_LINE.decode(line))
             except (msgspec.DecodeError, UnicodeDecodeError):
                 # A crash during a write can leave a partial line. That revocation was never confirmed.
                 log.warn("{file}:{number}: not a revocation; the line is ignored", file=str(self._file), number=number)
-        self._forget_old()
+        self._remove_expired()
         if self._writes and len(self) < sum(map(bool, lines)):
             self._rewrite()
 
     def _rewrite(self) -> None:
-        kept = [Revocation(realm=realm, token=token, until=until) for (realm, token), until in self._tokens.items()]
-        kept += [Revocation(realm=realm, user=user, issued_before=at) for (realm, user), at in self._users.items()]
+        entries = [Revocation(realm=realm, token=token, until=until) for (realm, token), until in self._tokens.items()]
+        entries += [Revocation(realm=realm, user=user, issued_before=at) for (realm, user), at in self._users.items()]
         try:
-            atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in kept))
+            atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in entries))
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
 

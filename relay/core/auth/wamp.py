@@ -118,11 +118,11 @@ class WampAuthenticator:
             "timestamp": datetime.fromtimestamp(self._unix_time(), UTC).isoformat(),
         }  # fmt: skip
         challenge = json.dumps(about)
-        question = AuthChallenge(WAMPCRA, {"challenge": challenge})
+        prompt = AuthChallenge(WAMPCRA, {"challenge": challenge})
         salted = self._salted(user) if known is None else known.salted
         if salted is not None:
-            question.extra |= {"salt": salted.salt, "iterations": salted.iterations, "keylen": salted.keylen}
-        signature = await peer.challenge(question)
+            prompt.extra |= {"salt": salted.salt, "iterations": salted.iterations, "keylen": salted.keylen}
+        signature = await peer.challenge(prompt)
         secret = "" if known is None else known.secret
         right = hmac.compare_digest(challenge_auth.cra_signature(secret, challenge).encode(), str(signature).encode())
         if known is None or not secret or not right:
@@ -152,15 +152,15 @@ class WampAuthenticator:
             salt = hashlib.blake2b(user.encode(), key=self._decoy, digest_size=16).digest()
             kept = ScramPassword(ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b"")
         nonce = base64.b64encode(begun + os.urandom(challenge_auth.NONCE_BYTES)).decode()
-        question = AuthChallenge(SCRAM, {
+        prompt = AuthChallenge(SCRAM, {
             "nonce": nonce, "kdf": challenge_auth.KDF, "salt": kept.salt, "iterations": kept.iterations,
             "memory": kept.memory,
         })  # fmt: skip
-        proof = await peer.challenge(question)
+        proof = await peer.challenge(prompt)
         signature = challenge_auth.scram_answer(kept, user, client_nonce, nonce, str(proof))
         if known is None or signature is None:
             raise Unauthenticated(WRONG)
-        question.welcome["scram_server_signature"] = signature
+        prompt.welcome["scram_server_signature"] = signature
         return known.identity
 
     async def _scram_sha(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
@@ -169,12 +169,12 @@ class WampAuthenticator:
             raise Unauthenticated(WRONG)
         nonce = base64.b64encode(os.urandom(challenge_auth.NONCE_BYTES)).decode()
         exchange = scram.ScramExchange(extra["first"], salted, nonce)
-        question = AuthChallenge(scram.METHOD, {"data": exchange.question})
-        final = str(await peer.challenge(question))
+        prompt = AuthChallenge(scram.METHOD, {"data": exchange.question})
+        final = str(await peer.challenge(prompt))
         answer = exchange.answer(final) if salted.key else None
         if known is None or answer is None:
             raise Unauthenticated(WRONG)
-        question.welcome["data"] = answer
+        prompt.welcome["data"] = answer
         return known.identity
 
 

@@ -54,7 +54,7 @@ class Channels:
         self._last_values = last_values
         self._presence = presence
         self._histories = histories
-        self._turns = turns
+        self._read_slots = turns
         self.groups = histories.groups
         self.permits = SubscriptionGrants(hub, self.revoke)
         self.answering: dict[Session, int] = {}
@@ -126,10 +126,10 @@ class Channels:
             self._last_values.publish(realm, event, arrived)
         if self._hub.elsewhere is not None and not arrived:
             publish_elsewhere(self._hub, realm, event, message, last or rule.history is not None, None, None)
-        place = self._hub.realms.get(realm)
+        local = self._hub.realms.get(realm)
         reached = 0
-        if place is not None:
-            wanted = choose(place, event, skip, rule.slow) if place.selective else receivers(place, event.name)
+        if local is not None:
+            wanted = choose(local, event, skip, rule.slow) if local.selective else receivers(local, event.name)
             deliver = self._hub.deliver if rule.history is None and not last else self._hub.deliver_accepted
             reached = deliver(event, wanted, skip, rule.slow)
         if self._hub.grouped and not arrived:
@@ -179,7 +179,7 @@ class Channels:
             self._hub.answer(session, seq)
             return
         if name.startswith(names.GROUP_PREFIX):
-            self._enter_group(session, name, options, seq)
+            self._join_group(session, name, options, seq)
             return
         names.refuse_own(name)
         permissions = session.identity.permissions if permit is None else permit.permissions
@@ -204,10 +204,10 @@ class Channels:
         plan = None if pattern else self._histories.plan(name)
         if plan is not None:
             self._histories.store(plan)
-        self._enter(session, name, options, seq, plan, bool(recovers), prefix)
+        self._subscribe_and_reply(session, name, options, seq, plan, bool(recovers), prefix)
         self.permits.set(session, name, permit)
 
-    def _enter_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
+    def _join_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
         """Join a shared subscription, and reply once the other nodes know about it."""
         if options != SubscribeOptions():
             raise errors.Unsupported("a subscription with a group takes no other options")
@@ -217,7 +217,7 @@ class Channels:
         else:
             self._hub.answer(session, seq)
 
-    def _enter(
+    def _subscribe_and_reply(
         self, session: Session, name: str, options: SubscribeOptions, seq: int, plan: HistoryPolicy | None,
         recovers: bool,
         prefix: str,
@@ -237,28 +237,30 @@ class Channels:
                 then()
                 return
 
-            def heard(found: Others, unsure: int) -> None:
+            def on_members(found: Others, unsure: int) -> None:
                 others.append(found)
                 then()
 
-            self._presence.ask_others(session.realm, name, True, heard, watch=True)
+            self._presence.ask_others(session.realm, name, True, on_members, watch=True)
 
         if plan is not None:
             subscription = channel.members[session]
-            recovery = Recovery(self._histories, self._turns, self.part, plan, session, subscription, seq, answer)
+            recovery = Recovery(self._histories, self._read_slots, self.part, plan, session, subscription, seq, answer)
             recovery.begin(with_others)
             return
         last_values = None
         if options.retained:
-            last_values = LastValueReplay(self._hub, self._turns, self._last_values, session, channel.members[session])
+            last_values = LastValueReplay(
+                self._hub, self._read_slots, self._last_values, session, channel.members[session]
+            )
 
         def reply() -> None:
             waiting = self.answering.pop(session, 0)
             if waiting > 1:
                 self.answering[session] = waiting - 1
             if seq:
-                said = answer() | {"recovered": False} if recovers else answer()
-                session.send(write(kinds.REPLY, said, seq) if said else Message(kinds.REPLY, seq=seq))
+                result = answer() | {"recovered": False} if recovers else answer()
+                session.send(write(kinds.REPLY, result, seq) if result else Message(kinds.REPLY, seq=seq))
             if last_values is not None:
                 last_values.begin()
 
@@ -287,7 +289,7 @@ class Channels:
             session.stored.names_changed()
         if known is not None:
             session.subscribed_bytes += size - before
-            self._change(session, known, options, prefix)
+            self._resubscribe(session, known, options, prefix)
             return known.channel
         if len(session.subscriptions) >= limits.subscriptions_max:
             raise errors.LimitExceeded(
@@ -330,7 +332,7 @@ class Channels:
         self._presence.watch(channel, session, options.presence)
         return channel
 
-    def _change(self, session: Session, known: Subscription, options: SubscribeOptions, prefix: str) -> None:
+    def _resubscribe(self, session: Session, known: Subscription, options: SubscribeOptions, prefix: str) -> None:
         """Update an existing subscription with new options."""
         if prefix not in known.prefixes:
             known.prefixes += (prefix,)
@@ -348,7 +350,7 @@ class Channels:
         own = self._hub.topics.get(message.name)
         if own is not None:
             own(session, False)
-        elif self._keeps_others(session, message.name, message.get(kinds.BEYOND, "")):
+        elif self._remove_prefix(session, message.name, message.get(kinds.BEYOND, "")):
             pass
         elif not (self.part(session, message.name) or self.groups.part(session, message.name)):
             raise errors.NotFound(f"this session is not subscribed to {message.name}")
@@ -357,7 +359,7 @@ class Channels:
     def revoke(self, session: Session, name: str, why: errors.RelayError, prefix: str = "") -> bool:
         """End a subscription and notify the client. Return False if there was no such subscription."""
         if not (
-            self._keeps_others(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
+            self._remove_prefix(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
         ):
             return False
         message = error_message(why, 0, name)
@@ -367,7 +369,7 @@ class Channels:
         session.send(message)
         return True
 
-    def _keeps_others(self, session: Session, name: str, prefix: str) -> bool:
+    def _remove_prefix(self, session: Session, name: str, prefix: str) -> bool:
         """Remove ``prefix`` from a subscription that also has other prefixes. Return whether it was removed."""
         known = session.subscriptions.get(name)
         if known is None or len(known.prefixes) < 2 or prefix not in known.prefixes:

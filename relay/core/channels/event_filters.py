@@ -80,7 +80,17 @@ class EventFilter:
     """Applies one subscription's ``tags``, ``skip_own`` and ``max_rate`` options to live events."""
 
     __slots__ = (
-        "_at", "_bytes", "_hub", "_latest", "_others", "_policy", "_rate", "_session", "_tags", "_timer", "_tokens",
+        "_at",
+        "_bytes",
+        "_hub",
+        "_latest",
+        "_policy",
+        "_rate",
+        "_session",
+        "_skip_own",
+        "_tags",
+        "_timer",
+        "_tokens",
         "_waiting",
     )  # fmt: skip
 
@@ -88,7 +98,7 @@ class EventFilter:
         self._hub = hub
         self._session = session
         self._tags = tuple((options.tags or {}).items())
-        self._others = options.skip_own
+        self._skip_own = options.skip_own
         self._rate = options.max_rate
         self._latest = options.latest
         self._tokens = self._burst
@@ -104,11 +114,11 @@ class EventFilter:
 
     def takes(self, event: Message, policy: str | None) -> bool:
         """Return whether to deliver ``event`` now. With ``latest``, an event over the rate is queued instead."""
-        if (self._tags and not has_tags(event, self._tags)) or (self._others and is_from(event, self._session)):
+        if (self._tags and not has_tags(event, self._tags)) or (self._skip_own and is_from(event, self._session)):
             return False
         if not self._rate:
             return True
-        if not self._waiting and self._token():
+        if not self._waiting and self._take_token():
             return True
         if self._latest:
             # A newer event replaces the queued one with the same key and keeps its position in the queue.
@@ -121,30 +131,30 @@ class EventFilter:
                 if before is not None:
                     self._drop(key)
                 return True
-            self._keep(more)
+            self._add_bytes(more)
             self._waiting[key] = event
             self._policy = policy
             while len(self._waiting) > limits.conflation_keys_max or (
                 self._bytes > limits.live_bytes_max and len(self._waiting) > 1
             ):
-                self._take_first()
+                self._pop_oldest()
             self._wait()
         return False
 
     def flush(self) -> None:
         """Deliver all queued events immediately."""
         while self._waiting:
-            self._hub.deliver_accepted(self._take_first(), (self._session,), None, self._policy)
+            self._hub.deliver_accepted(self._pop_oldest(), (self._session,), None, self._policy)
 
     def stop(self) -> None:
         """Discard the queued events, because the subscription ended or its options changed."""
         self._waiting.clear()
-        self._keep(-self._bytes)
+        self._add_bytes(-self._bytes)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _token(self) -> bool:
+    def _take_token(self) -> bool:
         now = self._hub.clock.seconds()
         tokens = self._tokens + (now - self._at) * self._rate
         # Keep up to one extra token to make up for late events and timers. Without it, 10 per second becomes 7.
@@ -160,22 +170,22 @@ class EventFilter:
             wait_s = min((1.0 - min(self._tokens, 1.0)) / self._rate, WAIT_S_MAX)
             self._timer = self._hub.wheel.after(wait_s, self._due)
 
-    def _take_first(self) -> Message:
+    def _pop_oldest(self) -> Message:
         return self._drop(next(iter(self._waiting)))
 
     def _drop(self, key: tuple[str, str]) -> Message:
         event = self._waiting.pop(key)
-        self._keep(-kept_bytes(event))
+        self._add_bytes(-kept_bytes(event))
         return event
 
-    def _keep(self, more: int) -> None:
+    def _add_bytes(self, more: int) -> None:
         self._bytes += more
         self._session.waiting_bytes += more
 
     def _due(self) -> None:
         self._timer = None
-        while self._waiting and self._token():
-            event = self._take_first()
+        while self._waiting and self._take_token():
+            event = self._pop_oldest()
             if event.get(kinds.WORTH_UNTIL, math.inf) > self._at:
                 self._hub.deliver_accepted(event, (self._session,), None, self._policy)
         if self._waiting:
@@ -256,15 +266,15 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
         else:
             wanted.update((session, None) for session in source.members if session not in others)
     offset = event.get(kinds.OFFSET, 0)
-    kept: list[tuple[Session, RecoveryState | None]] = []
+    postponed: list[tuple[Session, RecoveryState | None]] = []
     for source in sources:
         for session, subscription in list((source.selective or {}).items()):
             if subscription.recovery is not None:
-                kept.append((session, subscription.recovery))
+                postponed.append((session, subscription.recovery))
                 continue
             if subscription.behind and offset:
                 if offset <= subscription.behind:
-                    kept.append((session, None))
+                    postponed.append((session, None))
                     continue
                 subscription.behind = 0
                 reconsider(session, subscription)
@@ -272,7 +282,7 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
             if session not in wanted and (selector is None or selector.takes(event, policy)):
                 wanted[session] = None
     # Recovery takes precedence over a session's other subscriptions, so that events arrive once and in order.
-    for session, recovery in kept:
+    for session, recovery in postponed:
         wanted.pop(session, None)
         if recovery is not None and session is not skip:
             recovery.offer(event, offset)

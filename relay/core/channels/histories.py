@@ -121,8 +121,8 @@ class HistoryManager:
         self.last_values = LastValueCache(hub, behind)
         self.groups = SharedSubscriptions(hub)
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
-        self._beginnings = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
-        self._behind = behind
+        self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
+        self._sequencer = behind
         self._apart = apart
         self.waiting_bytes = 0
         self.batches = 0
@@ -162,7 +162,7 @@ class HistoryManager:
 
     def beginning(self, plan: HistoryPolicy, page: HistoryResult) -> str:
         """Return the epoch of an empty history. It changes whenever publications may have been lost."""
-        beginning = self._beginnings[plan.options.kind]
+        beginning = self._empty_epochs[plan.options.kind]
         return f"{beginning}.{page.forgotten}" if page.forgotten else beginning
 
     # --- publishing -----------------------------------------------------------------------------------------------
@@ -215,7 +215,8 @@ class HistoryManager:
             self._hub.plain(event)  # never store an event whose filters cannot be undone for later readers
         append = self._append(realm, plan, event, message)
         if plan.durable:
-            return self._later(plan, append, PendingPublish(event, message, publisher, skip, plan.rule.slow, arrived))
+            publishing = PendingPublish(event, message, publisher, skip, plan.rule.slow, arrived)
+            return self._append_durable(plan, append, publishing)
         store.append((append,), _nothing)
         if append.error is not None:
             raise append.error
@@ -295,16 +296,18 @@ class HistoryManager:
 
     # --- durable --------------------------------------------------------------------------------------------------
 
-    def _later(self, plan: HistoryPolicy, append: HistoryAppend, publishing: PendingPublish) -> int | Deferred[int]:
+    def _append_durable(
+        self, plan: HistoryPolicy, append: HistoryAppend, publishing: PendingPublish
+    ) -> int | Deferred[int]:
         publisher = publishing.publisher
         publishing.shared = plan.shared
         if plan.shared and publishing.event.get(kinds.AUDIENCE) is not None:
             raise errors.Unsupported("a shared history cannot store a publication with chosen receivers")
         size = publishing.size = len(append.frame)
-        most = self._hub.config.history.waiting_bytes_max
-        if self.waiting_bytes + size > most:
+        limit = self._hub.config.history.waiting_bytes_max
+        if self.waiting_bytes + size > limit:
             raise errors.Full(
-                f"publications of {self.waiting_bytes} bytes are waiting to be stored; at most {most} are allowed "
+                f"publications of {self.waiting_bytes} bytes are waiting to be stored; at most {limit} are allowed "
                 "(history.waiting_bytes_max)"
             )
         append.context = publishing
@@ -312,7 +315,7 @@ class HistoryManager:
         if publisher is None:
             publishing.deferred = Deferred()
             return publishing.deferred
-        self._behind.begin(publisher, HISTORY)
+        self._sequencer.begin(publisher, HISTORY)
         return 0
 
     def gather(self, plan: HistoryPolicy, appends: Sequence[HistoryAppend], size: int) -> None:
@@ -346,7 +349,7 @@ class HistoryManager:
             except Exception:  # noqa: BLE001 - a bug in one delivery must not block the publications after it
                 log.failure("delivering a publication to {name} has failed", name=append.channel)
             if context.publisher is not None:
-                self._behind.end(context.publisher, count)
+                self._sequencer.end(context.publisher, count)
 
     def finish(self, append: HistoryAppend, publishing: PendingPublish) -> None:
         """Deliver and acknowledge a publication that the store has written, or report its error."""
@@ -409,9 +412,9 @@ class HistoryManager:
                 if history is not None and history.kind == kind and has(name, channel.name):
                     self._skipped[name, channel.name] = None
         if self._skipped:
-            self._hub.clock.callLater(0, self._send_away)  # not in the middle of installing a snapshot
+            self._hub.clock.callLater(0, self._disconnect_skipped)  # not in the middle of installing a snapshot
 
-    def _send_away(self) -> None:
+    def _disconnect_skipped(self) -> None:
         skipped, self._skipped = self._skipped, {}
         for name, channel in skipped:
             realm = self._hub.realms.get(name)

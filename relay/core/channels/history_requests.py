@@ -38,8 +38,8 @@ class HistoryRequestHandler:
     def __init__(self, hub: Hub, histories: HistoryManager, turns: RecoveryLimiter) -> None:
         self._hub = hub
         self._histories = histories
-        self._turns = turns
-        self._under_way: dict[Session, int] = {}
+        self._read_slots = turns
+        self._in_flight: dict[Session, int] = {}
 
     def history(self, session: Session, message: Message) -> None:
         """Validate a request, and read and send its page once a read slot is free."""
@@ -55,15 +55,15 @@ class HistoryRequestHandler:
         check_ms("since_time", options.since_time)
         store = self._histories.store(plan)
         limits = self._hub.config.history
-        under_way = self._under_way.get(session, 0)
-        if under_way >= limits.reads_per_session_max:
+        in_flight = self._in_flight.get(session, 0)
+        if in_flight >= limits.reads_per_session_max:
             raise errors.RateExceeded(
                 f"at most {limits.reads_per_session_max} history requests at once per session "
                 "(history.reads_per_session_max)"
             )
         if options.tags is not None and len(options.tags) > limits.tags_max:
             raise errors.LimitExceeded(f"at most {limits.tags_max} tags are allowed (history.tags_max)")
-        self._under_way[session] = under_way + 1
+        self._in_flight[session] = in_flight + 1
         wanted = HistoryQuery(
             session.realm.name, name, options.after, options.before, options.since_time,
             min(options.limit, limits.page_messages_max), limits.page_bytes_max, options.backwards,
@@ -83,15 +83,15 @@ class HistoryRequestHandler:
                 epoch = page.epoch or self._histories.beginning(plan, page)
                 self._send(session, message.seq, plan, wanted, options, msgspec.structs.replace(page, epoch=epoch))
 
-        self._turns.take_for(session, begin, FIRST_BYTES)
+        self._read_slots.take_for(session, begin, FIRST_BYTES)
 
     def _done(self, session: Session) -> None:
-        self._turns.give()
-        left = self._under_way[session] - 1
+        self._read_slots.give()
+        left = self._in_flight[session] - 1
         if left:
-            self._under_way[session] = left
+            self._in_flight[session] = left
         else:
-            del self._under_way[session]
+            del self._in_flight[session]
 
     def _send(
         self,

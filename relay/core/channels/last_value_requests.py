@@ -45,7 +45,7 @@ class LastValueReplay:
         self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
     ) -> None:
         self._hub = hub
-        self._turns = turns
+        self._read_slots = turns
         self._table = table
         self._session = session
         self._subscription = subscription
@@ -57,7 +57,7 @@ class LastValueReplay:
     def begin(self) -> None:
         """Send the next page as soon as the peer can accept it."""
         if self._values:
-            self._turns.take_for(self._session, self._page, FIRST_BYTES)
+            self._read_slots.take_for(self._session, self._page, FIRST_BYTES)
 
     def _page(self) -> None:
         session, name = self._session, self._subscription.channel.name
@@ -76,7 +76,7 @@ class LastValueReplay:
             if not self._options.skip_own or not is_from(event, session):
                 left -= kept_bytes(event)
                 _send(self._hub, session, event)
-        self._turns.give()
+        self._read_slots.give()
         if self._values:
             self._hub.clock.callLater(0, self.begin)
 
@@ -86,7 +86,7 @@ class LastValueRequestHandler:
 
     def __init__(self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache) -> None:
         self._hub = hub
-        self._turns = turns
+        self._read_slots = turns
         self._table = table
         self._names: list[str] = []
         self._names_of = "", ""
@@ -102,11 +102,11 @@ class LastValueRequestHandler:
         names.refuse_own(name)
         if not session.identity.permissions.allows("subscribe", name):
             raise session.identity.permissions.denied("subscribe", f"no permission `subscribe` for channel {name}")
-        self._turns.take_for(session, self._answer(session, message, options), FIRST_BYTES)
+        self._read_slots.take_for(session, self._answer(session, message, options), FIRST_BYTES)
 
     def _answer(self, session: Session, message: Message, options: LastValuesOptions) -> Callable[[], None]:
         def answer() -> None:
-            self._turns.give()
+            self._read_slots.give()
             if session.ended:
                 return
             limits = self._hub.config.history
@@ -115,7 +115,7 @@ class LastValueRequestHandler:
             now_ms = int(self._hub.wall() * 1000)
             after = options.after
             realm = session.realm.name
-            listed = self._listed(realm, message.name, after)
+            listed = self._sorted_names(realm, message.name, after)
             sent = 0
             for name in islice(listed, bisect_right(listed, after), None):
                 if sent >= most or left <= 0:
@@ -137,7 +137,7 @@ class LastValueRequestHandler:
 
         return answer
 
-    def _listed(self, realm: str, pattern: str, after: str) -> list[str]:
+    def _sorted_names(self, realm: str, pattern: str, after: str) -> list[str]:
         """Return the matching names, sorted. They are cached between pages, because sorting a million takes a second.
         """
         now = self._hub.clock.seconds()

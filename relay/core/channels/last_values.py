@@ -75,14 +75,14 @@ class LastValueCache:
 
     def __init__(self, hub: Hub, behind: FrameSequencer) -> None:
         self._hub = hub
-        self._behind = behind
+        self._sequencer = behind
         self._realms: dict[str, NameTable[LastValueEntry]] = {}
-        self._ends: list[tuple[int, int, LastValueEntry]] = []
+        self._expiries: list[tuple[int, int, LastValueEntry]] = []
         """A heap of (expiry time, change number, entry)."""
         self._unwritten: dict[tuple[str, str], LastValue] = {}
         self._waiting: list[Callable[[errors.RelayError | None], None]] = []
         self._due = False
-        self._seldom = LogThrottle(hub.clock, 60.0)
+        self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
         self.changes = 0
@@ -110,12 +110,13 @@ class LastValueCache:
         frame = encode_frame(event) if event.body else b""
         ttl_ms = min(event.get(kinds.TTL_MS, 0), TTL_MS_MAX)
         expires_ms = now_ms + ttl_ms if ttl_ms else 0
-        most = self._shared_bytes_max
+        limit = self._shared_bytes_max
         if arrived:
             self.keep(realm, event, now_ms, expires_ms)
-        elif most and len(frame) + len(event.name) > most:
+        elif limit and len(frame) + len(event.name) > limit:
             raise errors.LimitExceeded(
-                f"the last value has {len(frame)} bytes; the cluster stores at most {most} (cluster.proposal_bytes_max)"
+                f"the last value has {len(frame)} bytes; the cluster stores at most {limit} "
+                "(cluster.proposal_bytes_max)"
             )
         elif not event.body:
             self._remove(realm, event.name)
@@ -131,7 +132,7 @@ class LastValueCache:
     def keep(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         """Cache a last value that is stored elsewhere. If it does not fit, remove the channel's outdated value."""
         refused = self._set(realm, event, at_ms, expires_ms) if event.body else ""
-        if refused and self._seldom.due("full") is not None:
+        if refused and self._log_throttle.due("full") is not None:
             log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=refused)
         if refused or not event.body:
             self._remove(realm, event.name)
@@ -177,11 +178,11 @@ class LastValueCache:
         table = self._realms.get(realm)
         value = None if table is None else table.get(name)
         size = kept_bytes(event) + len(name) + VALUE_BYTES
-        if self._refuses(value, size):
+        if self._capacity_error(value, size):
             self.sweep()
             table = self._realms.get(realm)
             value = None if table is None else table.get(name)
-            refused = self._refuses(value, size)
+            refused = self._capacity_error(value, size)
             if refused:
                 return refused
         if table is None:
@@ -196,13 +197,13 @@ class LastValueCache:
             event, at_ms, expires_ms, self.changes, size,
         )  # fmt: skip
         if expires_ms:
-            if len(self._ends) > self.count + ENDS_SPARE:
-                self._ends = [each for each in self._ends if each[2].number == each[1]]
-                heapify(self._ends)
-            heappush(self._ends, (expires_ms, value.number, value))
+            if len(self._expiries) > self.count + ENDS_SPARE:
+                self._expiries = [each for each in self._expiries if each[2].number == each[1]]
+                heapify(self._expiries)
+            heappush(self._expiries, (expires_ms, value.number, value))
         return ""
 
-    def _refuses(self, value: LastValueEntry | None, size: int) -> str:
+    def _capacity_error(self, value: LastValueEntry | None, size: int) -> str:
         limits = self._hub.config.last_values
         if value is None and self.count >= limits.values_max:
             return f"{self.count} channels have a last value, their limit (last_values.values_max)"
@@ -225,7 +226,7 @@ class LastValueCache:
     def sweep(self) -> None:
         """Remove expired values. The node calls this once a second."""
         now_ms = int(self._hub.wall() * 1000)
-        ends = self._ends
+        ends = self._expiries
         for _ in range(SWEPT_MAX):
             if not ends or ends[0][0] > now_ms:
                 return
@@ -259,41 +260,41 @@ class LastValueCache:
         waiting, self._waiting = self._waiting, []
 
         def done(error: errors.RelayError | None) -> None:
-            if error is not None and self._seldom.due("store") is not None:
+            if error is not None and self._log_throttle.due("store") is not None:
                 log.warn("last values could not be stored and exist only in memory: {error}", error=error)
-            for tell in waiting:
-                tell(error)
+            for callback in waiting:
+                callback(error)
 
         self.store.keep(batch, done)
 
     def when_stored(self, session: Session, message: Message, answer: Done) -> Done:
         """Wrap ``answer`` so that it also waits until the value just published is on disk."""
-        heard: list[DeliveryTally] = []
+        tallies: list[DeliveryTally] = []
         stored: list[errors.RelayError | None] = []
 
-        def go_on() -> None:
-            if not heard or not stored:
+        def finish() -> None:
+            if not tallies or not stored:
                 return
             error = stored[0]
             if error is None:
-                answer(heard[0])
+                answer(tallies[0])
             else:
                 # The value was delivered and is in memory, so the outcome is not a clean failure.
                 self._hub.refuse(session, message, type(error)(str(error), outcome="unknown"))
 
-        def told(error: errors.RelayError | None) -> None:
+        def on_stored(error: errors.RelayError | None) -> None:
             stored.append(error)
-            go_on()
-            self._behind.end(session)
+            finish()
+            self._sequencer.end(session)
 
         def tally(found: DeliveryTally) -> None:
-            heard.append(found)
-            go_on()
+            tallies.append(found)
+            finish()
 
         if not self._waiting:
             self._hub.flusher.at_turn_end(self.submit)
-        self._waiting.append(told)
-        self._behind.begin(session, LAST_VALUES)
+        self._waiting.append(on_stored)
+        self._sequencer.begin(session, LAST_VALUES)
         return tally
 
     # --- look-ups -------------------------------------------------------------------------------------------------

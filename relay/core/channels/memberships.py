@@ -26,7 +26,7 @@ class Memberships:
         self._channels = channels
         self._count = 0
         # By realm and user: channel -> role.
-        self._kept: dict[tuple[str, str], dict[str, str]] = {}
+        self._by_user: dict[tuple[str, str], dict[str, str]] = {}
 
     def __len__(self) -> int:
         return self._count
@@ -37,19 +37,19 @@ class Memberships:
 
     def kept(self, realm: str, user: str) -> dict[str, str]:
         """Return a user's channels, with the role in each."""
-        return self._kept.get((realm, user), {})
+        return self._by_user.get((realm, user), {})
 
     def join(self, realm: str, user: str, channel: str, role: str) -> None:
         """Subscribe a user to a channel or pattern. Raises ``BadName`` or ``LimitExceeded``."""
         check_pattern(channel)
-        channels = self._kept.get((realm, user), {})
+        channels = self._by_user.get((realm, user), {})
         if channel not in channels:
             if self._count >= self._hub.config.limits.memberships_max:
                 raise errors.LimitExceeded(
                     f"the node's limit of {self._count} memberships of users is reached (limits.memberships_max)"
                 )
             self._count += 1
-        self._kept[realm, user] = {**channels, channel: role}
+        self._by_user[realm, user] = {**channels, channel: role}
         for session in self._sessions(realm, user):
             self._channels.join(session, channel, SubscribeOptions(role=role))
             if session.peer is not None and session.peer.machine is not None:
@@ -57,12 +57,12 @@ class Memberships:
 
     def part(self, realm: str, user: str, channel: str) -> bool:
         """Unsubscribe a user. Return False if the user was not subscribed."""
-        channels = self._kept.get((realm, user), {})
+        channels = self._by_user.get((realm, user), {})
         if channels.pop(channel, None) is None:
             return False
         self._count -= 1
         if not channels:
-            del self._kept[realm, user]
+            del self._by_user[realm, user]
         for session in self._sessions(realm, user):
             self._channels.part(session, channel)
             if session.peer is not None and session.peer.machine is not None:
@@ -70,5 +70,5 @@ class Memberships:
         return True
 
     def _sessions(self, realm: str, user: str) -> list[Session]:
-        place = self._hub.realms.get(realm)
-        return [] if place is None else list(place.users.get(user, ()))
+        local_realm = self._hub.realms.get(realm)
+        return [] if local_realm is None else list(local_realm.users.get(user, ()))

@@ -47,7 +47,7 @@ class Presence:
 
     def __init__(self, hub: Hub, seen: IPresence | None = None) -> None:
         self._hub = hub
-        self.absences = PresenceGrace(hub.wheel, self._gone)
+        self.absences = PresenceGrace(hub.wheel, self._grace_expired)
         self.users = UserPresenceTracker(hub, seen)
 
     # --- requests -------------------------------------------------------------------------------------------------
@@ -84,8 +84,8 @@ class Presence:
         """
         elsewhere = self._hub.elsewhere
         limit = self._hub.config.limits.presence_list_max if listed else 0
-        question = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
-        if elsewhere is None or not elsewhere.ask(question, done):
+        query = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
+        if elsewhere is None or not elsewhere.ask(query, done):
             done(tuple, 0)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
@@ -101,12 +101,12 @@ class Presence:
         here: Iterable[tuple[Session, Subscription]] = channel.members.items() if channel is not None else ()
         if channel is not None and channel.asleep:
             here = [each for each in here if not each[0].asleep]
-        room = limits.frame_bytes_max
+        bytes_left = limits.frame_bytes_max
         found: list[Member] = []
         away = self.absences.members(realm.name, name)
         for member in chain(starmap(member_of, here), away, *(each.members for each in others)):
-            room -= _member_bytes(member)
-            if len(found) >= limits.presence_list_max or room < 0:
+            bytes_left -= _member_bytes(member)
+            if len(found) >= limits.presence_list_max or bytes_left < 0:
                 break
             found.append(member)
         return Members(count, tuple(found))
@@ -145,12 +145,12 @@ class Presence:
                 subscription.since = absence.member.since
                 return
         # Fast path: there are no watchers.
-        if self._unseen(channel, session.realm) or not self._rule(name).presence:
+        if self._unwatched(channel, session.realm) or not self._rule(name).presence:
             return
         # The channel was never empty if a member was in its grace period, even one whose session was since rebound.
         if len(channel.members) - channel.asleep == 1 and not awaited:
             self.occupied(realm, name)
-        self._tell(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
+        self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
     def left(self, session: Session, subscription: Subscription, away_s: float) -> None:
         """Announce that a member left, after any grace period.
@@ -169,7 +169,7 @@ class Presence:
             grace_s = self._hub.config.timing.presence_grace_s
         if grace_s > away_s and len(self.absences) < self._hub.config.limits.absent_members_max:
             self.absences.add(name, session, member_of(session, subscription), grace_s - away_s)
-        elif not self._unseen(subscription.channel, session.realm):
+        elif not self._unwatched(subscription.channel, session.realm):
             self.tell_left(name, session, member_of(session, subscription), session.sender)
 
     def sleeps(self, session: Session, away_s: float) -> None:
@@ -203,9 +203,9 @@ class Presence:
         """
         for subscription, member in before:
             name = subscription.channel.name
-            self._tell(kinds.LEFT, name, session, member, sender)
+            self._announce(kinds.LEFT, name, session, member, sender)
             subscription.since = int(self._hub.wall() * 1000)
-            self._tell(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
+            self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
     def told(self, session: Session) -> list[tuple[Subscription, Member]]:
         """Return the session's memberships as watchers currently see them."""
@@ -227,7 +227,7 @@ class Presence:
 
     # --- notifications --------------------------------------------------------------------------------------------
 
-    def _unseen(self, channel: Channel, realm: Realm) -> bool:
+    def _unwatched(self, channel: Channel, realm: Realm) -> bool:
         """Return True if there is certainly no watcher, webhook or other node to notify."""
         hub = self._hub
         return not channel.watchers and not len(realm.patterns) and hub.on_occurrence is None and hub.elsewhere is None
@@ -235,20 +235,22 @@ class Presence:
     def _rule(self, name: str) -> ChannelRule:
         return SILENT if name.startswith("$") else self._hub.rule(name)
 
-    def _gone(self, absence: AbsentMember) -> None:
+    def _grace_expired(self, absence: AbsentMember) -> None:
         """Announce that a member left, because its grace period has expired."""
         self.tell_left(absence.channel, absence.session, absence.member, absence.sender)
 
     def tell_left(self, name: str, session: Session, member: Member, sender: Sender, *, here: bool = True) -> None:
         """Announce that a member left. If ``here`` is false, this node's watchers are not notified."""
-        self._tell(kinds.LEFT, name, session, member, sender, here)
+        self._announce(kinds.LEFT, name, session, member, sender, here)
         realm = self._hub.realms.get(session.realm.name)
         channel = None if realm is None else realm.channels.get(name)
         awake = channel is not None and len(channel.members) > channel.asleep
         if not awake and not self.absences.count(session.realm.name, name):
             self.vacated(session.realm.name, name)
 
-    def _tell(self, kind: int, name: str, session: Session, member: Member, sender: Sender, here: bool = True) -> None:
+    def _announce(
+        self, kind: int, name: str, session: Session, member: Member, sender: Sender, here: bool = True
+    ) -> None:
         """Send a ``joined`` or ``left`` event to local watchers, other nodes and webhooks."""
         hub = self._hub
         rule = self._rule(name)

@@ -80,10 +80,10 @@ class PresenceGrace:
     def add(self, channel: str, session: Session, member: Member, grace_s: float) -> None:
         """Start a grace period of ``grace_s`` seconds for a member that left ``channel``."""
         absence = AbsentMember(channel, session, member, self._expired)
-        place = self._channels.setdefault((session.realm.name, channel), _Channel())
-        assert session not in place.sessions
-        place.sessions[session] = absence
-        place.owners.setdefault(absence.owner, {})[absence] = None
+        absent = self._channels.setdefault((session.realm.name, channel), _Channel())
+        assert session not in absent.sessions
+        absent.sessions[session] = absence
+        absent.owners.setdefault(absence.owner, {})[absence] = None
         self._count += 1
         self._wheel.add(absence, grace_s)
 
@@ -92,17 +92,17 @@ class PresenceGrace:
 
         If the session was a member under a different user, that member is reported as gone instead.
         """
-        place = self._channels.get((session.realm.name, channel))
-        if place is None:
+        absent = self._channels.get((session.realm.name, channel))
+        if absent is None:
             return None
-        absence = place.sessions.get(session)
+        absence = absent.sessions.get(session)
         if absence is not None:
             self._remove(absence)
             if absence.member.user == session.user:
                 return absence
             self._gone(absence)
         if session.user:
-            for other in place.owners.get((session.user, session.device), ()):
+            for other in absent.owners.get((session.user, session.device), ()):
                 # A session that has not ended could still return with the same member ID.
                 if other.session.ended:
                     self._remove(other)
@@ -111,13 +111,13 @@ class PresenceGrace:
 
     def count(self, realm: str, channel: str) -> int:
         """Return the number of a channel's absent members."""
-        place = self._channels.get((realm, channel))
-        return 0 if place is None else len(place.sessions)
+        absent = self._channels.get((realm, channel))
+        return 0 if absent is None else len(absent.sessions)
 
     def members(self, realm: str, channel: str) -> Iterable[Member]:
         """Return a channel's absent members."""
-        place = self._channels.get((realm, channel))
-        return () if place is None else (each.member for each in place.sessions.values())
+        absent = self._channels.get((realm, channel))
+        return () if absent is None else (each.member for each in absent.sessions.values())
 
     def _expired(self, absence: AbsentMember) -> None:
         self._remove(absence)
@@ -127,11 +127,11 @@ class PresenceGrace:
         absence.cancel()
         self._count -= 1
         key = (absence.session.realm.name, absence.channel)
-        place = self._channels[key]
-        del place.sessions[absence.session]
-        same = place.owners[absence.owner]
+        absent = self._channels[key]
+        del absent.sessions[absence.session]
+        same = absent.owners[absence.owner]
         del same[absence]
         if not same:
-            del place.owners[absence.owner]
-        if not place.sessions:
+            del absent.owners[absence.owner]
+        if not absent.sessions:
             del self._channels[key]

@@ -43,10 +43,10 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     standalone.
     """
     hub, histories = session.hub, router.histories
-    plan, line, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
+    plan, backlog, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
     if (
         plan is None or plan.store is None or plan.shared or hub.hooks.before_publish is not None
-        or (line is not None and (line.waiting or line.where != HISTORY))
+        or (backlog is not None and (backlog.waiting or backlog.where != HISTORY))
         or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
     ):  # fmt: skip
         for frame, seq in zip(frames, seqs, strict=True):
@@ -77,11 +77,11 @@ class PublishBatch:
         publisher = self.publisher
         hub = publisher.hub
         realm = hub.realms.get(appends[0].realm)
-        unheard = (
+        unobserved = (
             (realm is None or not receivers(realm, appends[0].channel)) and not hub.grouped
             and hub.on_stored is None and hub.on_delivered is None
         )  # fmt: skip
-        if unheard and not any(map(_error_of, appends)):
+        if unobserved and not any(map(_error_of, appends)):
             replies = [
                 Message(REPLY, "", b"", 0, 0, seq, {REACHED: 0, OFFSET: append.offset, EPOCH: append.epoch})
                 for append, seq in zip(appends, self.seqs, strict=True)

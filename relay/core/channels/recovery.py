@@ -104,8 +104,22 @@ class Recovery:
     """
 
     __slots__ = (
-        "_answer", "_cancelled", "_epoch", "_histories", "_hub", "_live", "_part", "_plan", "_position", "_replied",
-        "_seq", "_session", "_store", "_subscription", "_turns", "live_bytes",
+        "_answer",
+        "_cancelled",
+        "_epoch",
+        "_histories",
+        "_hub",
+        "_live",
+        "_part",
+        "_plan",
+        "_position",
+        "_read_slots",
+        "_replied",
+        "_seq",
+        "_session",
+        "_store",
+        "_subscription",
+        "live_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -121,7 +135,7 @@ class Recovery:
     ) -> None:
         self._hub: Hub = session.hub
         self._histories = histories
-        self._turns = turns
+        self._read_slots = turns
         self._part = part
         self._plan = plan
         self._store: IHistory = histories.store(plan)
@@ -142,7 +156,7 @@ class Recovery:
         """Start intercepting live events. The first read waits for ``after`` to call back and for a read slot."""
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
-        after(lambda: self._turns.take_for(self._session, self._first, FIRST_BYTES))
+        after(lambda: self._read_slots.take_for(self._session, self._first, FIRST_BYTES))
 
     def offer(self, event: Message, offset: int) -> None:
         """Buffer a live event, or stop buffering if that exceeds the limits."""
@@ -155,11 +169,11 @@ class Recovery:
                 self.live_bytes > limits.live_bytes_max
                 or self._session.waiting_bytes > limits.session_live_bytes_max
             ):
-                self._keep_from_now(None)
+                self._reset_live_buffer(None)
             else:
                 self._live.append((offset, event))
 
-    def _keep_from_now(self, live: list[tuple[int, Message]] | None) -> None:
+    def _reset_live_buffer(self, live: list[tuple[int, Message]] | None) -> None:
         """Discard the buffered live events, and buffer new ones in ``live`` unless it is None."""
         self._session.waiting_bytes -= self.live_bytes
         self.live_bytes = 0
@@ -168,7 +182,7 @@ class Recovery:
     def cancel(self) -> None:
         """Stop recovering, because the subscription ended or was restarted with other options."""
         self._cancelled = True
-        self._keep_from_now(None)
+        self._reset_live_buffer(None)
         if not self._replied:
             self._replied = True
             error = errors.Cancelled("the subscription ended or was replaced before its history was read")
@@ -188,13 +202,13 @@ class Recovery:
 
     def _read(self, wanted: HistoryQuery, then: Callable[[HistoryResult], None]) -> None:
         if self._cancelled or self._session.ended:
-            self._turns.give()
+            self._read_slots.give()
             return
-        self._keep_from_now([])
+        self._reset_live_buffer([])
 
         def done(page: HistoryResult) -> None:
             if self._cancelled or self._session.ended:
-                self._turns.give()
+                self._read_slots.give()
             elif page.error is not None:
                 self._fail(page.error)
             else:
@@ -216,14 +230,14 @@ class Recovery:
         assert since is not None
         beginning = self._histories.beginning(self._plan, page)
         # A client that subscribed before the first publication may not know the real epoch (as in Centrifuge's SDKs).
-        begun = since.epoch in (page.epoch, beginning)
+        same_epoch = since.epoch in (page.epoch, beginning)
         missed = page.last - since.offset
         whole = page.epoch == "" or page.first <= since.offset + 1
         most = self._hub.config.history.recovery_messages_max
         # An empty history has no epoch, so a client with a non-zero offset refers to a history that was lost.
-        if begun and page.epoch == "":
-            begun = since.offset == 0
-        if begun and whole and 0 <= missed <= most:
+        if same_epoch and page.epoch == "":
+            same_epoch = since.offset == 0
+        if same_epoch and whole and 0 <= missed <= most:
             self._reply(True, since.offset, page)
         else:
             self._reply(False, page.last, page)
@@ -255,8 +269,8 @@ class Recovery:
         self._replied = True
         self._hub.metrics.recovered[{True: "yes", False: "no", None: "none"}[recovered]] += 1
         if self._seq:
-            said = Subscribed(recovered, position, page.epoch or self._histories.beginning(self._plan, page))
-            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(said), self._seq))
+            result = Subscribed(recovered, position, page.epoch or self._histories.beginning(self._plan, page))
+            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq))
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= position:
             event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))
@@ -272,13 +286,13 @@ class Recovery:
 
     def _next(self) -> None:
         """Read the next page. If the peer has a backlog, release the read slot until it has caught up."""
-        if self._cancelled or self._turns.takes(self._session):
+        if self._cancelled or self._read_slots.takes(self._session):
             self._read(self._range(self._position), self._page)
         else:
             # Stop buffering, so that a stalled peer holds no memory. The events are read from the history later.
-            self._keep_from_now(None)
-            self._turns.give()
-            self._turns.take_for(self._session, self._next)
+            self._reset_live_buffer(None)
+            self._read_slots.give()
+            self._read_slots.take_for(self._session, self._next)
 
     def _page(self, page: HistoryResult) -> None:
         if page.epoch != self._epoch and (self._epoch or self._position):
@@ -302,7 +316,7 @@ class Recovery:
                     self._send(event)
         self._position = position
         if position >= page.last:
-            self._join()
+            self._go_live()
         else:
             self._hub.clock.callLater(0, self._next)
 
@@ -314,7 +328,7 @@ class Recovery:
         with suppress(errors.BadBody, errors.BadName):
             self._session.send(event, ahead=True)
 
-    def _join(self) -> None:
+    def _go_live(self) -> None:
         """Deliver the buffered live events and switch to live delivery, now that the history has been sent."""
         if self._live is None:
             self._hub.clock.callLater(0, self._next)
@@ -327,17 +341,17 @@ class Recovery:
         # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
         if self._plan.shared or (self._plan.durable and self._histories.batches):
             subscription.behind = max([self._position, *(offset for offset, _ in self._live)])
-        self._keep_from_now(None)
+        self._reset_live_buffer(None)
         reconsider(session, subscription)
         for event in live:
             if selector is None or selector.takes(event, policy):
                 self._hub.deliver_accepted(event, (session,), None, policy)
-        self._turns.give()
+        self._read_slots.give()
 
     def _fail(self, error: errors.RelayError) -> None:
         """Abort the recovery: reject the subscription, or close the session if the reply was already sent."""
-        self._turns.give()
-        self._keep_from_now(None)
+        self._read_slots.give()
+        self._reset_live_buffer(None)
         session = self._session
         if not self._replied:
             self._replied = True

@@ -41,8 +41,8 @@ class ReplicatedLastValues:
     def __init__(self, hub: Hub, table: LastValueCache) -> None:
         self._hub = hub
         self._table = table
-        self._later: dict[tuple[str, str], LastValue] = {}
-        self._gone: dict[tuple[str, str], int] = {}
+        self._postponed: dict[tuple[str, str], LastValue] = {}
+        self._deleted: dict[tuple[str, str], int] = {}
         self._due = False
 
     def found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
@@ -51,7 +51,7 @@ class ReplicatedLastValues:
         for each in values[:STEP]:
             known = self._table.get(each.realm, each.channel)
             if known is None or known.event is None:
-                newer = self._gone.get((each.realm, each.channel), -1) >= each.at_ms
+                newer = self._deleted.get((each.realm, each.channel), -1) >= each.at_ms
             elif each.epoch and known.event.get(kinds.EPOCH) == each.epoch:
                 newer = known.event.get(kinds.OFFSET, 0) >= each.offset
             else:
@@ -81,26 +81,26 @@ class ReplicatedLastValues:
         now_ms = int(self._hub.wall() * 1000)
         for each in values:
             key = each.realm, each.channel
-            self._later.pop(key, None)
+            self._postponed.pop(key, None)
             if not each.frame:
-                self._gone[key] = each.at_ms
-                if len(self._gone) > GONE_MAX:
-                    del self._gone[next(iter(self._gone))]
+                self._deleted[key] = each.at_ms
+                if len(self._deleted) > GONE_MAX:
+                    del self._deleted[next(iter(self._deleted))]
             known = self._table.get(*key)
             if known is None or known.event is None:
                 self._table.take(each, now_ms)
             elif not each.frame or _differs(known.event, decode_frame(each.frame)):
                 if 0 <= now_ms - known.at_ms < QUIET_MS:
-                    self._later[key] = each
+                    self._postponed[key] = each
                 else:
                     self._table.take(each, now_ms)
-        if self._later and not self._due:
+        if self._postponed and not self._due:
             self._due = True
-            self._hub.clock.callLater(AGAIN_S, self._again)
+            self._hub.clock.callLater(AGAIN_S, self._retry_postponed)
 
-    def _again(self) -> None:
+    def _retry_postponed(self) -> None:
         self._due = False
-        self.learn(list(self._later.values()))
+        self.learn(list(self._postponed.values()))
 
 
 def _nothing(error: RelayError | None) -> None:

@@ -72,7 +72,7 @@ class SharedSubscriptions:
         self._groups: dict[tuple[str, str], SharedSubscription] = {}
         self._patterns: dict[str, PatternTable[SharedSubscription]] = {}
         self._sessions: dict[Session, dict[str, SharedSubscription]] = {}
-        self._turns: dict[str, int] = {}
+        self._cursors: dict[str, int] = {}
         self._unfinished: dict[Session, Callable[[], Iterable[Message]]] = {}
         """For each disconnected member, a function that returns its unacknowledged messages."""
         self._taps: list[Callable[[str, Message], None]] = []
@@ -180,19 +180,19 @@ class SharedSubscriptions:
         elsewhere = self._hub.elsewhere
         patterns = self._patterns.get(realm)
         here = patterns.match(event.name) if patterns is not None else ()
-        far: dict[str, tuple[int, ...]] = {}
+        remote: dict[str, tuple[int, ...]] = {}
         if elsewhere is not None and elsewhere.grouped and event.get(kinds.AUDIENCE) is None:
-            far = elsewhere.groups(realm, event.name)
+            remote = elsewhere.groups(realm, event.name)
         reached = 0
         chosen: list[tuple[str, int]] = []
         for group in here:
-            nodes = far.pop(group.name, ())
-            turn = self._turn(group.name, 1 + len(nodes)) if nodes else 0
+            nodes = remote.pop(group.name, ())
+            turn = self._next_index(group.name, 1 + len(nodes)) if nodes else 0
             if turn:
                 chosen.append((group.name, nodes[turn - 1]))
             else:
                 reached += self._deliver(group, event, skip)
-        chosen += [(name, nodes[self._turn(name, len(nodes))]) for name, nodes in far.items()]
+        chosen += [(name, nodes[self._next_index(name, len(nodes))]) for name, nodes in remote.items()]
         for name, node in chosen:
             assert elsewhere is not None
             reached += elsewhere.tell(realm, Target(internode.GROUP, name, node=node), event, None, None)
@@ -203,11 +203,11 @@ class SharedSubscriptions:
         group = self._groups.get((realm, name))
         return 0 if group is None else self._deliver(group, event, None)
 
-    def _turn(self, name: str, count: int) -> int:
+    def _next_index(self, name: str, count: int) -> int:
         """Return the group's next round-robin position among ``count`` nodes."""
-        if len(self._turns) >= TURNS_MAX:
-            self._turns.clear()
-        turn = self._turns[name] = self._turns.get(name, -1) + 1
+        if len(self._cursors) >= TURNS_MAX:
+            self._cursors.clear()
+        turn = self._cursors[name] = self._cursors.get(name, -1) + 1
         return turn % count
 
     def _deliver(self, group: SharedSubscription, event: Message, skip: Session | None) -> int:

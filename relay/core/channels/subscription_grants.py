@@ -53,10 +53,10 @@ class SubscriptionGrants:
     def __init__(self, hub: Hub, revoke: Callable[[Session, str, errors.RelayError], object]) -> None:
         self._hub = hub
         self._revoke = revoke
-        self._ends: dict[tuple[Session, str], tuple[TimerCall, float]] = {}
+        self._expiries: dict[tuple[Session, str], tuple[TimerCall, float]] = {}
 
     def __len__(self) -> int:
-        return len(self._ends)
+        return len(self._expiries)
 
     def set(self, session: Session, name: str, permit: SubscriptionGrant | None) -> None:
         """Schedule a subscription's expiry. ``permit`` is None if it uses the session's own permissions."""
@@ -64,21 +64,21 @@ class SubscriptionGrants:
         if permit is None or permit.expires_at is None or name not in session.subscriptions:
             return
         left_s = max(0.0, permit.expires_at - self._hub.clock_watch.now())
-        call = self._hub.wheel.after(left_s, lambda: self._over(session, name))
-        self._ends[session, name] = call, permit.expires_at
+        call = self._hub.wheel.after(left_s, lambda: self._expire(session, name))
+        self._expiries[session, name] = call, permit.expires_at
 
     def end(self, session: Session, name: str) -> float | None:
         """Return a subscription's expiry in Unix seconds, or None if it has none."""
-        found = self._ends.get((session, name))
+        found = self._expiries.get((session, name))
         return None if found is None else found[1]
 
     def forget(self, session: Session, name: str) -> None:
         """Cancel a subscription's expiry timer."""
-        if self._ends:
-            found = self._ends.pop((session, name), None)
+        if self._expiries:
+            found = self._expiries.pop((session, name), None)
             if found is not None:
                 found[0].cancel()
 
-    def _over(self, session: Session, name: str) -> None:
-        del self._ends[session, name]
+    def _expire(self, session: Session, name: str) -> None:
+        del self._expiries[session, name]
         self._revoke(session, name, errors.Expired("the permission for this channel has expired"))

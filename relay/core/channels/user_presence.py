@@ -66,7 +66,7 @@ class UserPresenceTracker:
                 if isinstance(own, errors.RelayError):
                     self._hub.refuse(session, message, own)
                     return
-                reply = write(kinds.REPLY, _together([own, *others()]), message.seq)
+                reply = write(kinds.REPLY, _merge([own, *others()]), message.seq)
                 if unsure:
                     reply.fields = {kinds.UNSURE: unsure}
                 session.send(reply)
@@ -78,8 +78,8 @@ class UserPresenceTracker:
 
     def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
         """Call ``done`` with the user's presence on this node, or with the store's error."""
-        place = self._hub.realms.get(realm)
-        sessions = 0 if place is None else place.awake(user)
+        local_realm = self._hub.realms.get(realm)
+        sessions = 0 if local_realm is None else local_realm.awake(user)
         online = sessions > 0 or (realm, user) in self._leaving
         unwritten = self._seen.get((realm, user), 0)
         if online or unwritten or self._store is None:
@@ -104,36 +104,36 @@ class UserPresenceTracker:
 
     def came(self, realm: Realm, user: str) -> None:
         """Handle the start of a user's first session."""
-        self._note(realm.name, user)
+        self._record_seen(realm.name, user)
         leaving = self._leaving.pop((realm.name, user), None)
         if leaving is not None:
             leaving.cancel()
             return
-        self._turn(realm.name, user, True)
+        self._set_online(realm.name, user, True)
 
     def went(self, realm: Realm, user: str) -> None:
         """Handle the end of a user's last session."""
-        self._note(realm.name, user)
+        self._record_seen(realm.name, user)
         key = (realm.name, user)
         grace_s = self._hub.config.timing.presence_grace_s
         if grace_s > 0 and len(self._leaving) < self._hub.config.limits.absent_members_max:
-            self._leaving[key] = self._hub.wheel.after(grace_s, lambda: self._gone(*key))
+            self._leaving[key] = self._hub.wheel.after(grace_s, lambda: self._grace_expired(*key))
         else:
-            self._turn(*key, False)
+            self._set_online(*key, False)
 
     def stop(self) -> None:
         """Record all online users as seen now, because the node is stopping."""
         for realm in self._hub.realms.values():
             for user in realm.users:
                 if realm.awake(user):
-                    self._note(realm.name, user)
+                    self._record_seen(realm.name, user)
         self._write()
 
-    def _gone(self, realm: str, user: str) -> None:
+    def _grace_expired(self, realm: str, user: str) -> None:
         del self._leaving[realm, user]
-        self._turn(realm, user, False)
+        self._set_online(realm, user, False)
 
-    def _turn(self, realm: str, user: str, online: bool) -> None:
+    def _set_online(self, realm: str, user: str, online: bool) -> None:
         """Announce a change in the user's status on this node, unless the user is online on another node."""
         elsewhere = self._hub.elsewhere
         if elsewhere is None or elsewhere.occupied(realm, PREFIX + user, online):
@@ -155,7 +155,7 @@ class UserPresenceTracker:
 
     # --- last seen ------------------------------------------------------------------------------------------------
 
-    def _note(self, realm: str, user: str) -> None:
+    def _record_seen(self, realm: str, user: str) -> None:
         if self._store is None:
             return
         self._seen[realm, user] = int(self._hub.wall() * 1000)
@@ -174,7 +174,7 @@ class UserPresenceTracker:
             self._store.seen(batch)
 
 
-def _together(found: Sequence[UserPresence]) -> UserPresence:
+def _merge(found: Sequence[UserPresence]) -> UserPresence:
     """Combine one user's presence from several nodes."""
     online = any(each.online for each in found)
     return UserPresence(

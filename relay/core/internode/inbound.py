@@ -58,11 +58,11 @@ class LocalNode:
 
     def publish(self, realm: str, event: Message) -> int:
         """Deliver an event to the local subscribers and return the number reached."""
-        place = self._hub.realms.get(realm)
-        if place is None:
+        local = self._hub.realms.get(realm)
+        if local is None:
             return 0
         slow = self._hub.rule(event.name).slow
-        wanted = choose(place, event, None, slow) if place.selective else receivers(place, event.name)
+        wanted = choose(local, event, None, slow) if local.selective else receivers(local, event.name)
         return self._hub.deliver(event, wanted, None, slow)
 
     def tell(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -77,17 +77,17 @@ class LocalNode:
     # --- one method for each kind of target -------------------------------------------------------------------------
 
     def _push_sessions(self, realm: str, target: Target, message: Message) -> Outcome:
-        place = self._hub.realms.get(realm)
-        if place is None:
+        local = self._hub.realms.get(realm)
+        if local is None:
             return 0, 0
-        sessions = addressed(self._hub, place, target)
+        sessions = addressed(self._hub, local, target)
         return len(sessions), self._hub.deliver(message, sessions)
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
-        place = self._hub.realms.get(realm)
-        if place is None:
+        local = self._hub.realms.get(realm)
+        if local is None:
             return 0, 0
-        return len(place.sessions), self._hub.deliver(message, list(place.sessions))
+        return len(local.sessions), self._hub.deliver(message, list(local.sessions))
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         reached = self.publish(realm, message)
@@ -97,18 +97,18 @@ class LocalNode:
         if self._router.channels.groups.arrived(realm, target.name, message):
             return 1, 1
         nodes = self.moves.elsewhere.groups(realm, message.name).get(target.name, (0,))
-        return self._pass_on(realm, target, message, nodes[0]) or (0, 0)
+        return self._forward(realm, target, message, nodes[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
         stored = self._router.channels.send(realm, message, arrived=True)
         return (stored, stored) if isinstance(stored, int) else stored
 
     def _notify_watchers(self, realm: str, target: Target, message: Message) -> Outcome:
-        place = self._hub.realms.get(realm)
-        if place is None:
+        local = self._hub.realms.get(realm)
+        if local is None:
             return 0, 0
         if not self._is_here(message):
-            self._router.presence.tell_watchers(place, message)
+            self._router.presence.tell_watchers(local, message)
         return 0, 0
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -137,17 +137,17 @@ class LocalNode:
 
     def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
         """Close a device's session here, if it has started a newer one on another node."""
-        place = self._hub.realms.get(realm)
-        if place is None:
+        local = self._hub.realms.get(realm)
+        if local is None:
             return 0, 0
-        session = place.devices.get((target.name, target.device or ""))
+        session = local.devices.get((target.name, target.device or ""))
         if session is None:
             return 0, 0
         if target.what == internode.OLDER and age_of(session) >= target.text:
             if age_of(session) > target.text and self._hub.elsewhere is not None:
                 # The remote session is older and must close. Its node may not know that there was a partition.
                 younger = msgspec.structs.replace(target, text=age_of(session))
-                self._hub.elsewhere.tell(place.name, younger, Message(0), None, None)
+                self._hub.elsewhere.tell(local.name, younger, Message(0), None, None)
             return 0, 0
         if target.what == internode.DEVICE and target.text:
             return (1, 1) if session.peer is not None else (0, 0)
@@ -155,17 +155,17 @@ class LocalNode:
         return 1, 1
 
     def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
-        place = self._hub.realms.get(realm)
-        registration = None if place is None else self._router.procedures.find(place, target.name, message)[1]
+        local = self._hub.realms.get(realm)
+        registration = None if local is None else self._router.procedures.find(local, target.name, message)[1]
         if registration is not None:
             return 1, self._hub.deliver(message, (registration.session,))
         node = self.moves.elsewhere.choose(realm, target.name, None, message, 0)
-        passed = self._pass_on(realm, target, message, node)
+        passed = self._forward(realm, target, message, node)
         if passed is None:
             raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
         return passed
 
-    def _pass_on(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
+    def _forward(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
         """Forward a message to ``node`` because its intended receiver has just left this one.
 
         Returns:
@@ -219,10 +219,10 @@ class LocalNode:
             return lambda *part: None
         if target.what == internode.DIRECT and self._hub.calls is not None:
             return self._hub.calls.pull(realm, target.text, message, reply)
-        place = self._hub.realms.get(realm)
-        if place is None:
+        local = self._hub.realms.get(realm)
+        if local is None:
             raise errors.NoProvider(f"this node has no sessions in realm {realm}")
-        return self._router.procedures.far.serve(place, target, message, reply).go_on
+        return self._router.procedures.far.serve(local, target, message, reply).go_on
 
     # --- presence -------------------------------------------------------------------------------------------------
 
@@ -230,8 +230,8 @@ class LocalNode:
         """Answer a query for a channel's local members or a user's local presence."""
         presence = self._router.presence
         if question.what == internode.MEMBERS:
-            place = self._hub.realms.get(question.realm)
-            done(Members(0) if place is None else presence.members(place, question.name, question.limit > 0))
+            local = self._hub.realms.get(question.realm)
+            done(Members(0) if local is None else presence.members(local, question.name, question.limit > 0))
         elif question.what == internode.PRESENCE:
             presence.users.find(question.realm, question.name, done)
         else:

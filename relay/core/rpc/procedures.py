@@ -40,7 +40,7 @@ NAMED: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
 """The fields that prevent a call from being passed to another provider."""
 
 
-def _ask_next(
+def _try_next_provider(
     hub: Hub, far: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, asked: Message
 ) -> None:
     """Pass a declined call to another local provider, or failing that to another node."""
@@ -88,7 +88,7 @@ class ProcedureRouter:
         if fields is None and not session.calls and message.seq and not message.flags:
             local = hub.local.get(wanted)
             if local is not None and wanted[0] != "$" and session.identity.permissions.allows("call", wanted):
-                self._ask_local(session, message, local, hub.config.limits.deadline_s_default)
+                self._call_local(session, message, local, hub.config.limits.deadline_s_default)
                 return
         if not message.seq:
             raise errors.BadBody("a call (pull) needs a seq")
@@ -108,7 +108,7 @@ class ProcedureRouter:
                 temporary=True,
             )
         if wanted.startswith("$"):
-            self._pull_own(session, message)
+            self._call_builtin(session, message)
             return
         hub.rule(wanted)
         deadline_s = limits.deadline_s_default
@@ -126,7 +126,7 @@ class ProcedureRouter:
             return
         local, registration = self.find(session.realm, wanted, message)
         if local is not None:
-            self._ask_local(session, hub.for_handler(message), local, deadline_s)
+            self._call_local(session, hub.for_handler(message), local, deadline_s)
         elif registration is not None:
             self.ask(session, message, registration.session, registration, deadline_s)
         elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, wanted, message) is not None:
@@ -135,7 +135,7 @@ class ProcedureRouter:
             label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
             raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
 
-    def _ask_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
+    def _call_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
         if message.flags & kinds.MORE:
             raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes no streamed calls")
         answer = HandlerCall(self._hub, session, message.seq)
@@ -144,22 +144,22 @@ class ProcedureRouter:
         if not answer.done:
             answer.wait(deadline_s, len(message.body))
 
-    def _pull_own(self, session: Session, message: Message) -> None:
+    def _call_builtin(self, session: Session, message: Message) -> None:
         """Call a built-in ``$`` procedure, subject to its namespace's access check. Target fields are not allowed."""
         hub = self._hub
         name = message.name
         names.check_name(name)
-        door = hub.doors.get(name.partition(".")[0])
-        if door is None or any(field in TARGETS for field in message.fields or ()):
+        guard = hub.doors.get(name.partition(".")[0])
+        if guard is None or any(field in TARGETS for field in message.fields or ()):
             raise errors.Denied(names.RESERVED)
-        door(session, name)
+        guard(session, name)
         local = hub.local.get(name)
         if local is None:
             raise errors.NoProvider(f"there is no procedure {name}", temporary=False)
         limits = hub.config.limits
         wanted_ms = message.get(kinds.DEADLINE_MS)
         deadline_s = limits.deadline_s_default if wanted_ms is None else min(wanted_ms / 1000, limits.deadline_s_max)
-        self._ask_local(session, hub.for_handler(message), local, deadline_s)
+        self._call_local(session, hub.for_handler(message), local, deadline_s)
 
     def find(
         self, realm: Realm, name: str, message: Message
@@ -274,7 +274,7 @@ class ProcedureRouter:
             # Fast path: most replies are final and have no fields.
             if (message.fields is not None or message.flags) and isinstance(pending, RoutedCall) and pending.asked:
                 if message.get(kinds.BEYOND):
-                    _ask_next(self._hub, self.far, self.random, pending, pending.asked)
+                    _try_next_provider(self._hub, self.far, self.random, pending, pending.asked)
                     return
                 if message.flags & kinds.MORE:
                     pending.let_go()  # the provider has started replying, so it can no longer decline
@@ -404,7 +404,7 @@ class ProcedureRouter:
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)
             if pending.index > provider.sent - unsent:
-                self._not_asked(provider, pending)
+                self._fail_unsent(provider, pending)
 
     def lost(self, provider: Session) -> None:
         """Fail all calls to a provider that did not reconnect in time.
@@ -414,11 +414,11 @@ class ProcedureRouter:
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)
             if provider.peer is None and pending.index > provider.handed:
-                self._not_asked(provider, pending)
+                self._fail_unsent(provider, pending)
             else:
                 pending.refuse(errors.ProviderLost())
 
-    def _not_asked(self, provider: Session, pending: RoutedCall) -> None:
+    def _fail_unsent(self, provider: Session, pending: RoutedCall) -> None:
         provider.withdraw(pending.index, pending.provider_seq)
         pending.refuse(errors.NoProvider("the provider disconnected before the call was sent", outcome="not_done"))
 

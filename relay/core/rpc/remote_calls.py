@@ -41,18 +41,18 @@ class OutboundRemoteCall(PendingCall):
         another: Retries the call when the given node has no provider. Returns False if there is no alternative.
     """
 
-    __slots__ = ("_another", "_asked", "_begun", "_open", "_stop", "_target")
+    __slots__ = ("_asked", "_open", "_retry", "_started", "_stop", "_target")
 
     caller: Session
 
     def __init__(
-        self, session: Session, seq: int, asked: Message, target: Target, another: Callable[[int], bool]
+        self, session: Session, seq: int, asked: Message, target: Target, retry: Callable[[int], bool]
     ) -> None:
         super().__init__(session.hub, session, seq)
         self._asked = asked
         self._target = target
-        self._another = another
-        self._begun = False  # the provider has replied in part, or was sent a further chunk
+        self._retry = retry
+        self._started = False  # the provider has replied in part, or was sent a further chunk
         self._open = bool(asked.flags & kinds.MORE)
         self._stop: Callable[..., None] | None = None
         session.asked_bytes += len(asked.body)
@@ -62,7 +62,8 @@ class OutboundRemoteCall(PendingCall):
         elsewhere = self.hub.elsewhere
         assert elsewhere is not None
         self._stop = elsewhere.pull(
-            node, self.caller.realm.name, self._target, self._asked, self.caller, lambda reply: self._heard(node, reply)
+            node, self.caller.realm.name, self._target, self._asked, self.caller,
+            lambda reply: self._on_response(node, reply),
         )
 
     def further(self, message: Message) -> None:
@@ -72,12 +73,12 @@ class OutboundRemoteCall(PendingCall):
         fields = self.hub.forwarded(message.fields, by=self.caller)
         flags = message.flags & ASKED_FLAGS
         self._open = bool(flags & kinds.MORE)
-        self._begun = True
+        self._started = True
         assert self._stop is not None
         name, sender = self._asked.name, self.caller.sender
         self._stop(Message(kinds.PULL, name, message.body, message.codec, flags, 0, fields, sender))
 
-    def _heard(self, node: int, reply: Message | None) -> None:
+    def _on_response(self, node: int, reply: Message | None) -> None:
         """Handle a response from ``node``. None means that the node was lost."""
         if self.done:
             return
@@ -85,12 +86,12 @@ class OutboundRemoteCall(PendingCall):
             self.refuse(errors.ProviderLost("the connection to the provider's node was lost"))
             return
         if (
-            not self._begun and reply.kind == kinds.ERROR and reply.get(kinds.OUTCOME) == "not_done"
+            not self._started and reply.kind == kinds.ERROR and reply.get(kinds.OUTCOME) == "not_done"
             and reply.get(kinds.ERROR_CODE) in (errors.NoProvider.code, errors.NoReceiver.code)
         ):  # fmt: skip
-            if self._another(node):
+            if self._retry(node):
                 return
-        self._begun = True
+        self._started = True
         try:
             self.answer(reply)
         except errors.RelayError as error:
@@ -100,7 +101,7 @@ class OutboundRemoteCall(PendingCall):
         """Mark the call as done and remove it from the caller's table."""
         if not self.done:
             self.caller.asked_bytes -= len(self._asked.body)
-        self._another = _nobody_else  # break the reference cycle, which would keep the session alive too
+        self._retry = _no_retry  # break the reference cycle, which would keep the session alive too
         super().finish()
 
     def stop_provider(self) -> None:
@@ -164,7 +165,7 @@ class RemoteCallRouter:
         if not first:
             return False
 
-        def another(node: int) -> bool:
+        def retry(node: int) -> bool:
             nonlocal passed
             passed |= node
             node = elsewhere.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
@@ -174,11 +175,11 @@ class RemoteCallRouter:
                 return False
             else:
                 pull.finish()
-                self._pull_here(session, message, wanted, deadline_s, passed)
+                self._call_locally(session, message, wanted, deadline_s, passed)
             return True
 
         target = Target(internode.PROCEDURE, wanted, deadline_ms=int(deadline_s * 1000))
-        pull = self._begin(session, message, target, deadline_s, another)
+        pull = self._begin(session, message, target, deadline_s, retry)
         pull.ask(first)
         return True
 
@@ -198,7 +199,7 @@ class RemoteCallRouter:
         target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
         passed = 0
 
-        def another(node: int) -> bool:
+        def retry(node: int) -> bool:
             """Look for the target again, since its session may have just migrated."""
             nonlocal passed
             passed |= node
@@ -214,7 +215,7 @@ class RemoteCallRouter:
                 pull.ask(nodes & -nodes)
             return bool(nodes)
 
-        pull = self._begin(session, message, target, deadline_s, another)
+        pull = self._begin(session, message, target, deadline_s, retry)
         pull.ask(nodes & -nodes)
         return True
 
@@ -223,7 +224,7 @@ class RemoteCallRouter:
             return target.name in self._hub.sessions
         return bool(addressed(self._hub, caller.realm, target))
 
-    def _pull_here(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
+    def _call_locally(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
         """Fall back to a local provider after a remote node turned out to have none."""
         try:
             _, registration = self._procedures.find(session.realm, wanted, message)
@@ -234,7 +235,7 @@ class RemoteCallRouter:
             self._hub.refuse(session, message, error)
 
     def _begin(
-        self, session: Session, message: Message, target: Target, deadline_s: float, another: Callable[[int], bool]
+        self, session: Session, message: Message, target: Target, deadline_s: float, retry: Callable[[int], bool]
     ) -> OutboundRemoteCall:
         fields = self._hub.forwarded(message.fields, FORWARDED | {kinds.PROVIDER}, session)
         elsewhere = self._hub.elsewhere
@@ -242,7 +243,7 @@ class RemoteCallRouter:
             raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
         flags = message.flags & ASKED_FLAGS
         asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
-        pull = OutboundRemoteCall(session, message.seq, asked, target, another)
+        pull = OutboundRemoteCall(session, message.seq, asked, target, retry)
         self._hub.wheel.add(pull, deadline_s)
         return pull
 
@@ -290,7 +291,7 @@ class RemoteCallRouter:
         return pending
 
 
-def _nobody_else(node: int) -> bool:
+def _no_retry(node: int) -> bool:
     """Decline to retry a call that has finished."""
     return False
 

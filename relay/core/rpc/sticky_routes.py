@@ -42,7 +42,7 @@ class StickyRoutes:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        hub.doors[OWN] = _open
+        hub.doors[OWN] = _allow_all
         hub.local |= {f"{OWN}.bind": self, f"{OWN}.unbind": self}
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
@@ -56,7 +56,7 @@ class StickyRoutes:
                 self._bind(registration, route.key, answer)
             elif route.key in registration.keys:
                 self.unbind(registration, route.key)
-                self._when_told(lambda: answer.reply(b"", kinds.RAW))
+                self._when_announced(lambda: answer.reply(b"", kinds.RAW))
             else:
                 raise errors.NotFound(f"this session has not bound the key {route.key} of {route.procedure}")
         except errors.RelayError as error:
@@ -73,21 +73,21 @@ class StickyRoutes:
         if key not in registration.keys:
             if key in procedure.bound or (hub.elsewhere is not None and hub.elsewhere.policy(realm, name)):
                 raise taken
-            most = hub.config.limits.routes_max
-            if sum(len(each.keys) for each in session.registrations.values()) >= most:
-                raise errors.LimitExceeded(f"at most {most} bound keys per session (limits.routes_max)")
+            limit = hub.config.limits.routes_max
+            if sum(len(each.keys) for each in session.registrations.values()) >= limit:
+                raise errors.LimitExceeded(f"at most {limit} bound keys per session (limits.routes_max)")
             self.bind(registration, key, int(hub.wall() * 1000))
 
-        def told() -> None:
+        def confirm() -> None:
             if hub.elsewhere is not None and hub.elsewhere.prevails(realm, name):
                 self.unbind(registration, key)
                 answer.fail(taken)
             else:
                 answer.reply(b"", kinds.RAW)
 
-        self._when_told(told)
+        self._when_announced(confirm)
 
-    def _when_told(self, function: Callable[[], object]) -> None:
+    def _when_announced(self, function: Callable[[], object]) -> None:
         if self._hub.elsewhere is None:
             function()
         else:
@@ -118,5 +118,5 @@ class StickyRoutes:
             self.unbind(registration, key)
 
 
-def _open(session: Session, name: str) -> None:
+def _allow_all(session: Session, name: str) -> None:
     """Allow every caller, since a session can bind keys only for procedures that it has registered."""

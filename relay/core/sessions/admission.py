@@ -72,7 +72,7 @@ class ConnectionAdmission:
         self._networks: dict[str, NetworkFilter] = {}
         self._stopping = False
         self.draining = Drain(self)
-        self._seldom = LogThrottle(hub.clock)
+        self._log_throttle = LogThrottle(hub.clock)
         router.table[kinds.BIND] = self._bind
         router.table[kinds.REFRESH] = self._refresh
         router.with_token = self._with_token
@@ -107,12 +107,12 @@ class ConnectionAdmission:
             peer.pause("meeting")
             if self.hub.moves is not None:
                 self.hub.moves.resumes.holds(connection, self.hub.config.timing.handshake_timeout_s)
-            self.hub.elsewhere.meeting.after(partial(self._met, connection))
+            self.hub.elsewhere.meeting.after(partial(self._cluster_ready, connection))
         elif self.hub.hooks.accept is not None:
-            self._ask_hook(connection, self.hub.hooks.accept)
+            self._run_accept_hook(connection, self.hub.hooks.accept)
         return connection
 
-    def _met(self, connection: Connection) -> None:
+    def _cluster_ready(self, connection: Connection) -> None:
         """Continue with a connection that arrived before this node had synchronized with the cluster."""
         if connection.state == CLOSED:
             return
@@ -120,9 +120,9 @@ class ConnectionAdmission:
         if self.hub.hooks.accept is None:
             connection.go_on()
         else:
-            self._ask_hook(connection, self.hub.hooks.accept)
+            self._run_accept_hook(connection, self.hub.hooks.accept)
 
-    def _ask_hook(self, connection: Connection, accept: Callable[[IPeer], Awaitable[None] | None]) -> None:
+    def _run_accept_hook(self, connection: Connection, accept: Callable[[IPeer], Awaitable[None] | None]) -> None:
         """Run the ``accept`` hook, which rejects the peer by raising. Reading is paused until it finishes."""
         try:
             result = accept(connection.peer)
@@ -155,7 +155,7 @@ class ConnectionAdmission:
     def turned_down(self, peer: IPeer, error: errors.RelayError) -> None:
         """Count a failed handshake and log it, at most once a second for each kind of error."""
         self.metrics.refused[error.label] += 1
-        others = self._seldom.due(error.label)
+        others = self._log_throttle.due(error.label)
         if others is not None:
             log.warn("refused a session from {address} on {listener}: {error}{others}", address=peer.address or "local",
                      listener=peer.listener, error=str(error), others=and_others(others))  # fmt: skip
@@ -210,20 +210,20 @@ class ConnectionAdmission:
         hello = Hello(realm=session.realm.name, token=token, device=session.device)
         found = self.identify(hello, session.peer)
         if isinstance(found, Identity):
-            self._proved(session, message, found)
+            self._apply_token(session, message, found)
             return
 
         async def wait() -> None:
             identity = await found
             if not session.ended:
-                self._proved(session, message, identity)
+                self._apply_token(session, message, identity)
 
         def then(session: Session, message: Message) -> None:
             """Do nothing, because ``wait`` finishes the request."""
 
         self.router.suspend(session, message, wait(), then)
 
-    def _proved(self, session: Session, message: Message, identity: Identity) -> None:
+    def _apply_token(self, session: Session, message: Message, identity: Identity) -> None:
         if message.kind == kinds.SUBSCRIBE:
             options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
             permit = permit_of(session, identity, message.name if message.get(kinds.BEYOND) else "")
@@ -260,18 +260,18 @@ class ConnectionAdmission:
         self._stopping = True
         self.draining.cancel()
         done: Deferred[None] = Deferred()
-        deadline = self.hub.clock.seconds() + self._say_goodbye() + self.hub.config.timing.close_timeout_s
+        deadline = self.hub.clock.seconds() + self._disconnect_all() + self.hub.config.timing.close_timeout_s
 
-        def look() -> None:
+        def poll() -> None:
             if not self.connections or self.hub.clock.seconds() >= deadline:
                 done.callback(None)
             else:
-                self.hub.clock.callLater(0.02, look)
+                self.hub.clock.callLater(0.02, poll)
 
-        look()
+        poll()
         return done
 
-    def _say_goodbye(self) -> float:
+    def _disconnect_all(self) -> float:
         """Start disconnecting clients one by one, and return the maximum time that it will take.
 
         If sessions migrate, clients reconnect immediately. The disconnects are then paced to the rate at which other
@@ -288,8 +288,8 @@ class ConnectionAdmission:
         def leave(connection: Connection, left_s: float) -> None:
             self.send_away(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
 
-        farewell = GradualDisconnect(clock, self.connections, over_s, leave)
+        disconnects = GradualDisconnect(clock, self.connections, over_s, leave)
         if moves is None:
             return over_s
-        farewell.pause_while(moves.jam(), longest_s - over_s)
+        disconnects.pause_while(moves.jam(), longest_s - over_s)
         return longest_s

@@ -257,7 +257,7 @@ class Connection(TimerEntry):
                     self._gate.hub.moves.resumes.note(session)
                 self._opened(session, hello)
                 return
-            if _fetches(self, hello, hello.resume):
+            if _fetch_session(self, hello, hello.resume):
                 return
         self._identify(hello)
 
@@ -323,7 +323,7 @@ class Connection(TimerEntry):
         if self._gate.draining.turns_away(self, identity):
             return
         elsewhere = self._gate.hub.elsewhere
-        if elsewhere is not None and not fetched and not expected and _goes_on_here(self, identity, hello):
+        if elsewhere is not None and not fetched and not expected and _fetch_device_session(self, identity, hello):
             return
         placed = isinstance(hello, Login) and hello.device  # such a device ID is unique even without a user
         if elsewhere is not None and (identity.user or placed) and not expected:
@@ -386,7 +386,7 @@ class Connection(TimerEntry):
             except errors.BadBody:
                 goodbye = Goodbye(kinds.NORMAL)
             # Handle the client's earlier frames first, including those waiting for a store.
-            self._gate.router.behind.after(session, partial(_said_goodbye, self, session, goodbye))
+            self._gate.router.behind.after(session, partial(_handle_goodbye, self, session, goodbye))
         elif kind in kinds.KINDS:
             self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
         elif message.seq:
@@ -426,7 +426,7 @@ class LossyConnection(Connection):
             self._gate.router.route(self.session, message)
 
 
-def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
+def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool:
     """Request the session to be resumed from another node. Return False if no request was made."""
     gate, peer = connection._gate, connection.peer
     if gate.hub.moves is None or peer.machine is not None:
@@ -451,7 +451,7 @@ def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
     return True
 
 
-def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> bool:
+def _fetch_device_session(connection: Connection, identity: Identity, hello: Hello) -> bool:
     """Look on other nodes for the device session of a third-party protocol's client. Return False if not needed."""
     gate, peer = connection._gate, connection.peer
     device = identity.device or hello.device
@@ -478,7 +478,7 @@ def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> b
     return True
 
 
-def _said_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
+def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
     """Handle the client's goodbye. The connection may already have closed."""
     gate = connection._gate
     gate.metrics.closes["client"] += 1

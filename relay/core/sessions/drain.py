@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 OPERATE: Final = "operate"
 """The hello feature that marks an operator session."""
-OPERATORS_DOORS: Final = ("$admin", "$raft")
+OPERATOR_NAMESPACES: Final = ("$admin", "$raft")
 """Access to either of these procedure namespaces qualifies a client as an operator."""
 TURN_MAX: Final = 100
 """The maximum number of connections closed in one reactor iteration."""
@@ -59,7 +59,7 @@ class GradualDisconnect:
         self._jammed: Callable[[], bool] = lambda: False
         self._spare_s = 0.0
         self.asked = 0
-        self._go_on()
+        self._disconnect_due()
 
     def pause_while(self, jammed: Callable[[], bool], spare_s: float) -> None:
         """Pause whenever ``jammed()`` is true, for at most ``spare_s`` seconds in total."""
@@ -71,7 +71,7 @@ class GradualDisconnect:
         if self._next is not None and self._next.active():
             self._next.cancel()
 
-    def _go_on(self) -> None:
+    def _disconnect_due(self) -> None:
         if self._spare_s > 0 and self._jammed():
             self._next = self._clock.callLater(STEP_S_MIN, self._paused, self._clock.seconds())
             return
@@ -85,13 +85,13 @@ class GradualDisconnect:
             self._leave(connection, over_s - (self.asked - 1) * step_s)
         if self.asked < len(self._waiting):
             due_s = self.asked * step_s - now_s
-            self._next = self._clock.callLater(max(due_s, STEP_S_MIN) if due_s > 0 else 0, self._go_on)
+            self._next = self._clock.callLater(max(due_s, STEP_S_MIN) if due_s > 0 else 0, self._disconnect_due)
 
     def _paused(self, since_s: float) -> None:
         paused_s = self._clock.seconds() - since_s
         self._began_s += paused_s
         self._spare_s -= paused_s
-        self._go_on()
+        self._disconnect_due()
 
 
 class Drain:
@@ -104,8 +104,8 @@ class Drain:
     """
 
     def __init__(self, gate: ConnectionAdmission) -> None:
-        self._gate = gate
-        self._farewell: GradualDisconnect | None = None
+        self._admission = gate
+        self._disconnects: GradualDisconnect | None = None
         self.spared: set[Connection] = set()
         """Operator connections, including those that claim to be one and are not authenticated yet."""
         self.on = False
@@ -114,23 +114,23 @@ class Drain:
 
     def start(self, over_s: float, to: str = "") -> None:
         """Start draining over ``over_s`` seconds, or reschedule a running drain. ``to`` is the address to suggest."""
-        gate = self._gate
-        staying = self._staying()
+        gate = self._admission
+        remaining = self._remaining()
         now = gate.hub.wall()
         if not self.on:
-            self.on, self.total, self.began_at = True, len(staying), now
-        self.ends_at = now + (over_s if staying else 0.0)
-        if self._farewell is not None:
-            self._farewell.cancel()
-        self._farewell = GradualDisconnect(
-            gate.hub.clock, staying, over_s, lambda each, _: gate.send_away(each, ELSEWHERE, to)
+            self.on, self.total, self.began_at = True, len(remaining), now
+        self.ends_at = now + (over_s if remaining else 0.0)
+        if self._disconnects is not None:
+            self._disconnects.cancel()
+        self._disconnects = GradualDisconnect(
+            gate.hub.clock, remaining, over_s, lambda each, _: gate.send_away(each, ELSEWHERE, to)
         )
 
     def cancel(self) -> None:
         """Admit clients again and keep those that are still connected."""
-        if self._farewell is not None:
-            self._farewell.cancel()
-        self._farewell = None
+        if self._disconnects is not None:
+            self._disconnects.cancel()
+        self._disconnects = None
         self.on = False
         self.total = 0
         self.began_at = self.ends_at = 0.0
@@ -138,7 +138,7 @@ class Drain:
     @property
     def left(self) -> int:
         """The number of clients still to be disconnected."""
-        return len(self._staying())
+        return len(self._remaining())
 
     def greet(self, connection: Connection, hello: Hello) -> None:
         """Check a new hello. Raises ``Unavailable`` during a drain, unless the client claims to be an operator."""
@@ -151,13 +151,13 @@ class Drain:
         """Verify an authenticated client's claim to be an operator. Return True if the client was rejected."""
         if connection not in self.spared:
             return False
-        doors = map(self._gate.hub.doors.get, OPERATORS_DOORS)
-        if any(isinstance(door, SystemProcedureGuard) and door.opens_to(identity, connection.peer) for door in doors):
+        guards = map(self._admission.hub.doors.get, OPERATOR_NAMESPACES)
+        if any(isinstance(each, SystemProcedureGuard) and each.opens_to(identity, connection.peer) for each in guards):
             return False
         self.spared.remove(connection)
         if self.on:
             connection.refuse(Unavailable(ELSEWHERE))
         return self.on
 
-    def _staying(self) -> list[Connection]:
-        return [each for each in self._gate.greeted() if each not in self.spared]
+    def _remaining(self) -> list[Connection]:
+        return [each for each in self._admission.greeted() if each not in self.spared]

@@ -36,7 +36,7 @@ class InternalSession(Session):
     def __init__(self, hub: Hub, identity: Identity) -> None:
         # A realm exists only while it has sessions, so use an empty one if necessary.
         realm = hub.realms.get(identity.realm) or Realm(identity.realm, hub.directory)
-        super().__init__(hub, "", identity, realm, "", 0.0, _stay)
+        super().__init__(hub, "", identity, realm, "", 0.0, _ignore_close)
         self.free = True
         self._answer: Message | None = None
         self._parts: list[Message] | None = None
@@ -70,13 +70,13 @@ class InternalSession(Session):
             hub.on_accepted(self, message, handle)
         answer = self._answer
         if answer is None:
-            return self._later()
+            return self._wait_for_reply()
         self.free = True  # answered synchronously, so nothing still refers to this request
         if answer.kind == kinds.ERROR:
             raise error_of(answer)
         return answer
 
-    async def _later(self) -> Message:
+    async def _wait_for_reply(self) -> Message:
         self._waiting = Deferred()
         try:
             answer = self._answer or await self._waiting
@@ -98,8 +98,8 @@ class InternalSession(Session):
         """Capture the reply to the current request and ignore all other messages."""
         if message.seq != SEQ or message.kind not in (kinds.REPLY, kinds.ERROR):
             return
-        for told in self.hub.on_sent:
-            told(self, message)
+        for observer in self.hub.on_sent:
+            observer(self, message)
         if message.flags & kinds.MORE:
             if self._parts is not None:
                 self._parts.append(message)
@@ -110,5 +110,5 @@ class InternalSession(Session):
             waiting.callback(message)
 
 
-def _stay(session: Session, reason: int, text: str) -> None:
+def _ignore_close(session: Session, reason: int, text: str) -> None:
     """Ignore a request to close the session, since it has no connection."""

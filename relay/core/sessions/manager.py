@@ -86,13 +86,13 @@ class SessionManager:
             check_user(device, "device")
         self.wills.check(identity, connection.peer)
         realm = realm_of(hub, identity.realm)
-        known = _goes_on(realm, identity, device, connection.peer, hello)
+        known = _continued_session(realm, identity, device, connection.peer, hello)
         if known is not None:
             self.rebind(known, identity)
             self.resume(known, connection, hello)
             return known
         try:
-            self._make_room(realm, identity.user, device, isinstance(hello, Login))
+            self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login))
         except errors.RelayError:
             _drop_realm(hub, realm)
             raise
@@ -109,12 +109,12 @@ class SessionManager:
         session.filters = filters_of(hello)
         session.placed = isinstance(hello, Login)
         hub.sessions[session.id] = session
-        _occur(hub, "session_started", session)
+        _emit_event(hub, "session_started", session)
         if realm.enter(session):
             self._router.presence.users.came(realm, session.user)
         hub.metrics.sessions_started += 1
         self._attach(session, connection)
-        subscriptions = self._server_side(session)
+        subscriptions = self._server_subscriptions(session)
         session.control(write(kinds.WELCOME, welcome(hub, self._node, session, hello, secret, tuple(subscriptions))))
         self.proofs.watch(session)
         try:
@@ -136,7 +136,7 @@ class SessionManager:
             hub.hooks.session_started(session)
         return session
 
-    def _make_room(self, realm: Realm, user: str, device: str, placed: bool = False) -> None:
+    def _enforce_session_limits(self, realm: Realm, user: str, device: str, placed: bool = False) -> None:
         """Enforce the duplicate-device policy and the limit on sessions per user."""
         if not user and not placed:
             return
@@ -151,7 +151,7 @@ class SessionManager:
                 f"user {user} has {len(sessions)} sessions, the limit (limits.sessions_per_user_max)"
             )
 
-    def _server_side(self, session: Session) -> dict[str, str]:
+    def _server_subscriptions(self, session: Session) -> dict[str, str]:
         """Return a session's server-side subscriptions and roles, from its identity, channel rules and memberships."""
         wanted = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:
@@ -223,7 +223,7 @@ class SessionManager:
         session.filters = filters_of(hello)
         self._attach(session, connection)
         self._hub.metrics.resumed += 1
-        answer = welcome(self._hub, self._node, session, hello, "", tuple(self._server_side(session)))
+        answer = welcome(self._hub, self._node, session, hello, "", tuple(self._server_subscriptions(session)))
         session.received_bytes = 0
         session.control(write(kinds.WELCOME, msgspec.structs.replace(answer, resumed=True)))
         session.resend()
@@ -372,7 +372,7 @@ class SessionManager:
         if session.realm.leave(session):
             router.presence.users.went(session.realm, session.user)
         self.forget(session)
-        _occur(hub, "session_ended", session, text)
+        _emit_event(hub, "session_ended", session, text)
         if hub.watch is not None:
             hub.watch.session(session, False)
         hub.metrics.sessions_ended += 1
@@ -407,13 +407,13 @@ class SessionManager:
                 f"the token is for realm {identity.realm}; this session belongs to realm {session.realm.name}"
             )
         if identity.user != session.user:
-            self._make_room(session.realm, identity.user, session.device)
+            self._enforce_session_limits(session.realm, identity.user, session.device)
             self._router.queues.sessions.rebound(session)
         presence = self._router.presence
         other = identity.user != session.user
         known = presence.told(session) if other else []
         was, sender = session.user, session.sender
-        before = self._server_side(session)
+        before = self._server_subscriptions(session)
         self.proofs.unwatch(session)
         last = session.realm.leave(session)
         if session.identity.permissions.rooms:
@@ -428,7 +428,7 @@ class SessionManager:
                 presence.users.went(session.realm, was)
             if first:
                 presence.users.came(session.realm, identity.user)
-        after = self._server_side(session)
+        after = self._server_subscriptions(session)
         for name in before.keys() - after.keys():
             self._router.channels.part(session, name)
         for name, role in after.items():
@@ -442,7 +442,7 @@ class SessionManager:
         return len(sessions)
 
 
-def _occur(hub: Hub, event: str, session: Session, reason: str = "") -> None:
+def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:
     if hub.on_occurrence is not None:
         at_ms = int(hub.wall() * 1000)
         hub.on_occurrence(
@@ -466,7 +466,7 @@ def _drop_realm(hub: Hub, realm: Realm) -> None:
         del hub.realms[realm.name]
 
 
-def _goes_on(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: Hello) -> Session | None:
+def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: Hello) -> Session | None:
     """Return the session, found by user and device, that a third-party protocol's login continues, or None."""
     if not isinstance(hello, Login) or not hello.go_on or peer.machine is None:
         return None

@@ -207,7 +207,7 @@ class Outbox:
 
         A large frame can keep a slow link paused for a long time even though it is making progress.
         """
-        left = _left_behind(self._write)
+        left = _transport_backlog(self._write)
         before, self._left = self._left, left
         return left < before
 
@@ -324,10 +324,10 @@ class Outbox:
         undroppable frames leave less than that free, the outbox overflows.
         """
         assert self._held is not None
-        room = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
+        target_bytes = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
         large = bool(newest.flags & DROPPABLE) and len(newest.frame) > self.slow.queue_bytes_max
         for held in self._held:
-            if self.queued_bytes - self._ahead <= room or (large and held is newest):
+            if self.queued_bytes - self._ahead <= target_bytes or (large and held is newest):
                 break
             if held.flags & DROPPABLE and self._policy(held.flags) != DISCONNECT:
                 if held.key is not None and self._latest is not None and self._latest.get(held.key) is held:
@@ -338,7 +338,7 @@ class Outbox:
             self._large = newest
             newest.flags |= AHEAD
             self._ahead += len(newest.frame)
-        if self.queued_bytes - self._ahead > room:
+        if self.queued_bytes - self._ahead > target_bytes:
             self.overflow()
 
     def _merge_skips(self) -> None:
@@ -404,7 +404,7 @@ class BufferedPeer:
     outbox: Outbox
 
 
-def _left_behind(write: Callable[[bytes], object] | None) -> int:
+def _transport_backlog(write: Callable[[bytes], object] | None) -> int:
     """Return the bytes that the transport behind ``write`` has not yet passed to the kernel, or 0 if unknown."""
     io: Any = getattr(write, "__self__", None)
     io = getattr(io, "below", io)

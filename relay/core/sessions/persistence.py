@@ -179,15 +179,15 @@ class PersistentSession:
         unacked = session.unacked
         change.done = session.sent - len(unacked)
         new = min(session.sent - self.written, len(unacked))
-        place = session.sent - new
+        index = session.sent - new
         for message in islice(unacked, len(unacked) - new, None):
-            place += 1
+            index += 1
             if message.kind == kinds.EVENT and not message.flags & kinds.UNRELIABLE:
                 frame = frames.get(id(message))
                 if frame is None:
                     frame = frames[id(message)] = self._owner.frame_of(message)
                 if frame:
-                    change.messages.append((place, frame))
+                    change.messages.append((index, frame))
         self.written = session.sent
         return change
 
@@ -219,7 +219,7 @@ class SessionPersistence:
         self._batch = 1
         self._number = 0
         self._count = 0
-        self._seldom = LogThrottle(hub.clock, 60.0)
+        self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.done = 0
 
     def __len__(self) -> int:
@@ -253,7 +253,7 @@ class SessionPersistence:
             if not lasts:
                 return
             if self._count >= options.sessions_max:
-                if self._seldom.due("full") is not None:
+                if self._log_throttle.due("full") is not None:
                     log.warn("{count} sessions are stored, the limit (stored_sessions.sessions_max): further ones will"
                              " not survive a restart", count=self._count)  # fmt: skip
                 return
@@ -348,7 +348,7 @@ class SessionPersistence:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
         if self._store is None or not self._changed:
             return
-        self._hub.on_sent = tuple(told for told in self._hub.on_sent if told != self._sent)
+        self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._sent)
         changed, self._changed = self._changed, {}
         held, self._held = self._held, {}
         then, self._then = self._then, []
@@ -364,7 +364,7 @@ class SessionPersistence:
             if error is not None:
                 for each in changed:
                     each.known = False  # rewrite the whole session on its next change
-                if self._seldom.due("store") is not None:
+                if self._log_throttle.due("store") is not None:
                     log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
             if self.replicated is not None:
                 self.replicated.stored(changed, error)
@@ -384,7 +384,7 @@ class SessionPersistence:
         try:
             return encode_frame(message)
         except RelayError as error:
-            if self._seldom.due("form") is not None:
+            if self._log_throttle.due("form") is not None:
                 name = message.name
                 log.warn("a message on {name} is in memory but could not be stored: {error}", name=name, error=error)
             return b""
@@ -426,7 +426,7 @@ class SessionPersistence:
         messages = dict(found.messages)
         sent = max([memory.seen, *messages])
         waiting = deque(
-            decode_frame(messages[place]) if place in messages else FILLER for place in range(received + 1, sent + 1)
+            decode_frame(messages[index]) if index in messages else FILLER for index in range(received + 1, sent + 1)
         )
         session = self._sessions.restore(identity, found.device, memory, sent, waiting, left_s)
         # Backdate it, so that a session the device has since started on another node takes precedence.

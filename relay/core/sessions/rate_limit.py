@@ -19,14 +19,14 @@ HEAD_BYTES: Final = 16
 class ConnectionRateLimiter:
     """Throttles a connection by pausing reads. Call ``use`` before the first message."""
 
-    __slots__ = ("_bytes", "_debt", "_delay_s_max", "_frames", "_peer", "_wheel")
+    __slots__ = ("_bytes", "_delay_s_max", "_frames", "_peer", "_resume_timer", "_wheel")
 
     def __init__(self, peer: IPeer, wheel: TimerWheel) -> None:
         self._peer = peer
         self._wheel = wheel
         self._frames: TokenBucket | None = None
         self._bytes: TokenBucket | None = None
-        self._debt: TimerCall | None = None
+        self._resume_timer: TimerCall | None = None
         self._delay_s_max = 0.0
 
     def use(self, limits: Limits) -> None:
@@ -50,12 +50,12 @@ class ConnectionRateLimiter:
         if wait_s > self._delay_s_max:
             return False
         if wait_s > 0:
-            if self._debt is not None:
-                self._debt.cancel()
+            if self._resume_timer is not None:
+                self._resume_timer.cancel()
             self._peer.pause("rate")
-            self._debt = self._wheel.after(wait_s, self._paid)
+            self._resume_timer = self._wheel.after(wait_s, self._resume)
         return True
 
-    def _paid(self) -> None:
-        self._debt = None
+    def _resume(self) -> None:
+        self._resume_timer = None
         self._peer.resume("rate")

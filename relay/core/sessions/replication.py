@@ -104,7 +104,7 @@ class ReplicatedSessions:
             else:
                 self._held[each.number] = each.session
         if error is not None:
-            self._tell_again(batch)
+            self._retry(batch)
 
     def will_changed(self, session: Session) -> None:
         """Schedule a check of the session's wills for the end of this reactor iteration."""
@@ -133,7 +133,7 @@ class ReplicatedSessions:
                 for session, number in told:
                     if self._wills.setdefault(session, (number, b""))[0] == number:
                         self._wills[session] = number, b""
-                self._tell_again([session for session, _ in told])
+                self._retry([session for session, _ in told])
 
         if batch:
             self._store.change(batch, done)
@@ -152,7 +152,7 @@ class ReplicatedSessions:
             away_s = peer.machine.window_s
         return msgspec.msgpack.encode(PersistedState(session.identity.permissions.permit, away_s, {}, (), wills))
 
-    def _tell_again(self, some: Iterable[PersistentSession | Session]) -> None:
+    def _retry(self, some: Iterable[PersistentSession | Session]) -> None:
         def again() -> None:
             failed, self._failed = self._failed, {}
             for each in failed:
@@ -179,7 +179,7 @@ class ReplicatedSessions:
         if (here is not None and here.moving is None) or not (goes_on or self._store.troubled):
             return False
         if goes_on:
-            self._hub.clock.callLater(0, self._look, device, done, self._hub.clock.seconds() + FETCH_S)
+            self._hub.clock.callLater(0, self._poll, device, done, self._hub.clock.seconds() + FETCH_S)
         else:
             self._hub.clock.callLater(0, self._store.claim, device, lambda found: done(None))
         return True
@@ -188,7 +188,7 @@ class ReplicatedSessions:
         realm = self._hub.realms.get(device[0])
         return None if realm is None else realm.devices.get(device[1:])
 
-    def _look(self, device: Device, done: Found, until_s: float) -> None:
+    def _poll(self, device: Device, done: Found, until_s: float) -> None:
         def claimed(found: OwnedSession | RelayError | None) -> None:
             here = self._here(device)
             if (
@@ -198,7 +198,7 @@ class ReplicatedSessions:
             ):
                 done(None)
             elif self._hub.clock.seconds() < until_s:
-                self._hub.wheel.after(LOOK_S, partial(self._look, device, done, until_s))
+                self._hub.wheel.after(LOOK_S, partial(self._poll, device, done, until_s))
             else:  # fail, because a new session would overwrite the existing one
                 why = "its node has not handed it over" if isinstance(found, OwnedSession) else found
                 done(Unavailable(f"the device's session is currently unavailable: {why}"))
@@ -221,12 +221,12 @@ class ReplicatedSessions:
         if found.device and self._here((found.realm, found.user, found.device)) is not None:
             self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
             return
-        session = self._stand_in(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
+        session = self._placeholder(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
         if session is not None:
             session.started_at = self._hub.wall()  # outranks any copy on a partitioned node
             self._held[found.number] = session
 
-    def _stand_in(self, found: StoredSession) -> Session:
+    def _placeholder(self, found: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
         state, now_s = core_state(found.parts[CORE]), self._hub.wall()
         identity = Identity(found.user, found.realm, permissions_for(state.permit, found.user), "stored")

@@ -75,7 +75,7 @@ def kept_bytes(message: Message) -> int:
     return size
 
 
-def _place_bytes(message: Message) -> int:
+def _entry_bytes(message: Message) -> int:
     return GONE_BYTES if message is GONE else kept_bytes(message)
 
 
@@ -221,8 +221,8 @@ class Session:
         self.sent += 1
         hub = self.hub
         if hub.on_sent:
-            for told in hub.on_sent:
-                told(self, message)
+            for observer in hub.on_sent:
+                observer(self, message)
         metrics = hub.metrics
         metrics.frames_out[message.kind] += 1
         if peer is not None:
@@ -317,7 +317,7 @@ class Session:
         if unacked:
             count = received - (self.sent + coming - len(unacked))
             if release is not None and count > 0:
-                self.unacked_bytes -= release(unacked, count, _place_bytes)
+                self.unacked_bytes -= release(unacked, count, _entry_bytes)
                 return True
             for _ in range(count):
                 message = unacked.popleft()
@@ -362,12 +362,12 @@ class Session:
         The caller has been told that the call was not executed, so it must not be executed after a resume.
         """
         if self.unacked is not None:
-            place = index - 1 - (self.sent - len(self.unacked))
-            if place >= 0:
-                message = self.unacked[place]
+            position = index - 1 - (self.sent - len(self.unacked))
+            if position >= 0:
+                message = self.unacked[position]
                 assert message.kind == kinds.PULL and message.seq == seq
                 self.unacked_bytes -= kept_bytes(message) - KEPT_OVERHEAD
-                self.unacked[place] = Message(kinds.CANCEL, seq=seq)
+                self.unacked[position] = Message(kinds.CANCEL, seq=seq)
 
     def new_seq(self) -> int:
         """Allocate a seq for a request to the client, from 1 to 2^32-1, skipping those in use."""
@@ -409,10 +409,10 @@ def shorten(session: Session, memory: PersistentSessionState) -> None:
     """
     unacked = session.unacked
     assert unacked is not None
-    most = session.hub.config.stored_sessions.session_bytes_max
-    if session.unacked_bytes <= most:
+    limit = session.hub.config.stored_sessions.session_bytes_max
+    if session.unacked_bytes <= limit:
         return
-    while session.unacked_bytes > most:
+    while session.unacked_bytes > limit:
         session.unacked_bytes -= kept_bytes(unacked.popleft())
         session.hub.metrics.drops += 1
     memory.skip(session.sent + 1 - len(unacked))

@@ -19,7 +19,7 @@ from relay.wire.message import Message, place_of
 GONE: Final = Message(kinds.PONG)
 """The placeholder for a dropped message. No real session frame has this kind."""
 
-_TOLD: Final = frozenset((kinds.EVENT, kinds.PUSH))
+_DROPPABLE_KINDS: Final = frozenset((kinds.EVENT, kinds.PUSH))
 """The frame kinds that may be dropped, unless they are requests or queue messages."""
 
 
@@ -31,7 +31,7 @@ def thin_out(kept: deque[Message], now: float) -> list[Message]:
     for message in reversed(kept):
         fields = message.fields
         # Fast path: most messages have neither a TTL nor a conflation key.
-        if (fields is not None or message.flags & kinds.LATEST) and _is_over(message, now, newer):
+        if (fields is not None or message.flags & kinds.LATEST) and _is_stale(message, now, newer):
             gone.append(message)
             left.append(GONE)
         else:
@@ -42,16 +42,16 @@ def thin_out(kept: deque[Message], now: float) -> list[Message]:
     return gone
 
 
-def _is_over(message: Message, now: float, newer: set[str]) -> bool:
+def _is_stale(message: Message, now: float, newer: set[str]) -> bool:
     """Return whether ``message`` is stale, and add its conflation key to ``newer``."""
-    if message.kind not in _TOLD or message.seq:
+    if message.kind not in _DROPPABLE_KINDS or message.seq:
         return False
     fields = message.fields or {}
     if kinds.QUEUE in fields:
         return False
     if kinds.OFFSET not in fields and (kinds.CONFLATION_KEY in fields or message.flags & kinds.LATEST):
-        place = place_of(message)
-        if place in newer:
+        key = place_of(message)
+        if key in newer:
             return True
-        newer.add(place)  # even an expired message supersedes older ones
+        newer.add(key)  # even an expired message supersedes older ones
     return bool(fields.get(kinds.WORTH_UNTIL, math.inf) <= now)

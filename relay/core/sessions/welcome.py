@@ -72,7 +72,7 @@ def _features(session: Session, hello: Hello) -> tuple[str, ...]:
 
 def _frame_bytes_max(config: Config, peer: IPeer | None) -> int:
     """Return the largest frame that the client may send, taking the WebSocket message limit into account."""
-    most = config.limits.frame_bytes_max
+    limit = config.limits.frame_bytes_max
     if peer is None or peer.transport not in ("ws", "wss"):
-        return most
-    return min([most, *(each.websocket.message_bytes_max for each in config.listeners if each.name == peer.listener)])
+        return limit
+    return min([limit, *(each.websocket.message_bytes_max for each in config.listeners if each.name == peer.listener)])

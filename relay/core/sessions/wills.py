@@ -88,9 +88,9 @@ class Wills:
         permissions = session.identity.permissions
         if not permissions.allows("publish", message.name):
             raise permissions.denied("publish", f"no permission `publish` for channel {message.name}")
-        most = self._hub.config.limits.will_bytes_max
-        if kept_bytes(message) > most:
-            raise errors.LimitExceeded(f"a will may have at most {most} bytes (limits.will_bytes_max)")
+        limit = self._hub.config.limits.will_bytes_max
+        if kept_bytes(message) > limit:
+            raise errors.LimitExceeded(f"a will may have at most {limit} bytes (limits.will_bytes_max)")
         fields = dict(message.fields or ())
         delay_ms = fields.pop(kinds.DELAY_MS, None)
         will = Message(kinds.PUBLISH, message.name, message.body, message.codec, message.flags, 0, fields or None)
@@ -111,13 +111,13 @@ class Wills:
     def lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""
         self.changed(session)
-        for delay_s, message in self._words(session, peer):
+        for delay_s, message in self._wills_of(session, peer):
             if delay_s <= 0:
                 self._publish(session, message)
             else:
                 self._wait(session, message, delay_s)
 
-    def _words(self, session: Session, peer: IPeer) -> Iterable[tuple[float, Message]]:
+    def _wills_of(self, session: Session, peer: IPeer) -> Iterable[tuple[float, Message]]:
         if peer.machine is not None:
             return peer.machine.last_words()
         will = self._left.get(session)
@@ -134,7 +134,7 @@ class Wills:
         """Return the session's wills as (delay, due time, message). The due time is 0 while the client is connected."""
         if session.peer is None:
             return [(0.0, each.due_at, each.message) for each in self._waiting.get(session, ())]
-        return [(delay_s, 0.0, message) for delay_s, message in self._words(session, session.peer)]
+        return [(delay_s, 0.0, message) for delay_s, message in self._wills_of(session, session.peer)]
 
     def restore(self, session: Session, delay_s: float, due_at: float, message: Message) -> None:
         """Restore a will after a restart. A client that was connected gets at least the resume window to return."""

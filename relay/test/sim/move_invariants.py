@@ -117,7 +117,7 @@ class MoveInvariants:
 
     def step(self) -> None:
         """What is looked at less often."""
-        self._gone = [(moves, each) for moves, each in self._gone if not each._over]
+        self._gone = [(moves, each) for moves, each in self._gone if not each._done]
         for moves, each in self._gone:
             if moves.gone.get(each.session.id, {}).get(each.name) is not each:
                 self._violated(f"move {each.name} is not over, and its old node has forgotten it")
@@ -204,4 +204,4 @@ def _under_way(move: Move) -> bool:
 
 def _departs(leaving: OutgoingMigration) -> bool:
     """Whether its session collects in two places."""
-    return bool(leaving._ticket) and not (leaving.gone or leaving._over)
+    return bool(leaving._ticket) and not (leaving.gone or leaving._done)

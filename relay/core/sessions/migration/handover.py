@@ -51,18 +51,18 @@ class ShutdownHandover:
         """When each session was offered."""
         self._moves = moves
         self._clock = moves.hub.clock
-        self._patience_s = patience_s
+        self._timeout_s = patience_s
         self._until_s = self._clock.seconds() + within_s
         self._quiet_s = self._clock.seconds()
         self._left = len(moves.hub.sessions)
-        self._turns: deque[int] = deque()
+        self._next_nodes: deque[int] = deque()
         self._alone = False
         """Whether all other nodes are stopping too."""
         self._idle = 0
         """The number of round trips completed since there was nothing left to migrate."""
-        self._look()
+        self._poll()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         moves, now_s = self._moves, self._clock.seconds()
         waiting = [each for each in moves.hub.sessions.values() if moves.movable(each)]
         if len(waiting) < self._left:
@@ -70,7 +70,7 @@ class ShutdownHandover:
         gone = (each for known in moves.gone.values() for each in known.values())
         busy = waiting or moves.arriving or any(each.busy or not each.arrived for each in gone)
         self._idle = 0 if busy else self._idle
-        late = now_s >= min(self._quiet_s + self._patience_s, self._until_s)
+        late = now_s >= min(self._quiet_s + self._timeout_s, self._until_s)
         if self._alone or self._idle >= IDLE_ROUNDS or late or not self._ask(not busy):
             if waiting:
                 log.warn(
@@ -82,16 +82,16 @@ class ShutdownHandover:
             return
         if now_s - self._quiet_s >= QUIET_S or self.offered:
             self._offer(waiting, now_s)
-        self._moves.hub.wheel.after(LOOK_S, self._look)
+        self._moves.hub.wheel.after(LOOK_S, self._poll)
 
     def _ask(self, idle: bool) -> bool:
         """Ask the other nodes whether they will keep running. Return False if there are none."""
 
-        def heard(tally: DeliveryTally) -> None:
+        def on_tally(tally: DeliveryTally) -> None:
             self._alone = not (tally.reached or tally.unsure)
             self._idle += idle
 
-        return self._moves.elsewhere.tell("-", Target(OFFER, node=self._moves.others()), Message(0), None, heard) > 0
+        return self._moves.elsewhere.tell("-", Target(OFFER, node=self._moves.others()), Message(0), None, on_tally) > 0
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""
@@ -119,8 +119,8 @@ class ShutdownHandover:
             each.bit for each in elsewhere.others()
             if node_of(each.node) != node_of(elsewhere.node) and not (lasts and worker_of(each.node))
         ) or self._moves.others()  # fmt: skip
-        while self._turns and not self._turns[0] & others:
-            self._turns.popleft()
-        if not self._turns:
-            self._turns.extend(1 << at for at in range(others.bit_length()) if others >> at & 1)
-        return self._turns.popleft()
+        while self._next_nodes and not self._next_nodes[0] & others:
+            self._next_nodes.popleft()
+        if not self._next_nodes:
+            self._next_nodes.extend(1 << at for at in range(others.bit_length()) if others >> at & 1)
+        return self._next_nodes.popleft()

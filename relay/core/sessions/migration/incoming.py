@@ -74,18 +74,18 @@ class IncomingMigration:
         self._done: Done | None = done
         self._session: Session | None = None
         self._marked = 0
-        self._kept: list[Message] = []
+        self._transferred: list[Message] = []
         self._leaving: messages.FinalState | None = None
         self._whole = self._cleared = False
         self._dialect = ""
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
-        self._patient_until_s = self._until_s - ARRIVE_S / 2
+        self._soft_deadline_s = self._until_s - ARRIVE_S / 2
         self._exact = wanted.exact
         elsewhere = self._elsewhere = moves.elsewhere
         ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
-        stop = elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, self._heard)
+        stop = elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, self._on_reply)
         self._origin = PreviousNode(moves.router, elsewhere, node, self.name, stop)
-        self._look()
+        self._poll()
 
     # --- MigrationBuffer --------------------------------------------------------------------------------------------
 
@@ -104,18 +104,19 @@ class IncomingMigration:
 
     # --- replies from the old node ----------------------------------------------------------------------------------
 
-    def _heard(self, reply: Message | None) -> None:
+    def _on_reply(self, reply: Message | None) -> None:
         """Handle a migration step, final reply or error from the old node. None means that the node was lost."""
         if reply is None or reply.kind == kinds.ERROR:
             self._origin.lost = True
-            if self._leaving is None or len(self._kept) < self._leaving.kept:
+            if self._leaving is None or len(self._transferred) < self._leaving.kept:
                 gone = errors.Unavailable("the node of the session is gone", temporary=False)
                 self.fail(gone if reply is None else error_of(reply))
             self._origin.forget()
         elif reply.flags & kinds.MORE:
             # Not an attribute, because that reference cycle would keep the session alive until garbage collection.
             steps: dict[int, Callable[[Message], object]] = {
-                messages.ENTER: self._told, messages.KEPT: self._more, messages.LEFT: self._left,
+                messages.ENTER: self._on_initial_state, messages.KEPT: self._on_chunk,
+                messages.LEFT: self._on_final_state,
                 messages.LATE: self._origin.late, messages.CLEAR: self._clear,
                 messages.CLOSE: partial(_close, self._moves, self._session),
             }  # fmt: skip
@@ -127,7 +128,7 @@ class IncomingMigration:
         else:
             self._origin.lost = True
 
-    def _told(self, reply: Message) -> None:
+    def _on_initial_state(self, reply: Message) -> None:
         """Handle the initial state. Catch up with histories first, since the old node covers earlier publications."""
         entering = messages.read(reply, messages.InitialState)
         self._moves.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
@@ -138,7 +139,7 @@ class IncomingMigration:
         if self._done is None:
             return
         try:
-            session = self._session = self._origin.session = self._made(entering)
+            session = self._session = self._origin.session = self._create_session(entering)
             _join(self._moves.router, session, entering)
         except errors.RelayError as error:
             log.warn("session {id} cannot move here: {error}", id=entering.id, error=str(error))
@@ -150,7 +151,7 @@ class IncomingMigration:
         if entering.node != self._moves.prefix and not self._moves.own(session.id):
             self._elsewhere.moved(session.id, True)
         # Everything that this node has sent so far is buffered by the old node.
-        self._say_marked(session, presence.NOT_YET if self.name else presence.linked(self._moves))
+        self._send_marker(session, presence.NOT_YET if self.name else presence.linked(self._moves))
 
         def prepared() -> None:
             self._mark = Target(MARK, session.id, text=f"{entering.node}-", move=self.name)
@@ -159,12 +160,12 @@ class IncomingMigration:
         def known() -> None:
             # Not earlier: on a congested link, the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
-                self._say_marked(session, presence.linked(self._moves))
+                self._send_marker(session, presence.linked(self._moves))
             self._ask_for_marks()
 
         presence.prepare(self._moves, session, prepared)
 
-    def _say_marked(self, session: Session, text: str) -> None:
+    def _send_marker(self, session: Session, text: str) -> None:
         """Send a marker to the old node. See ``OutgoingMigration.marked`` for ``text``."""
         marked = Target(MARKED, session.id, text=text, node=self._node, move=self.name)
         self._elsewhere.tell("-", marked, NOTHING, None, None)
@@ -177,7 +178,7 @@ class IncomingMigration:
             self._asked, self._asked_s = others, now_s
             self._elsewhere.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
 
-    def _made(self, entering: messages.InitialState) -> Session:
+    def _create_session(self, entering: messages.InitialState) -> Session:
         hub, identity = self._hub, entering.proved.identity()
         if entering.id in hub.sessions:
             raise errors.Conflict("the session is already on this node")
@@ -199,27 +200,27 @@ class IncomingMigration:
         self._moves.sessions.proofs.watch(session)
         return session
 
-    def _more(self, reply: Message) -> None:
-        self._kept.extend(messages.unpack(reply.body, self._hub.clock.seconds()))
-        self._go_on()
+    def _on_chunk(self, reply: Message) -> None:
+        self._transferred.extend(messages.unpack(reply.body, self._hub.clock.seconds()))
+        self._try_complete()
 
-    def _left(self, reply: Message) -> None:
+    def _on_final_state(self, reply: Message) -> None:
         self._leaving = messages.read(reply, messages.FinalState)
         self._marked |= self._node
-        self._go_on()
+        self._try_complete()
 
     def _clear(self, reply: Message) -> None:
         self._cleared = True
-        self._go_on()
+        self._try_complete()
 
     # --- completion -------------------------------------------------------------------------------------------------
 
     def marked(self, node: int, text: str) -> None:
         """Record the marker from ``node``. Its later messages are buffered here."""
         self._marked |= node
-        self._go_on()
+        self._try_complete()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Poll for timeouts and membership changes, since nodes may fail or join during the migration."""
         if self._done is None:
             return
@@ -228,16 +229,16 @@ class IncomingMigration:
             return
         if self._mark is not None:
             self._elsewhere.when_told(self._ask_for_marks)
-        self._go_on()
-        self._hub.wheel.after(LOOK_S, self._look)
+        self._try_complete()
+        self._hub.wheel.after(LOOK_S, self._poll)
 
-    def _go_on(self) -> None:
+    def _try_complete(self) -> None:
         """Complete the migration once all state and markers have arrived."""
         leaving = self._leaving
-        if self._whole or self._done is None or leaving is None or len(self._kept) < leaving.kept:
+        if self._whole or self._done is None or leaving is None or len(self._transferred) < leaving.kept:
             return
         unclear = leaving.clears and not (self._cleared or self._origin.lost)
-        if (unclear or self._moves.others() & ~self._marked) and self._hub.clock.seconds() < self._patient_until_s:
+        if (unclear or self._moves.others() & ~self._marked) and self._hub.clock.seconds() < self._soft_deadline_s:
             return
         if self._session is not None:
             self._whole = True
@@ -245,7 +246,7 @@ class IncomingMigration:
 
     def _arrive(self, leaving: messages.FinalState, caught_up: bool) -> None:
         session, done = self._session, self._done
-        lags = self._exact and not caught_up and self._hub.clock.seconds() < self._patient_until_s
+        lags = self._exact and not caught_up and self._hub.clock.seconds() < self._soft_deadline_s
         if session is None or done is None or lags:
             self._whole = False  # retry at the next poll, or events from the old node would be duplicated
             return
@@ -253,19 +254,19 @@ class IncomingMigration:
         if own is None or session.sent != len(own):
             self.fail(errors.LimitExceeded("the resume buffer overflowed during the migration", temporary=False))
             return
-        known = set(filter(None, map(_place, self._kept)))
-        places = list(accumulate(_place(each) not in known for each in own))
-        own = deque(each for each in own if _place(each) not in known)
+        known = set(filter(None, map(_deduplication_key, self._transferred)))
+        places = list(accumulate(_deduplication_key(each) not in known for each in own))
+        own = deque(each for each in own if _deduplication_key(each) not in known)
         for pending in session.pending.values():
             assert isinstance(pending, RoutedCall)
             pending.index = leaving.sent + places[pending.index - 1]
         session.sent, session.handed, session.received = leaving.sent + len(own), leaving.handed, leaving.received
-        session.unacked = deque([*self._kept, *own])
+        session.unacked = deque([*self._transferred, *own])
         session.unacked_bytes = sum(map(kept_bytes, session.unacked))
         self._origin.stays(leaving.calls, leaving.pending)
         will = None if leaving.will is None else leaving.will.left()
         self._moves.sessions.wills.take_over(session, will, [each.left() for each in leaving.wills])
-        self._kept = []
+        self._transferred = []
         session.moving = self._done = None
         waits(self._moves, session, leaving.window_s)
         if leaving.memory is not None:
@@ -277,7 +278,7 @@ class IncomingMigration:
         clients = self._moves.router.queues.clients
         if clients is not None:
             take_over(clients, session, leaving.consumed)
-        self._say_marked(session, "")
+        self._send_marker(session, "")
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
             older = Target(OLDER, session.user, session.device, text=age_of(session))
@@ -331,7 +332,7 @@ def _close(moves: MigrationManager, session: Session | None, reply: Message) -> 
         moves.sessions.close(session, closed.reason, closed.text)
 
 
-def _place(message: Message) -> tuple[object, ...] | None:
+def _deduplication_key(message: Message) -> tuple[object, ...] | None:
     """Return a deduplication key if both nodes can generate ``message`` from a shared history or directory."""
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)

@@ -110,12 +110,12 @@ class SessionLookup:
             moves.hub.wheel.after(LOOK_S, self.go_on)
         elif moves.crowded:
             # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
-            moves.in_line[self] = moves.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_line)
+            moves.in_line[self] = moves.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
         else:
             wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._age_s())
-            moves.arriving[name] = IncomingMigration(moves, node, wanted, self._came)
+            moves.arriving[name] = IncomingMigration(moves, node, wanted, self._on_migrated)
 
-    def _leave_line(self) -> None:
+    def _leave_queue(self) -> None:
         """Leave the queue, because a migration slot is free or the timeout has expired."""
         self._moves.in_line.pop(self).cancel()
         self.go_on()
@@ -135,11 +135,11 @@ class SessionLookup:
     def _age_s(self) -> float:
         return self._moves.hub.clock.seconds() - self._hello_s
 
-    def _came(self, session: Session | None, error: errors.RelayError | None) -> None:
+    def _on_migrated(self, session: Session | None, error: errors.RelayError | None) -> None:
         moves = self._moves
         del moves.arriving[self._wanted.name]
         while moves.in_line and not moves.crowded:
-            next(iter(moves.in_line))._leave_line()
+            next(iter(moves.in_line))._leave_queue()
         if session is not None:
             moves.came += 1
             log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,

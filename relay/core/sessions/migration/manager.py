@@ -105,8 +105,8 @@ class MigrationManager:
         if wanted.device is None:
             return self.hub.sessions.get(wanted.session)
         realm, user, device = wanted.device
-        place = self.hub.realms.get(realm)
-        return None if place is None else place.devices.get((user, device))
+        local_realm = self.hub.realms.get(realm)
+        return None if local_realm is None else local_realm.devices.get((user, device))
 
     def name_a_move(self) -> str:
         """Return a unique migration name, so that late messages are not mistaken for the session's next migration."""
@@ -220,8 +220,8 @@ class MigrationManager:
         def away() -> int:
             return len(self.hub.sessions) - len(self.sessions.connections)
 
-        most = away() + self.hub.config.limits.moving_sessions_max
-        return lambda: bool(self.departures) and away() >= most
+        limit = away() + self.hub.config.limits.moving_sessions_max
+        return lambda: bool(self.departures) and away() >= limit
 
     def own(self, session: str) -> bool:
         """Return whether a session ID was issued by this node."""

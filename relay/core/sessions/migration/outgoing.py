@@ -79,12 +79,12 @@ class OutgoingMigration:
         self._node = node
         self._reply = reply
         self._marked = 0
-        self._told = False
+        self._started = False
         self._missed: list[Message] = []
         """Messages received after their node's marker, kept in case the migration fails."""
         self._missed_bytes = 0
         self._ticket = 0
-        self._over = False
+        self._done = False
         self._linked = presence.NOT_YET
         """The nodes that the new node is linked to (``presence.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
@@ -97,7 +97,7 @@ class OutgoingMigration:
             moves.router.queues.sessions.away(session)
         moves.sessions.loosen(session)
         session.peer = None
-        self._look()
+        self._start_when_idle()
 
     # --- MigrationBuffer --------------------------------------------------------------------------------------------
 
@@ -138,13 +138,13 @@ class OutgoingMigration:
             self._members = []
             self._moves.hub.wheel.after(OVER_S, self._unstore)
         self._marked |= node
-        self._go_on()
+        self._try_leave()
 
     def stop(self) -> None:
         """Stop, because the new node cancelled the migration or was lost."""
-        if self._over:
+        if self._done:
             return
-        self._over = True
+        self._done = True
         session, sessions, procedures = self.session, self._moves.sessions, self._moves.router.procedures
         if self.gone:
             self._moves.left(self)
@@ -169,35 +169,35 @@ class OutgoingMigration:
 
     def ended(self) -> None:
         """Report to the new node that the session ended before it could leave."""
-        if not self._over:
-            self._over = True
+        if not self._done:
+            self._done = True
             self._reply(error_message(errors.NoReceiver("the session has ended", temporary=False), 0))
             self._moves.departures.end(self._ticket)
 
-    def _look(self) -> None:
+    def _start_when_idle(self) -> None:
         """Wait for the client's requests and recoveries to finish, then send the initial state."""
-        if self._over or self._told:
+        if self._done or self._started:
             return
         router, session = self._moves.router, self.session
-        line = router.behind.lines.get(session)
+        backlog = router.behind.lines.get(session)
         clients = router.queues.clients
         if (
             session in router.held
             or session in router.channels.answering
             or session in router.procedures.answering
             or session in self._moves.comparing
-            or (line is not None and line.waiting)
+            or (backlog is not None and backlog.waiting)
             or any(each.recovery is not None for each in session.subscriptions.values())
             or (clients is not None and session in clients.sessions and clients.requests.asks(session))
         ):
             if self._moves.hub.clock.seconds() < self._until_s:
-                self._moves.hub.wheel.after(LOOK_S, self._look)
+                self._moves.hub.wheel.after(LOOK_S, self._start_when_idle)
             else:
                 self._refuse("its client's requests are taking too long")
             return
-        self._told = True
+        self._started = True
         self._ticket = self._moves.departures.begin()
-        self._reply(messages.step(messages.ENTER, self._entering()))
+        self._reply(messages.step(messages.ENTER, self._initial_state()))
         self._until_s = self._moves.hub.clock.seconds() + LEAVE_S
         self._wait()
 
@@ -207,26 +207,26 @@ class OutgoingMigration:
 
     def _wait(self) -> None:
         """Poll for progress, since a failed node never sends its marker."""
-        self._go_on()
-        if not (self.gone or self._over):
+        self._try_leave()
+        if not (self.gone or self._done):
             self._moves.hub.wheel.after(LOOK_S, self._wait)
 
-    def _go_on(self) -> None:
+    def _try_leave(self) -> None:
         """Release the session once every node has sent its marker, or on timeout."""
-        if self.gone or self._over or not self._told:
+        if self.gone or self._done or not self._started:
             return
         late = self._moves.hub.clock.seconds() >= self._until_s
         if not self._marked & self._node:
             if late:
                 self._refuse("the other node did not accept it")
         elif late or not (self._moves.others() & ~self._marked or self._linked == presence.NOT_YET):
-            self._told = False  # so that this runs only once
+            self._started = False  # so that this runs only once
             self._moves.catch_up(self.session.subscriptions, self._leave)
 
     def _leave(self, caught_up: bool) -> None:
         """Send the final state and remove the session from this node."""
         session, moves = self.session, self._moves
-        if self._over or session.ended:
+        if self._done or session.ended:
             return
         if self._exact and not caught_up:
             self._refuse("its node lags behind the histories")
@@ -263,19 +263,19 @@ class OutgoingMigration:
         moves.departures.end(self._ticket)
         if leaving.clears:
             self._clear()
-        self._rest()
+        self._finish_when_idle()
 
     def _clear(self) -> None:
         """Send ``CLEAR`` once every node has received the session's earlier messages (see ``barrier``)."""
         moves = self._moves
-        if self._over or self.arrived:
+        if self._done or self.arrived:
             return
         if self.session in moves.router.behind.lines:
             moves.hub.wheel.after(LOOK_S, self._clear)
             return
 
         def answered(tally: object = None) -> None:
-            moves.departures.over().addCallback(lambda _: self._over or self._reply(messages.step(messages.CLEAR, b"")))
+            moves.departures.over().addCallback(lambda _: self._done or self._reply(messages.step(messages.CLEAR, b"")))
 
         if not moves.elsewhere.tell("-", Target(BEHIND), Message(0), None, answered):
             answered()
@@ -299,15 +299,15 @@ class OutgoingMigration:
         router, session = self._moves.router, self.session
         return bool(session.calls or session.pending) or session in router.behind.lines or session in router.held
 
-    def _rest(self) -> None:
+    def _finish_when_idle(self) -> None:
         """Finish the migration once nothing is in flight and the linger period has passed."""
         session = self.session
-        if self._over:
+        if self._done:
             return
         if self.busy or self._moves.hub.clock.seconds() < self._until_s:
-            self._moves.hub.wheel.after(OVER_S, self._rest)
+            self._moves.hub.wheel.after(OVER_S, self._finish_when_idle)
             return
-        self._over = True
+        self._done = True
         self._moves.left(self)
         session.ended = True
         session.moving = _GONE
@@ -315,7 +315,7 @@ class OutgoingMigration:
             self._unstore()
         self._reply(Message(kinds.REPLY))
 
-    def _entering(self) -> messages.InitialState:
+    def _initial_state(self) -> messages.InitialState:
         session, router = self.session, self._moves.router
         permits = router.channels.permits
         return messages.InitialState(

@@ -26,11 +26,11 @@ Tell = Callable[[Message], object]
 class MigratedOutboundCall(PendingCall):
     """A call that the session made before migrating. Its reply comes through the old node."""
 
-    __slots__ = ("_tell",)
+    __slots__ = ("_forward",)
 
-    def __init__(self, session: Session, seq: int, tell: Tell) -> None:
+    def __init__(self, session: Session, seq: int, forward: Tell) -> None:
         super().__init__(session.hub, session, seq)
-        self._tell = tell
+        self._forward = forward
 
     def abort(self, error: errors.RelayError) -> None:
         """Cancel the call on the old node, which then sends the error reply."""
@@ -38,27 +38,27 @@ class MigratedOutboundCall(PendingCall):
 
     def stop_provider(self) -> None:
         """Send a cancellation to the old node."""
-        self._tell(Message(kinds.CANCEL, seq=self.seq))
+        self._forward(Message(kinds.CANCEL, seq=self.seq))
 
 
 class MigratedInboundCall(RoutedCall):
     """A call that the session received before migrating. ``index`` is its frame number on the old node."""
 
-    __slots__ = ("_tell",)
+    __slots__ = ("_forward",)
 
-    def __init__(self, session: Session, seq: int, index: int, tell: Tell) -> None:
+    def __init__(self, session: Session, seq: int, index: int, forward: Tell) -> None:
         PendingCall.__init__(self, session.hub, None, seq)  # skip RoutedCall's, which allocates a new seq and index
         self.provider = session
         self.provider_seq = seq
         self.registration = None
         self.index = index
         self.asked = None
-        self._tell = tell
+        self._forward = forward
         session.pending[seq] = self
 
     def to_caller(self, message: Message) -> None:
         """Send the reply through the old node."""
-        self._tell(message)
+        self._forward(message)
 
 
 class PreviousNode:
@@ -105,13 +105,13 @@ class PreviousNode:
         assert session is not None
         for seq in calls:
             if seq not in self._answered:
-                MigratedOutboundCall(session, seq, self._tell)
+                MigratedOutboundCall(session, seq, self._forward)
         for seq, index in pending:
-            MigratedInboundCall(session, seq, index, self._tell)
+            MigratedInboundCall(session, seq, index, self._forward)
         if self.lost:
             self.forget()
 
-    def _tell(self, message: Message) -> None:
+    def _forward(self, message: Message) -> None:
         """Forward the client's reply or cancellation to the old node."""
         if self.session is not None and not self.lost:
             target = Target(FRAME_OF, self.session.id, node=self._node, move=self._move)

@@ -80,11 +80,11 @@ def seen(moves: MigrationManager, session: Session) -> dict[str, Members]:
     """Return the member lists that a departing session has seen, by channel."""
     elsewhere, presence = moves.elsewhere, moves.router.presence
     found: dict[str, Members] = {}
-    room = SEEN_BYTES_MAX
+    bytes_left = SEEN_BYTES_MAX
     for name in _watched(session):
         members = presence.members(session.realm, name, True, elsewhere.members(session.realm.name, name))
-        room -= len(msgspec.json.encode(members))
-        if room < 0:
+        bytes_left -= len(msgspec.json.encode(members))
+        if bytes_left < 0:
             break
         found[name] = members
     return found
@@ -109,11 +109,13 @@ def compare(moves: MigrationManager, session: Session, before: dict[str, Known])
     """Send an arrived session the differences between the lists in ``before`` and the current ones."""
     for name, members in before.items():
         moves.comparing[session] += 1
-        heard = partial(_heard, moves, session, name, members)
+        heard = partial(_send_differences, moves, session, name, members)
         moves.router.presence.ask_others(session.realm, name, True, heard, watch=True)
 
 
-def _heard(moves: MigrationManager, session: Session, name: str, before: Known, others: Others, unsure: int) -> None:
+def _send_differences(
+    moves: MigrationManager, session: Session, name: str, before: Known, others: Others, unsure: int
+) -> None:
     moves.comparing[session] -= 1
     if not moves.comparing[session]:
         del moves.comparing[session]
@@ -127,9 +129,9 @@ def _heard(moves: MigrationManager, session: Session, name: str, before: Known, 
     for kind, some, but in ((kinds.LEFT, before, there), (kinds.JOINED, there, before)):
         for key, member in some.items():
             if key not in but and key != subscription.id:
-                told = write(kind, member, 0, name)
-                told.sender = sender_of(session.realm.name, member.user, member.session, member.device)
-                moves.hub.deliver(told, (session,))
+                event = write(kind, member, 0, name)
+                event.sender = sender_of(session.realm.name, member.user, member.session, member.device)
+                moves.hub.deliver(event, (session,))
 
 
 def _by_key(found: Members) -> Known:

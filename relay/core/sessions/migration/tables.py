@@ -28,7 +28,7 @@ def wakes(moves: MigrationManager, session: Session) -> None:
         each.channel.asleep -= 1
         if len(each.channel.members) - each.channel.asleep == 1:
             presence.occupied(realm.name, each.channel.name)
-        _tell(moves, session, each, kinds.JOINED)
+        _announce_move(moves, session, each, kinds.JOINED)
     if session.user and realm.awake(session.user) == 1:
         presence.users.came(realm, session.user)
 
@@ -42,7 +42,7 @@ def leaves(moves: MigrationManager, session: Session) -> None:
         channel.asleep += awake and not channel.pattern
         router.channels.part(session, name)
         if awake and not channel.pattern:
-            _tell(moves, session, each, kinds.LEFT)
+            _announce_move(moves, session, each, kinds.LEFT)
             if len(channel.members) == channel.asleep and not router.presence.absences.count(realm.name, name):
                 router.presence.vacated(realm.name, name)
     groups = router.channels.groups
@@ -85,7 +85,7 @@ def waits(moves: MigrationManager, session: Session, window_s: float) -> None:
         wheel.after(grace_s, lambda: sessions.grace_over(session, window))
 
 
-def _tell(moves: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
+def _announce_move(moves: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
     """Report a member's move to the nodes that watch the channel, which track each member's node."""
     name, hub = subscription.channel.name, moves.hub
     if name.startswith("$") or hub.elsewhere is None:

@@ -196,10 +196,10 @@ class Subscribing(SynchronousTestCase):
         ann = core.guest("ann")
         for _ in range(3 * last_values.ENDS_SPARE):
             keep(ann, "a", b"x", ttl_ms=10**6, seq=0)
-        self.assertLessEqual(len(core.router.last_values._ends), last_values.ENDS_SPARE + 2)
+        self.assertLessEqual(len(core.router.last_values._expiries), last_values.ENDS_SPARE + 2)
         core.pass_time(1001)
         core.router.last_values.sweep()
-        self.assertEqual((core.router.last_values.count, core.router.last_values._ends), (0, []))
+        self.assertEqual((core.router.last_values.count, core.router.last_values._expiries), (0, []))
 
 
 class Limits(SynchronousTestCase):

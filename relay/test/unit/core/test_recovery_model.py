@@ -96,7 +96,7 @@ class World:
                 self.harmed[name] += 1
                 store.lose("default", name)
         number = sum(self.harmed.values())
-        self.core.histories._beginnings = {"memory": f"-memory {number}", "durable": f"-disk {number}"}
+        self.core.histories._empty_epochs = {"memory": f"-memory {number}", "durable": f"-disk {number}"}
         for name in NAMES:
             self.harmed[name] += 1
 
