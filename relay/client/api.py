@@ -164,7 +164,7 @@ class Client(QueueCalls):
         since_ms = ms_of("since_time", since_time)
         recovers = since is not None or last or since_time or retained
         if recovers and pattern in self._core.subscriptions:
-            raise Conflict(f"{pattern} is subscribed to already: its history can be read by history()")
+            raise Conflict(f"already subscribed to {pattern}; use history() to read its history")
         if group:
             pattern = f"{GROUP_PREFIX}{to_segment(group)}.{pattern}"
             check_pattern(pattern)
@@ -470,7 +470,7 @@ class Client(QueueCalls):
         """
         check_pattern(name)
         if name in self._core.registrations:
-            raise ConfigError(f"this client has registered {name} already")
+            raise ConfigError(f"this client has already registered {name}")
         registration = Registration(self._driver, name, self._core.options.traced(handler), on_end)
         options = handshake.RegisterOptions(policy, weight, labels=tuple(labels))
         self._driver.run(lambda now: self._core.registrations.join(name, registration, options, now))

@@ -58,7 +58,7 @@ class Callbacks:
     def notice(self, name: str, error: RelayError) -> None:
         """Pass an error that no caller is waiting for to ``on_notice``, or log it."""
         if self._on_notice is None:
-            self.report(name or "a message without answer", error)
+            self.report(name or "an unacknowledged message", error)
         else:
             self.call(self._on_notice, name, error)
 

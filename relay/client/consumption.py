@@ -126,7 +126,7 @@ class Delivery(Event):
 
     async def _settle(self, message: Message, wait: bool) -> None:
         if self.settled:
-            raise ConfigError("this message has been acknowledged or returned already")
+            raise ConfigError("this message has already been acknowledged or returned")
         self.settled = True
         await self._consumption.settle(self, message, wait)
 

@@ -178,7 +178,7 @@ class Driver:
             found = source()
             token = await found if inspect.isawaitable(found) else found
             if not isinstance(token, str) or not token:
-                raise Unauthenticated(f"the token callback gave {token!r}, no token")
+                raise Unauthenticated(f"the token callback returned {token!r} instead of a token")
         except RelayError as raised:
             error = raised
         except Exception as raised:  # noqa: BLE001 - reported to on_notice

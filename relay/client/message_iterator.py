@@ -46,7 +46,7 @@ class MessageIterator(Generic[Item]):
                     raise self._error
                 raise StopAsyncIteration
             if self._waiting is not None:
-                raise RuntimeError(f"{self!r} has another iterator")
+                raise RuntimeError(f"{self!r} is already being iterated over")
             self._waiting = self._driver.runtime.waiter()
             try:
                 await self._waiting

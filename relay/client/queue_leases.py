@@ -112,7 +112,7 @@ class LeaseTracker:
         message = Message(kinds.RENEW, delivery.queue, fields={kinds.OFFSET: delivery.offset})
         reply = await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
         if handshake.read(reply, ExpiredLeases).missing:
-            raise NotFound(f"message {delivery.offset} of the queue is not held here any more")
+            raise NotFound(f"this consumer no longer holds message {delivery.offset}")
         delivery.until = began + self._lease_s
 
     # --- automatic renewal ------------------------------------------------------------------------------------------

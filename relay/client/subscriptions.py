@@ -53,7 +53,7 @@ class MessageStream(MessageIterator[Event]):
                 self._running[event] = None
                 self._driver.callbacks.spawn(self._finish(rest, event), f"the callback {self._callback!r}")
         elif len(self._items) >= self._driver.core.options.events_max:
-            self.end(Full(f"{len(self._items)} messages wait in {self!r}, the limit (events_max)"))
+            self.end(Full(f"{len(self._items)} messages are waiting in {self!r}; consume them faster or raise events_max"))
             self.cancel()
         else:
             self._items.append(event)

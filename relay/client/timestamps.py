@@ -30,7 +30,7 @@ def set_due(fields: dict[str, Any]) -> None:
     if delay_s is None:
         return
     if at is not None:
-        raise BadBody("deliver_at or delay_s, not both")
+        raise BadBody("give either deliver_at or delay_s, not both")
     delay_ms = duration_ms("delay_s", delay_s)
     fields["deliver_at"] = int(time.time() * 1000) + delay_ms if delay_s else None
 

@@ -297,7 +297,7 @@ export class Direct extends EventTarget {
     const text = encodeMessage(message);
     const max = (this.client.welcome?.limits?.frame_bytes_max || 1_048_576) - ENVELOPE_BYTES;
     if (text.length * 3 > max && new TextEncoder().encode(text).length > max) {
-      return Promise.reject(new RelayError(`a message of a conversation may have ${max} bytes`, 11, false, "not_done"));
+      return Promise.reject(new RelayError(`a conversation's messages are limited to ${max} bytes`, 11, false, "not_done"));
     }
     return this._counted.send(text);
   }

@@ -207,10 +207,10 @@ class Receiver {
   async offered(user, offer) {
     const { name, size, root } = offer ?? {};
     if (typeof name !== "string" || BAD_NAME.test(name) || new Blob([name]).size > 200) {
-      throw failure("badName", "the file's name is refused: a plain name without folders is expected");
+      throw failure("badName", "invalid file name; expected a plain name without directories");
     }
     if (!Number.isInteger(size) || size < 0 || size > SIZE_MAX || !/^[0-9a-f]{64}$/.test(root)) {
-      throw failure("badBody", "an offer has a name, a size and a root");
+      throw failure("badBody", "an offer must have a name, a size and a root hash");
     }
     const mark = hex(await sha256(new TextEncoder().encode([this.client.user, user, name, size, root].join("\0")))).slice(0, 16);
     const have = new Set((await this.chunks.all("getAllKeys", mark)).map(([, chunk]) => chunk));
@@ -226,9 +226,9 @@ class Receiver {
 
   async admit(incoming, missing) {
     for (const [mark, each] of this.transfers) if (performance.now() - each.usedAt > IDLE_MS) this.transfers.delete(mark);
-    if (this.transfers.size + this.opening.size >= TRANSFERS_MAX) throw failure("limit", `the receiver takes ${TRANSFERS_MAX} files at once`, true);
+    if (this.transfers.size + this.opening.size >= TRANSFERS_MAX) throw failure("limit", `the receiver accepts at most ${TRANSFERS_MAX} files at once`, true);
     const own = [...this.transfers.values(), ...this.opening].filter((each) => each.user === incoming.user);
-    if (own.length >= SENDER_TRANSFERS_MAX) throw failure("limit", `the receiver takes ${SENDER_TRANSFERS_MAX} files of one sender at once`, true);
+    if (own.length >= SENDER_TRANSFERS_MAX) throw failure("limit", `the receiver accepts at most ${SENDER_TRANSFERS_MAX} files from one sender at once`, true);
     this.opening.add(incoming);
     try {
       if (!(await this.options.accept(incoming))) throw failure("refused", `the receiver has declined ${incoming.name}`);
@@ -251,7 +251,7 @@ class Receiver {
   }
 
   async take(user, piece, path) {
-    if (!(piece instanceof Uint8Array) || piece.length <= HEAD) throw failure("badBody", "a piece of a file has a head, and data");
+    if (!(piece instanceof Uint8Array) || piece.length <= HEAD) throw failure("badBody", "a file piece must have a header and data");
     const view = new DataView(piece.buffer, piece.byteOffset);
     const [mark, chunk, offset, data] = [hex(piece.subarray(0, 8)), view.getUint32(8), view.getUint32(12), piece.subarray(HEAD)];
     const transfer = this.find(user, mark);

@@ -54,11 +54,11 @@ class Delivery {
     }
     const lost = this._generation !== generation;
     const reply = lost ? null : await client._request({ kind: "renew", name: this.queue, offset: this.offset });
-    if (lost || reply.body?.missing) throw new RelayError("it is not held here any more", 35, false, "not_done");
+    if (lost || reply.body?.missing) throw new RelayError("this consumer no longer holds the message", 35, false, "not_done");
   }
 
   async _settle(message, wait) {
-    if (this.settled) throw new RelayError("this message has been acknowledged or returned already", 2, false, "not_done");
+    if (this.settled) throw new RelayError("this message has already been acknowledged or returned", 2, false, "not_done");
     this.settled = true;
     const { client } = this._consumer;
     const done = message.kind === "ack";
@@ -201,7 +201,7 @@ export class Queues {
 
   /** Consumes a queue, calling `handler(delivery)` with at most `credits` messages unsettled. */
   async consume(queue, handler, { credits = CREDITS, leaseMs, explicit = false } = {}) {
-    if (this.consumers.has(queue)) throw new RelayError(`${queue} is consumed already`, 36, false, "not_done");
+    if (this.consumers.has(queue)) throw new RelayError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
     const consumer = new Consumer(this.client, queue, handler, { credits, leaseMs, explicit });
     this.consumers.set(queue, consumer);
     try {

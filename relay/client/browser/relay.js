@@ -167,7 +167,7 @@ export class Client extends EventTarget {
     let entry = this.subscriptions.get(pattern);
     const recovers = Boolean(since || last || sinceTime || retained);
     if (entry && recovers) {
-      throw new RelayError(`${pattern} is subscribed to already: history() reads its history`, 36, false, "not_done");
+      throw new RelayError(`already subscribed to ${pattern}; use history() to read its history`, 36, false, "not_done");
     }
     const fresh = !entry;
     if (fresh) this.subscriptions.set(pattern, (entry = { callbacks: new Set(), options: {}, session: 0 }));
@@ -255,7 +255,7 @@ export class Client extends EventTarget {
 
   /** Calls a remote procedure, or with `user` or `session` a particular client, and resolves with the result. */
   async pull(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
-    if (!(timeoutMs >= 0)) throw new RelayError(`timeoutMs: a number, not less than 0, expected`, 14, false, "not_done");
+    if (!(timeoutMs >= 0)) throw new RelayError(`timeoutMs must be a number of at least 0`, 14, false, "not_done");
     const deadline = timeoutMs === Infinity ? undefined : Math.ceil(timeoutMs);
     const message = { kind: "pull", name, deadline_ms: deadline, ...target, ...bodyOf(value) };
     return valueOf(await this._request(message, { onProgress, timeoutMs, signal }));
@@ -538,14 +538,14 @@ export class Client extends EventTarget {
   /** Sends a session frame, and buffers it until the server acknowledges it. */
   _transmit(message) {
     if (this.kept.length >= this.options.keptMax) {
-      throw new RelayError("too much waits for the connection", 41, true, "not_done");
+      throw new RelayError("too many messages are waiting to be sent (keptMax)", 41, true, "not_done");
     }
     const until = isTold({ message }) && message.ttl_ms ? performance.now() + message.ttl_ms : Infinity;
     const frame = { message, text: encodeMessage(message), sent: false, until };
     const most = this.welcome?.limits?.frame_bytes_max || Infinity;
     const size = frame.text.length * 3 > most ? bytesOf(frame.text) : 0;
     if (size > most) {
-      const text = `the message has ${size} bytes, the server takes at most ${most} (limits.frame_bytes_max)`;
+      const text = `the message has ${size} bytes, the server's limit is ${most} (limits.frame_bytes_max)`;
       throw new RelayError(text, 11, false, "not_done");
     }
     this.kept.push(frame);
@@ -932,7 +932,7 @@ export class Client extends EventTarget {
       // The abort event has already fired.
       if (signal?.aborted) throw new RelayError("cancelled", 34, false, "not_done");
       if (this.requests.size >= this.options.pendingMax) {
-        throw new RelayError("too many requests under way", 41, true, "not_done");
+        throw new RelayError("too many requests are waiting for responses (pendingMax)", 41, true, "not_done");
       }
       do this.seq = (this.seq % 0xffffffff) + 1; while (this.requests.has(this.seq));
       const seq = this.seq;

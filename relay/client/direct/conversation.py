@@ -199,9 +199,9 @@ class ConversationListener:
             raise self._closed("not_done")
         frame = self._form.encode(message)
         if len(frame) > paths.node.frame_bytes_max:
-            raise FrameTooLarge(f"a message of a conversation may have {paths.node.frame_bytes_max} bytes")
+            raise FrameTooLarge(f"a conversation's messages are limited to {paths.node.frame_bytes_max} bytes")
         if paths.counted.kept_bytes + len(frame) > limit:
-            raise Full(f"{limit} bytes wait for the other side, the limit (direct.queue_bytes_max): await room()")
+            raise Full(f"more than {limit} bytes are unacknowledged (direct.queue_bytes_max); await room() first")
         paths.counted.send(frame)
 
     async def confirmed(self) -> None:
@@ -222,7 +222,7 @@ class ConversationListener:
         """Send a call and return its reply."""
         runtime, options = self._driver.runtime, self._driver.core.options
         if len(self._asked) >= options.pending_max:
-            raise Full(f"{options.pending_max} pulls wait for their answers, the limit (pending_max)")
+            raise Full(f"{options.pending_max} calls are already waiting for replies (pending_max)")
         message.seq = self._seq = self._seq + 1
         self.send(message)
         waiter = self._asked[message.seq] = runtime.waiter()

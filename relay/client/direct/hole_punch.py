@@ -187,9 +187,9 @@ class HolePunchPath:
     def _punch(self, method: Method) -> None:
         own, other, calling = self._own, self._other, self._guide.calling
         if own is None or other is None or self._survey is None:
-            raise RemoteProtocolError("a plan before the offers")
+            raise RemoteProtocolError("a punching method arrived before the offers")
         if method != "dial" and method not in methods_for(*self._kinds()):
-            raise RemoteProtocolError(f"the method {method} is of no use between these networks")
+            raise RemoteProtocolError(f"the method {method} does not work between these networks")
         secret = agree(self._private, other.key, own.key + other.key if calling else other.key + own.key)
 
         def side(offer: Offer) -> PeerCandidates:

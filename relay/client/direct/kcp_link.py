@@ -72,7 +72,7 @@ class SecureKcpLink:
         for payload in kcp.flush(now):
             self.say(payload)
         if kcp.dead or kcp.queued_bytes > self._held_bytes_max:
-            raise RemoteProtocolError("the other side acknowledges nothing")
+            raise RemoteProtocolError("the other client has stopped acknowledging data")
         return kcp.next_timer()
 
     def open(self, datagram: bytes) -> bytes | None:
@@ -99,7 +99,7 @@ class SecureKcpLink:
         data = b"".join(self._pieces)
         lines, used, wanted = self._form.whole(data)
         if wanted > self._held_bytes_max:
-            raise RemoteProtocolError(f"a line of {wanted} bytes")
+            raise RemoteProtocolError(f"a record of {wanted} bytes is too large")
         self._pieces = [data[used:]]
         self._lacking = wanted - (len(data) - used)
         return lines

@@ -63,7 +63,7 @@ class ConversationManager:
     def take(self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None) -> Callable[[], None]:
         """Start accepting invitations, and return a function that stops it."""
         if self._taking is not None:
-            raise ConfigError("this client takes conversations already: on_direct has one handler at a time")
+            raise ConfigError("on_direct already has a handler; remove it before setting another")
         pulls = self._driver.core.calls.pulls
         answering = Registration(self._driver, "$direct.ring", partial(self._rung, handler, accept), None)
         route = self._taking = LocalRoute("$direct.ring", answering)

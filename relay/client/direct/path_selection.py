@@ -111,7 +111,7 @@ class PathSelector:
             if generation == self._generation and self._way is not None:
                 self._way.signalled(signal)
         except (msgspec.MsgspecError, RemoteProtocolError) as error:
-            self.end(RemoteProtocolError(f"the other side's signals are refused: {error}"))
+            self.end(RemoteProtocolError(f"the other client sent invalid signals: {error}"))
 
     def unreachable(self, error: RelayError | None = None) -> None:
         """Stop using the relayed path because the node no longer knows the conversation."""

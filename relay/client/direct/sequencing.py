@@ -65,7 +65,7 @@ class TextEncoding:
     def split(self, data: bytes) -> list[Line]:
         found = [self._LINE.fullmatch(line) for line in data.split(b"\n")]
         if None in found:
-            raise RemoteProtocolError("a line of the conversation is damaged")
+            raise RemoteProtocolError("malformed conversation record")
         return [(int(each[1]), int(each[2]), each[3] or b"") for each in found if each]
 
 
@@ -87,7 +87,7 @@ class BinaryEncoding:
     def split(self, data: bytes) -> list[Line]:
         lines, used, _ = self.whole(data)
         if used < len(data):
-            raise RemoteProtocolError("a line of the conversation is cut off")
+            raise RemoteProtocolError("truncated conversation record")
         return lines
 
     def whole(self, data: bytes) -> tuple[list[Line], int, int]:
@@ -157,7 +157,7 @@ class SequencedChannel:
         """Process an incoming record. Raises ``RemoteProtocolError`` if its numbers are impossible."""
         number, received, frame = line
         if received > self.sent or number > self.received + FRAMES_MAX or (number and not frame):
-            raise RemoteProtocolError("a line of the conversation has impossible numbers")
+            raise RemoteProtocolError("invalid sequence numbers in a conversation record")
         if received > self.confirmed:
             self._confirm(received)
         if number > self.received:

@@ -210,9 +210,9 @@ class Receiver:
             self._transfers.pop(mark).part.close()
         senders = self._offered_by | {mark: each.user for mark, each in self._transfers.items()}
         if len(senders) >= TRANSFERS_MAX:
-            raise errors.LimitExceeded(f"the receiver takes {TRANSFERS_MAX} files at once", temporary=True)
+            raise errors.LimitExceeded(f"the receiver accepts at most {TRANSFERS_MAX} files at once", temporary=True)
         if list(senders.values()).count(user) >= SENDER_TRANSFERS_MAX:
-            text = f"the receiver takes {SENDER_TRANSFERS_MAX} files of one sender at once"
+            text = f"the receiver accepts at most {SENDER_TRANSFERS_MAX} files from one sender at once"
             raise errors.LimitExceeded(text, temporary=True)
 
     async def _open(self, mark: str, user: str, offer: Offer) -> _Transfer | None:

@@ -91,7 +91,7 @@ async def send(
             except (errors.NoReceiver, errors.NoProvider) as error:
                 if store == "never":
                     cure = "run `relay receive` there, or let the node store it"
-                    raise type(error)(f"no client of {to} takes files; {cure}") from None
+                    raise type(error)(f"no client of {to} is receiving files; {cure}") from None
             else:
                 return None
             finally:
@@ -113,7 +113,7 @@ class FileSource:
     def __init__(self, descriptor: int, name: str) -> None:
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode):
-            raise errors.ConfigError(f"{name} is no regular file; pack a folder with tar or zip first")
+            raise errors.ConfigError(f"{name} is not a regular file; pack a directory with tar or zip first")
         self._descriptor = descriptor
         self.hashes = hashes_of(descriptor, found.st_size)
         self.offer = Offer(name, found.st_size, root_of(self.hashes))

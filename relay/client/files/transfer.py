@@ -84,7 +84,7 @@ def read_answer(event: Event, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(event.body, type=kind)
     except msgspec.DecodeError as error:
-        raise errors.BadBody(f"what the other side says of the file cannot be read: {error}") from None
+        raise errors.BadBody(f"invalid file transfer message: {error}") from None
 
 
 class FileTransfer:

@@ -65,7 +65,7 @@ class Consumers:
         if self._requests.closed is not None:
             raise self._requests.closed
         if queue in self._entries:
-            raise ConfigError(f"this client consumes queue {queue} already")
+            raise ConfigError(f"this client is already consuming queue {queue}")
         entry = self._entries[queue] = ConsumerState(queue, listener, fields)
         entry.pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(entry, now))
         self._ask(entry, now)

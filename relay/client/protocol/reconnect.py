@@ -157,7 +157,7 @@ def _kcp(url: str) -> Address:
     form = pairs.pop("form", "binary")
     for name in pairs:
         if name not in KCP_KEYS:
-            raise ConfigError(f"{plain}: {name} is no option of kcp; there are {', '.join(sorted(KCP_KEYS))} and form")
+            raise ConfigError(f"{plain}: unknown kcp option {name}; expected {', '.join(sorted(KCP_KEYS))} or form")
     if not pairs.get("mtu", "1400").isdecimal():
         raise ConfigError(f"{plain}: mtu must be a number of bytes")
     return msgspec.structs.replace(_parse(f"{plain}?form={form}"), kcp=tuple(sorted(pairs.items())))
@@ -172,7 +172,7 @@ def _parse(url: str) -> Address:
     if key and key != FIRST_USE and not _FINGERPRINT.fullmatch(key):
         raise ConfigError(f"{url}: key must be SHA256: and 43 letters, as relay key show prints it, or {FIRST_USE}")
     if parts.scheme == "udp" and form != "binary":
-        raise ConfigError(f"{url}: udp carries the binary form")
+        raise ConfigError(f"{url}: udp supports only form=binary")
     if form not in FORMS:
         raise ConfigError(f"{url}: form must be binary or json, not {form!r}")
     if parts.scheme == "unix":
@@ -191,7 +191,7 @@ def _parse(url: str) -> Address:
     if not parts.hostname:
         raise ConfigError(f"{url}: the host is missing")
     if parts.username is not None or parts.password is not None:
-        raise ConfigError(f"{parts.scheme}://{parts.hostname}: user and password do not belong into the address")
+        raise ConfigError(f"{parts.scheme}://{parts.hostname}: the address must not contain a user or password")
     path = ""
     if parts.scheme in ("ws", "wss"):
         rest = "&".join(each for each in parts.query.split("&") if each and not each.startswith("form="))

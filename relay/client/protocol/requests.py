@@ -131,7 +131,7 @@ class Requests:
             if self.closed is not None:
                 raise self.closed
             if len(self._table) >= self._options.pending_max:
-                raise Full(f"{len(self._table)} requests wait for their answers, the limit (pending_max)")
+                raise Full(f"{len(self._table)} requests are already waiting for responses (pending_max)")
         at = now + (self._options.request_timeout_s if timeout_s is None else timeout_s)
         if at != at:  # NaN would never expire, and would block later deadlines in the heap.
             raise BadBody("timeout_s: expected a number of seconds, got nan")

@@ -24,7 +24,7 @@ from relay.wire.message import Message, counted, is_loose
 
 _COMPACT_FROM = 64  # The number of withdrawn frames tolerated before compacting the queue.
 _INF = float("inf")
-QUEUE_FULL: Final = "too many messages wait to be sent to the server (queue_frames_max, queue_bytes_max)"
+QUEUE_FULL: Final = "too many messages are waiting to be sent to the server (queue_frames_max, queue_bytes_max)"
 
 TooLarge = Callable[[UnackedFrame, FrameTooLarge, float], None]
 

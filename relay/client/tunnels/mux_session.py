@@ -85,7 +85,7 @@ class ClientMuxSession:
         now = time.monotonic()
         if not self.attached:
             if now - self._attached_at > self.lease.away_s:
-                self.mux.close("the node was away for too long")
+                self.mux.close("the node was unreachable for too long")
             return
         self._attached_at = now
         if now - self.mux.heard_at > SILENCE_S:
@@ -135,7 +135,7 @@ class _Line(asyncio.Protocol):
                 self._mux.pipe.detach()
         if not self.greeted.is_set():
             self.refusal = why or Unavailable(
-                f"{self._address} does not take the connection for tunnels; an HTTP proxy in front of a node cannot"
+                f"{self._address} rejected the tunnel connection; tunnels do not work through an HTTP proxy"
             )
         self.greeted.set()
         self.lost.set()

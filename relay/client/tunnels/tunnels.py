@@ -126,7 +126,7 @@ class Tunnels:
     async def expose(self, exposure: Exposure) -> Tunnel:
         """Open a tunnel and keep it open. Raises ``RelayError`` if the node rejects it or does not respond."""
         if exposure.to:
-            raise errors.ConfigError("a service for certain users has no tunnel: Forwards.offer takes it")
+            raise errors.ConfigError("a service restricted to certain users needs Forwards.offer, not a tunnel")
         number = next(self._numbers)
         on_visit = self._on_visit
         seen = None if on_visit is None else lambda visit: on_visit(tunnel, visit)
@@ -135,7 +135,7 @@ class Tunnels:
         try:
             await asyncio.wait_for(tunnel.opened.wait(), self._client.options.request_timeout_s)
         except TimeoutError:
-            self._end(tunnel, errors.DeadlineExceeded(f"the tunnel is not open in time: {tunnel.error or 'no answer'}"))
+            self._end(tunnel, errors.DeadlineExceeded(f"opening the tunnel timed out: {tunnel.error or 'no answer'}"))
         if tunnel.closed.is_set() and tunnel.error is not None:
             raise tunnel.error
         if exposure.health_s or exposure.health_path:
@@ -204,7 +204,7 @@ class Tunnels:
         if before is not None and lease.ticket == ticket:
             for tunnel in [each for each in self.tunnels.values() if each.carrier is before]:
                 if tunnel.number not in lease.tunnels:
-                    self._end(tunnel, errors.Gone("the node has closed it while the client was away"))
+                    self._end(tunnel, errors.Gone("the node closed the tunnel while the client was disconnected"))
             return before
         if before is not None:
             self._former.append(before)
@@ -328,4 +328,4 @@ def _read(event: Event, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(event.body, type=kind)
     except msgspec.DecodeError as error:
-        raise errors.RemoteProtocolError(f"what the node says of tunnels cannot be read: {error}") from None
+        raise errors.RemoteProtocolError(f"invalid tunnel message from the node: {error}") from None

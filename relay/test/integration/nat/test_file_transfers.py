@@ -289,7 +289,7 @@ class Liars(Transfers):
         await self.stack.enter_async_context(receiver)
         offers = [Offer(f"f{number}", 1, root_of(b"")) for number in range(receiving.TRANSFERS_MAX)]
         waiting = [asyncio.create_task(receiver.offered("eve", each)) for each in offers]
-        await self.refused(errors.LimitExceeded, "8 files of one sender", waiting[-1])
+        await self.refused(errors.LimitExceeded, "8 files from one sender", waiting[-1])
         await receiver.offered("ann", offers[0])
         verdict.set_result(False)
         ends = await asyncio.gather(*waiting, return_exceptions=True)

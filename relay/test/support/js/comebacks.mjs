@@ -24,11 +24,11 @@ const wrong = {
   "filters: a list expected, \"gzip\" given": () => client.publish("x", 1, { filters: "gzip" }),
   "flags: a list is expected": () => client.publish("x", 1, { flags: "more" }),
   "codec text beside body": () => client.publish("x", 1, { codec: "text" }),
-  "timeoutMs: a number, not less than 0, expected": () => client.pull("x", 1, { timeoutMs: -1 }),
+  "timeoutMs must be a number of at least 0": () => client.pull("x", 1, { timeoutMs: -1 }),
   cancelled: () => client.pull("x", 1, { signal: AbortSignal.abort() }),
 };
 for (const [message, call] of Object.entries(wrong)) await assert.rejects(call, { message, outcome: "not_done" });
-await assert.rejects(client.publish("x", new Uint8Array(900_000)), /has 12000\d\d bytes, the server takes at most 1048576/);
+await assert.rejects(client.publish("x", new Uint8Array(900_000)), /has 12000\d\d bytes, the server's limit is 1048576/);
 // Half of an emoji becomes U+FFFD, as a key, too; what only looks like its escape stays, and no option is another kind.
 const halves = [];
 await client.subscribe("halves", ({ value }) => { halves.push(value); });

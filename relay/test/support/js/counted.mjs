@@ -25,7 +25,7 @@ for (let seed = 1; seed <= Number(seeds); seed += 1) {
     side.send = () => {
       const text = `${mine} ${(side.sent += 1)}\n{}`;
       side.counted.send(text).then(() => (side.told += 1), (error) => {
-        assert.match(error.message, /50 frames are under way/);
+        assert.match(error.message, /50 frames are already in flight/);
         side.sent -= 1;
       });
     };
@@ -62,7 +62,7 @@ for (let seed = 1; seed <= Number(seeds); seed += 1) {
 const counted = new Counted({ write: () => {}, deliver: () => assert.fail("nothing was sent"), framesMax: 2 });
 for (const line of ["", "1", "1 0", "x 0 a", "1 1 a", "-1 0 a", "3 0 a", "1 0a"]) assert.throws(() => counted.take(line), /damaged/, line);
 const under = [counted.send("a"), counted.send("b")];
-await assert.rejects(counted.send("c"), /2 frames are under way/);
+await assert.rejects(counted.send("c"), /2 frames are already in flight/);
 counted.take("0 1");
 await under[0];
 counted.fail(new Error("over"));

@@ -31,7 +31,7 @@ await until("all are acknowledged", async () => (await others.command("quick.js"
 assert.deepEqual(seen.filter(([{ n }]) => n === 2), [[{ n: 2 }, 1], [{ n: 2 }, 2]]);
 assert.equal(seen.length, 4);
 assert.deepEqual(troubles, ["not yet"]);
-await assert.rejects(queues.consume("quick.js", () => {}), /consumed already/);
+await assert.rejects(queues.consume("quick.js", () => {}), /already consuming/);
 await first.stop();
 
 // A job that takes longer than its lease is not begun beside itself, whether the server renews leases or not; nor is
@@ -89,7 +89,7 @@ const resumed = new Promise((resolve) => client.addEventListener("resumed", reso
 client.socket.close();
 await resumed;
 await held[0].ack();
-await assert.rejects(held[0].ack(), /acknowledged or returned already/);
+await assert.rejects(held[0].ack(), /already been acknowledged or returned/);
 
 // A lost session: consumed again, and what was held comes again; the old delivery is not ours any more.
 await other.push({ user: "ann" }, "news", "again", { level: 1 });
