@@ -30,7 +30,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int: 
 
     async def command(client: Client, options: Options) -> int:
         given = {name: value for name, value in request.items() if value is not None}
-        reply: Row = (await client.pull(f"{PREFIX}.{operation.name}", given)).value
+        reply: Row = (await client.call(f"{PREFIX}.{operation.name}", given)).value
         if options["as_json"]:
             print(json.dumps(reply, ensure_ascii=False))
         else:
@@ -48,7 +48,7 @@ def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: 
     async def command(client: Client, options: Options) -> int:
         while True:
             try:
-                async with client.pull_stream(f"{PREFIX}.{operation.name}", given, timeout_s=FOLLOW_S) as replies:
+                async with client.call_stream(f"{PREFIX}.{operation.name}", given, timeout_s=FOLLOW_S) as replies:
                     async for reply in replies:
                         if reply.body:
                             row = reply.value

@@ -19,7 +19,7 @@ from relay.cli import trace_env
 from relay.cli.exit_codes import FAILED, INTERRUPTED, USAGE, exit_status, show_error
 from relay.cli.output import CannotWrite, abandon, local, one_line, show_bytes, show_result, utc
 from relay.client.aio import Client, ClientOptions, connect
-from relay.client.events import Answer, Event, Pull
+from relay.client.events import Answer, Call, Event
 from relay.client.options import KcpSettings, SecureChannel, TlsFiles
 from relay.client.protocol.effects import Changed
 from relay.client.protocol.reconnect import FIRST_USE
@@ -365,11 +365,11 @@ async def _call(client: Client, options: Options) -> int:
             show_result(False, {}, line)
 
     if options["stream"]:
-        async with client.pull_stream(name, value, codec=codec, **targets) as replies:
+        async with client.call_stream(name, value, codec=codec, **targets) as replies:
             async for event in replies:
                 show(event)
     else:
-        show(await client.pull(name, value, codec=codec, **targets))
+        show(await client.call(name, value, codec=codec, **targets))
     return 0
 
 
@@ -379,7 +379,7 @@ async def _serve(client: Client, options: Options) -> int:
     room = asyncio.Semaphore(options["parallel"])
     answered = 0
 
-    async def answer(pull: Pull) -> Answer:
+    async def answer(pull: Call) -> Answer:
         nonlocal answered
         async with room:
             status, result = await run_shell(options["command"], pull)

@@ -28,7 +28,7 @@ def run(wait_s: float, options: Options) -> int:
         now = asyncio.get_running_loop().time
         until = now() + wait_s
         while True:
-            reply = (await client.pull(f"{PREFIX}.{STATUS.name}", {})).value
+            reply = (await client.call(f"{PREFIX}.{STATUS.name}", {})).value
             status = msgspec.convert(reply, ClusterStatus)
             if status.well or now() >= until:
                 break

@@ -37,7 +37,7 @@ def run(name: str, options: Options) -> int:
 async def ask(client: Client, name: str, **arguments: Any) -> Answer:  # Any: JSON
     """The answer of ``$raft.name``; arguments that are None are left out."""
     given = {key: value for key, value in arguments.items() if value is not None}
-    answer: Answer = (await client.pull(f"$raft.{name}", given)).value
+    answer: Answer = (await client.call(f"$raft.{name}", given)).value
     return answer
 
 
@@ -133,7 +133,7 @@ async def _watch(client: Client, options: Options) -> int:
     while True:
         asked = {"prefix": options["prefix"], "revision": revision}
         try:
-            async with client.pull_stream("$raft.watch", asked, timeout_s=WATCH_S) as answers:
+            async with client.call_stream("$raft.watch", asked, timeout_s=WATCH_S) as answers:
                 async for event in answers:
                     if not event.body:
                         continue  # the end

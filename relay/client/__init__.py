@@ -1,7 +1,17 @@
 """The client libraries. The Python client is one state machine without I/O, with a thin layer for each event loop.
 
+::
+
+    from relay.client import connect
+
+    async with await connect("tcp://127.0.0.1:8000", user="ann") as client:
+        print((await client.call("add", [1, 2])).value)
+
+This ``connect`` is the one for asyncio; on Twisted, use ``relay.client.tx.connect``. The other names exported here
+serve both. Each is imported on first use, so importing this package loads no event loop.
+
 ==========================  ====================================================================
-tx, aio                     the client for Twisted and for asyncio; applications import these
+tx, aio                     the client for Twisted and for asyncio
 api, queues, rooms, events  the methods that applications call and the objects that they receive
 options                     the client's identity and limits
 protocol                    the state machine: handshake, resume, subscriptions, calls, queues
@@ -11,3 +21,55 @@ direct, files, tunnels      peer-to-peer connections, file transfers and tunnels
 browser                     the JavaScript client, which a node serves as ``/relay.js``
 ==========================  ====================================================================
 """
+
+import importlib
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from relay.client.aio import connect
+    from relay.client.api import Client
+    from relay.client.consumption import Consumption, Delivery
+    from relay.client.direct.conversation import Direct
+    from relay.client.events import Answer, Call, Published, Pushed
+    from relay.client.options import ClientOptions, DirectSettings, KcpSettings, SecureChannel, TlsFiles
+    from relay.client.protocol.connection import CannotConnect
+    from relay.client.protocol.effects import Changed
+    from relay.client.queues import Queued
+    from relay.client.rooms import JoinedRoom
+    from relay.client.subscriptions import Pushes, Registration, Replies, Subscription
+    from relay.errors import ApplicationError, RelayError
+    from relay.wire.events import Event, History
+
+__all__ = [
+    "Answer", "ApplicationError", "Call", "CannotConnect", "Changed", "Client", "ClientOptions", "Consumption",
+    "Delivery", "Direct", "DirectSettings", "Event", "History", "JoinedRoom", "KcpSettings", "Published", "Pushed",
+    "Pushes", "Queued", "Registration", "RelayError", "Replies", "SecureChannel", "Subscription", "TlsFiles", "connect",
+]  # fmt: skip
+
+_EXPORTS = {
+    "relay.client.aio": ("connect",),
+    "relay.client.api": ("Client",),
+    "relay.client.consumption": ("Consumption", "Delivery"),
+    "relay.client.direct.conversation": ("Direct",),
+    "relay.client.events": ("Answer", "Call", "Published", "Pushed"),
+    "relay.client.options": ("ClientOptions", "DirectSettings", "KcpSettings", "SecureChannel", "TlsFiles"),
+    "relay.client.protocol.connection": ("CannotConnect",),
+    "relay.client.protocol.effects": ("Changed",),
+    "relay.client.queues": ("Queued",),
+    "relay.client.rooms": ("JoinedRoom",),
+    "relay.client.subscriptions": ("Pushes", "Registration", "Replies", "Subscription"),
+    "relay.errors": ("ApplicationError", "RelayError"),
+    "relay.wire.events": ("Event", "History"),
+}
+
+if not TYPE_CHECKING:  # Otherwise a type checker would accept any name.
+
+    def __getattr__(name: str) -> object:
+        for module, names in _EXPORTS.items():
+            if name in names:
+                return getattr(importlib.import_module(module), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -383,7 +383,7 @@ class Client(QueueCalls):
 
     # --- procedures -----------------------------------------------------------------------------------------------
 
-    async def pull(
+    async def call(
         self,
         name: str,
         value: Any = b"",
@@ -413,7 +413,7 @@ class Client(QueueCalls):
         message = compose(kinds.PULL, name, value, dict(targets), codec, (), filters)
         return Event(await self._ask(message, timeout_s))
 
-    def pull_stream(
+    def call_stream(
         self,
         name: str,
         value: Any = b"",
@@ -476,7 +476,7 @@ class Client(QueueCalls):
         self._driver.run(lambda now: self._core.registrations.join(name, registration, options, now))
         return await registration
 
-    def on_pull(self, pattern: str, handler: Handler) -> Callable[[], None]:
+    def on_call(self, pattern: str, handler: Handler) -> Callable[[], None]:
         """Handle calls that are addressed to this user or session and whose names match ``pattern``.
 
         Unlike :meth:`register`, this is local to the client and does not notify the server. ``handler`` works the same
@@ -493,6 +493,11 @@ class Client(QueueCalls):
             self._core.calls.pulls.remove(pattern, route)
 
         return stop
+
+    # The same methods under the protocol's name for a call.
+    pull = call
+    pull_stream = call_stream
+    on_pull = on_call
 
     @cached_property
     def rooms(self) -> Rooms:

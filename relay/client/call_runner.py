@@ -7,7 +7,7 @@ from collections.abc import AsyncIterable
 from typing import TYPE_CHECKING, Any
 
 from relay.client.callbacks import RAISED
-from relay.client.events import Answer, Pull, encode
+from relay.client.events import Answer, Call, encode
 from relay.client.protocol import effects
 from relay.client.runtime import Task
 from relay.errors import InternalError, RelayError
@@ -30,7 +30,7 @@ class CallRunner:
         """Run the handler for an incoming call."""
         call = effect.call
         try:
-            result = call.provider.handler(Pull(call.message, call.deadline))
+            result = call.provider.handler(Call(call.message, call.deadline))
         except RAISED as error:  # Any exception from the handler is reported to the caller.
             self._failed(call, error)
             return

@@ -49,7 +49,7 @@ class Targets(Extras, total=False):
     delay_s: float
 
 
-class Pull(Event):
+class Call(Event):
     """An incoming call, as passed to a procedure's handler.
 
     Attributes:
@@ -61,6 +61,9 @@ class Pull(Event):
     def __init__(self, message: Message, deadline: float) -> None:
         super().__init__(message)
         self.deadline = deadline
+
+
+Pull = Call  # The protocol's name for a call.
 
 
 class Answer(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Self
 
-from relay.client.events import Event, Pull
+from relay.client.events import Call, Event
 from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.runtime import OneShotEvent
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from relay.client.driver import Driver
 
 Callback = Callable[[Event], Any]
-Handler = Callable[[Pull], Any]
+Handler = Callable[[Call], Any]
 
 
 class MessageStream(MessageIterator[Event]):
@@ -53,7 +53,7 @@ class MessageStream(MessageIterator[Event]):
                 self._running[event] = None
                 self._driver.callbacks.spawn(self._finish(rest, event), f"the callback {self._callback!r}")
         elif len(self._items) >= self._driver.core.options.events_max:
-            self.end(Full(f"{len(self._items)} messages are waiting in {self!r}; consume them faster or raise events_max"))
+            self.end(Full(f"{len(self._items)} messages are unread in {self!r}; read faster or raise events_max"))
             self.cancel()
         else:
             self._items.append(event)
@@ -328,7 +328,7 @@ class Registration(Confirmable):
 
     def deliver(self, event: Event) -> None:
         """Run the handler for a push to the procedure's name, and discard its result."""
-        self._driver.callbacks.call(self.handler, Pull(event.message, float("inf")))
+        self._driver.callbacks.call(self.handler, Call(event.message, float("inf")))
 
     async def unregister(self) -> None:
         """Stop providing the procedure. Calls in progress continue."""

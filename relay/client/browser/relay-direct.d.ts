@@ -17,6 +17,7 @@ export interface Ring {
  */
 export class Direct extends EventTarget {
   readonly client: Client;
+  /** The conversation's ID. To call a procedure of the other client, use `pull`. */
   readonly call: string;
   readonly user: string;
   readonly session: string;

@@ -93,7 +93,7 @@ export class Direct extends EventTarget {
   /** Ends the conversation on both sides. */
   close() {
     if (this.closed) return;
-    this.client.pull("$direct.end", this.call).catch(() => {}); // The node may already have ended it.
+    this.client.call("$direct.end", this.call).catch(() => {}); // The node may already have ended it.
     this._end("closed here");
   }
 
@@ -124,7 +124,7 @@ export class Direct extends EventTarget {
       }
       const text = `${this.call} ${this._lines.splice(0, count).join("\n")}`;
       this._batches += 1;
-      this.client.pull("$direct.send", text).then(
+      this.client.call("$direct.send", text).then(
         () => {
           this._batches -= 1;
           this._flush();
@@ -184,7 +184,7 @@ export class Direct extends EventTarget {
       return;
     }
     this._connecting = this.client
-      .pull("$turn.credentials")
+      .call("$turn.credentials")
       .then(({ urls, username, credential }) => urls.map((url) => ({ urls: atNode(url, this.client), username, credential })))
       .catch(() => []) // Many networks work without TURN.
       .then((turn) => generation === this._generation && !this.closed && this._connect(generation, [...this._stun, ...turn]));
@@ -195,7 +195,7 @@ export class Direct extends EventTarget {
     const connection = (this.connection = new RTCPeerConnection({ iceServers }));
     const signal = (what) => {
       if (this.connection !== connection || this.closed) return;
-      this.client.pull("$direct.signal", `${this.call} ${JSON.stringify({ generation, ...what })}`).catch(() => {
+      this.client.call("$direct.signal", `${this.call} ${JSON.stringify({ generation, ...what })}`).catch(() => {
         // The conversation has ended or the client is disconnected. The next attempt signals again.
       });
     };
@@ -240,7 +240,7 @@ export class Direct extends EventTarget {
     if (description.type === "offer") {
       await connection.setLocalDescription();
       const text = JSON.stringify({ generation, description: connection.localDescription });
-      await this.client.pull("$direct.signal", `${this.call} ${text}`);
+      await this.client.call("$direct.signal", `${this.call} ${text}`);
     }
   }
 

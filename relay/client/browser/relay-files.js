@@ -108,10 +108,10 @@ async function attempt(source, to, state) {
 
 function storeOf(client, to, keepMs = 0) {
   return {
-    offer: (offer) => client.pull("$files.offer", { ...offer, to, keep_s: keepMs / 1000 }, { timeoutMs: LONG_MS }),
-    way: () => ({ path: "store", send: (piece) => client.pull("$files.data", piece) }),
-    done: (transfer) => client.pull("$files.done", transfer, { timeoutMs: LONG_MS }),
-    cancel: (transfer) => client.pull("$files.cancel", transfer),
+    offer: (offer) => client.call("$files.offer", { ...offer, to, keep_s: keepMs / 1000 }, { timeoutMs: LONG_MS }),
+    way: () => ({ path: "store", send: (piece) => client.call("$files.data", piece) }),
+    done: (transfer) => client.call("$files.done", transfer, { timeoutMs: LONG_MS }),
+    cancel: (transfer) => client.call("$files.cancel", transfer),
   };
 }
 
@@ -127,7 +127,7 @@ function peerOf(client, user, device, wantsDirect) {
     close,
     async offer(offer) {
       close();
-      const ask = (target) => client.pull("file.offer", offer, { ...target, timeoutMs: LONG_MS });
+      const ask = (target) => client.call("file.offer", offer, { ...target, timeoutMs: LONG_MS });
       const accepted = await ask({ user, device }).catch(async (error) => {
         // The offer went only to the user's newest session. An invitation reaches all of them.
         const found = error.code === CODES.noProvider && (await (calling = call({ user, device })));
@@ -142,12 +142,12 @@ function peerOf(client, user, device, wantsDirect) {
     way() {
       const open = direct;
       if (open?.path === "direct") return { path: "direct", send: (piece) => open.pull("file.data", piece) };
-      return { path: "node", send: (piece) => client.pull("file.data", piece, { session }) };
+      return { path: "node", send: (piece) => client.call("file.data", piece, { session }) };
     },
     async done(transfer, whole) {
-      if (!whole) await client.pull("file.done", transfer, { session, timeoutMs: LONG_MS });
+      if (!whole) await client.call("file.done", transfer, { session, timeoutMs: LONG_MS });
     },
-    cancel: (transfer) => client.pull("file.cancel", transfer, { session }),
+    cancel: (transfer) => client.call("file.cancel", transfer, { session }),
   };
 }
 
@@ -295,7 +295,7 @@ class Receiver {
 
   /** Lists the files that the node has stored for this user. */
   waiting() {
-    return this.client.pull("$files.waiting");
+    return this.client.call("$files.waiting");
   }
 
   /** Downloads a stored file if `accept` allows it, then deletes it from the node. */
@@ -303,13 +303,13 @@ class Receiver {
     const { client } = this;
     const hashes = [];
     for (let first = 0; first < chunksOf(size); first += 4096) {
-      const bytes = await client.pull("$files.hashes", { id, first });
+      const bytes = await client.call("$files.hashes", { id, first });
       for (let at = 0; at < bytes.length; at += 32) hashes.push(bytes.subarray(at, at + 32));
     }
     const read = async (chunk) => {
       const pieces = [];
       for (let at = 0; at < chunkBytes(size, chunk); at += 2 * PIECE) {
-        pieces.push(await client.pull("$files.read", { id, offset: chunk * CHUNK + at, size: 2 * PIECE }));
+        pieces.push(await client.call("$files.read", { id, offset: chunk * CHUNK + at, size: 2 * PIECE }));
       }
       return bytesOf(new Blob(pieces));
     };
@@ -319,7 +319,7 @@ class Receiver {
       done: (mark) => this.finish(sender, mark),
     };
     await carry(client, { offer: { name, size, root }, hashes, read }, here, {});
-    await client.pull("$files.remove", id);
+    await client.call("$files.remove", id);
   }
 }
 

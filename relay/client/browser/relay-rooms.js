@@ -87,13 +87,13 @@ class Joined {
 
   /** Calls the room's `asked` method and resolves with its result. */
   ask(name, value) {
-    return this._owner.client.pull("$room.ask", { room: this.name, name, value });
+    return this._owner.client.call("$room.ask", { room: this.name, name, value });
   }
 
   async leave() {
     if (this.reason) return;
     try {
-      await this._owner.client.pull("$room.leave", { room: this.name, member: this.member });
+      await this._owner.client.call("$room.leave", { room: this.name, member: this.member });
     } finally {
       this._end("left");
     }
@@ -185,7 +185,7 @@ export class Rooms {
 
   /** Lists the public rooms that match, fullest first. */
   list(pattern, { properties } = {}) {
-    return this.client.pull("$room.list", { room: pattern, properties });
+    return this.client.call("$room.list", { room: pattern, properties });
   }
 
   async _join(wish, { info, ...options }) {
@@ -197,7 +197,7 @@ export class Rooms {
   /** Requests a seat, and delivers the updates that arrived before the response. */
   async _seat(wish, seated) {
     this._asking += 1;
-    const joined = seated(await this.client.pull("$room.join", wish).finally(() => (this._asking -= 1)));
+    const joined = seated(await this.client.call("$room.join", wish).finally(() => (this._asking -= 1)));
     this.joined.set(joined.name, joined);
     for (const [what, said] of this._early.splice(0)) this._handOn(what, said);
     return joined;
@@ -212,7 +212,7 @@ export class Rooms {
     } else if (what === "state" && member !== this._abandoned) {
       // This belongs to an abandoned join, so free the seat. If that fails, the next snapshot retries.
       this._abandoned = member;
-      this.client.pull("$room.leave", { room, member }).catch(() => (this._abandoned = ""));
+      this.client.call("$room.leave", { room, member }).catch(() => (this._abandoned = ""));
     }
   }
 }

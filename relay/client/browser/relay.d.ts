@@ -194,7 +194,7 @@ export type Target =
   | { all: true };
 
 /** Options for `Client.call`. `user`, `device`, `session` and `provider` address a particular client. */
-export interface PullOptions extends Fields {
+export interface CallOptions extends Fields {
   timeoutMs?: number;
   /** Called with each intermediate reply. */
   onProgress?(value: Value): void;
@@ -205,6 +205,9 @@ export interface PullOptions extends Fields {
   session?: string;
   provider?: string;
 }
+
+/** An alias of `CallOptions`. */
+export type PullOptions = CallOptions;
 
 export type Policy = "single" | "round_robin" | "random" | "least_pending" | "weighted" | "sticky" | "first" | "last";
 
@@ -294,7 +297,9 @@ export class Client extends EventTarget {
    * Calls a remote procedure (request/reply) and resolves with its result. Rejects with the handler's error, if there
    * is no provider, or after `timeoutMs`.
    */
-  pull(name: string, value?: Value, options?: PullOptions): Promise<Value>;
+  call(name: string, value?: Value, options?: CallOptions): Promise<Value>;
+  /** An alias of `call`, after the protocol's name for it. */
+  pull(name: string, value?: Value, options?: CallOptions): Promise<Value>;
   /** Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. */
   register(name: string, handler: (value: Value, call: Call) => Value | Promise<Value>,
     options?: { policy?: Policy; weight?: number; labels?: string[] }): Promise<{ unregister(): Promise<void> }>;

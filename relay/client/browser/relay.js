@@ -6,7 +6,7 @@
 //   await relay.subscribe("room.*", (event) => console.log(event.name, event.value, event.from.user));
 //   await relay.publish("room.1", { text: "hello" });
 //   await relay.register("add", ([a, b]) => a + b);
-//   console.log(await relay.pull("add", [1, 2]));
+//   console.log(await relay.call("add", [1, 2]));
 //
 // The client reconnects automatically and resumes its session without losing or repeating anything. If the session
 // cannot be resumed (the "reset" event), it restores subscriptions and registrations and fetches missed events from
@@ -254,11 +254,16 @@ export class Client extends EventTarget {
   }
 
   /** Calls a remote procedure, or with `user` or `session` a particular client, and resolves with the result. */
-  async pull(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
+  async call(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
     if (!(timeoutMs >= 0)) throw new RelayError(`timeoutMs must be a number of at least 0`, 14, false, "not_done");
     const deadline = timeoutMs === Infinity ? undefined : Math.ceil(timeoutMs);
     const message = { kind: "pull", name, deadline_ms: deadline, ...target, ...bodyOf(value) };
     return valueOf(await this._request(message, { onProgress, timeoutMs, signal }));
+  }
+
+  /** An alias of `call`, after the protocol's name for it. */
+  pull(name, value, options) {
+    return this.call(name, value, options);
   }
 
   /** Provides a procedure. `handler(value, call)` returns the result, and may call `call.progress(value)` first. */
@@ -294,7 +299,7 @@ export class Client extends EventTarget {
   async direct(target, { info } = {}) {
     const directs = await this._conversations();
     const wanted = typeof target === "string" ? { user: target } : target;
-    return directs.begin(await this.pull("$direct.call", { ...wanted, info }, { timeoutMs: RING_MS }), true);
+    return directs.begin(await this.call("$direct.call", { ...wanted, info }, { timeoutMs: RING_MS }), true);
   }
 
   /** Accepts conversations, calling `handler(direct)` for each that `accept(invitation)` does not decline. */

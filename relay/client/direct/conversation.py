@@ -12,7 +12,7 @@ from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
 from relay.client.direct.path_selection import PathSelector
 from relay.client.direct.sequencing import FrameEncoding
 from relay.client.driver import Driver
-from relay.client.events import Answer, Event, Pull, compose
+from relay.client.events import Answer, Call, Event, compose
 from relay.client.protocol.requests import error_message, error_of
 from relay.client.runtime import OneShotEvent, Task, Waiter
 from relay.client.subscriptions import Callback, Handler
@@ -103,7 +103,7 @@ class Direct:
         self.tell(name, value, codec=codec)
         await (self._talk.confirmed() if ack else self._talk.room())
 
-    async def pull(
+    async def call(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, timeout_s: float | None = None
     ) -> Event:
         """Call a procedure that the other client has registered with :meth:`register`, and return the reply.
@@ -115,6 +115,8 @@ class Direct:
         """
         check_name(name)
         return Event(await self._talk.ask(compose(kinds.PULL, name, value, {}, codec), timeout_s))
+
+    pull = call  # The protocol's name for a call.
 
     def on_push(self, name: str, callback: Callback) -> None:
         """Call ``callback(event)`` for each push named ``name``. The name ``**`` matches all otherwise unhandled ones.
@@ -331,7 +333,7 @@ class ConversationListener:
             raise NoProvider(f"the other side does not provide {pull.name}")
         if len(self._answering) > limit:
             raise LimitExceeded(f"the other side is answering {limit} calls, its limit (calls_max)", temporary=True)
-        result = handler(Pull(pull, float("inf")))
+        result = handler(Call(pull, float("inf")))
         if inspect.isawaitable(result):
             result = await result
         answer = result if isinstance(result, Answer) else Answer(result)

@@ -16,7 +16,7 @@ from relay.client.direct.sequencing import BinaryEncoding, FrameEncoding, TextEn
 from relay.client.direct.signaling import NodeSignaling
 from relay.client.direct.webrtc import WebRtcPath
 from relay.client.driver import Driver
-from relay.client.events import Event, Pull
+from relay.client.events import Call, Event
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.subscriptions import Registration
 from relay.errors import ConfigError, Refused, RelayError, RemoteProtocolError
@@ -105,7 +105,7 @@ class ConversationManager:
             direct.paths.end(error)
 
     async def _rung(
-        self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, pull: Pull
+        self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, pull: Call
     ) -> CallAccepted:
         ring = handshake.read(pull.message, CallInvite)
         verdict = True if accept is None else accept(ring)

@@ -103,12 +103,12 @@ class Receiver:
         self._stops: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
-        on_pull = self._client.on_pull
+        on_call = self._client.on_call
         self._stops = [
-            on_pull(f"{PEER}.offer", lambda pull: self.offered(pull.sender_user, read_answer(pull, Offer))),
-            on_pull(f"{PEER}.data", lambda pull: self.take(pull.sender_user, files.read_piece(pull.body), "node")),
-            on_pull(f"{PEER}.done", lambda pull: self.finish(pull.sender_user, str(pull.value))),
-            on_pull(f"{PEER}.cancel", lambda pull: self._cancel(pull.sender_user, str(pull.value))),
+            on_call(f"{PEER}.offer", lambda pull: self.offered(pull.sender_user, read_answer(pull, Offer))),
+            on_call(f"{PEER}.data", lambda pull: self.take(pull.sender_user, files.read_piece(pull.body), "node")),
+            on_call(f"{PEER}.done", lambda pull: self.finish(pull.sender_user, str(pull.value))),
+            on_call(f"{PEER}.cancel", lambda pull: self._cancel(pull.sender_user, str(pull.value))),
         ]
         if self._direct:
             self._stops.append(self._client.on_direct(self._called, accept=lambda ring: ring.info == {PEER: True}))
@@ -127,7 +127,7 @@ class Receiver:
     async def waiting(self) -> list[StoredFileInfo]:
         """Return the files that the node has stored for this user, or an empty list if it has no file store."""
         try:
-            return read_answer(await self._client.pull(f"{STORE}.waiting"), list[StoredFileInfo])
+            return read_answer(await self._client.call(f"{STORE}.waiting"), list[StoredFileInfo])
         except errors.Unsupported:
             return []
 
@@ -138,7 +138,7 @@ class Receiver:
         here = _Here(self, stored.sender, piece_bytes(client))
         await FileTransfer(source, here, lambda progress: None, lambda: client.state == "closed").run()
         with suppress(errors.NotFound):  # Another client of this user deleted it first.
-            await client.pull(f"{STORE}.remove", stored.id)
+            await client.call(f"{STORE}.remove", stored.id)
 
     async def offered(self, user: str, offer: Offer) -> OfferAccepted:
         """Handle ``file.offer`` by starting or resuming a transfer. Raises ``RelayError``."""
@@ -295,12 +295,12 @@ class _StoredSource:
 
     async def load(self) -> None:
         for first in range(0, files.chunks_of(self.offer.size), files.HASHES_MAX):
-            self.hashes += (await self._client.pull(f"{STORE}.hashes", {"id": self._id, "first": first})).body
+            self.hashes += (await self._client.call(f"{STORE}.hashes", {"id": self._id, "first": first})).body
         if len(self.hashes) != files.chunks_of(self.offer.size) * HASH_BYTES or root_of(self.hashes) != self.offer.root:
             raise errors.Refused(f"the node's copy of {self.offer.name} is damaged")
 
     async def read(self, offset: int, size: int) -> bytes:
-        return (await self._client.pull(f"{STORE}.read", {"id": self._id, "offset": offset, "size": size})).body
+        return (await self._client.call(f"{STORE}.read", {"id": self._id, "offset": offset, "size": size})).body
 
 
 class _Here:

@@ -100,7 +100,7 @@ async def send(
         shelf = _Store(client)
         carrying = FileTransfer(source, shelf, on_progress, over, patience_s, wait=True)
         await carrying.run()
-        return shelf.stored or read_answer(await client.pull(f"{STORE}.done", carrying.transfer), StoredFileInfo)
+        return shelf.stored or read_answer(await client.call(f"{STORE}.done", carrying.transfer), StoredFileInfo)
     finally:
         os.close(descriptor)
 
@@ -143,13 +143,13 @@ class _Store:
         self._client = client
 
     async def offer(self, offer: Offer) -> OfferAccepted:
-        return read_answer(await self._client.pull(f"{STORE}.offer", offer, timeout_s=LONG_S), OfferAccepted)
+        return read_answer(await self._client.call(f"{STORE}.offer", offer, timeout_s=LONG_S), OfferAccepted)
 
     def way(self) -> ChunkSender:
-        return _way("store", piece_bytes(self._client), partial(self._client.pull, f"{STORE}.data"))
+        return _way("store", piece_bytes(self._client), partial(self._client.call, f"{STORE}.data"))
 
     async def done(self, transfer: str) -> None:
-        self.stored = read_answer(await self._client.pull(f"{STORE}.done", transfer, timeout_s=LONG_S), StoredFileInfo)
+        self.stored = read_answer(await self._client.call(f"{STORE}.done", transfer, timeout_s=LONG_S), StoredFileInfo)
 
 
 class _Peer:
@@ -166,7 +166,7 @@ class _Peer:
 
     async def offer(self, offer: Offer) -> OfferAccepted:
         self.close()
-        ask = partial(self._client.pull, f"{PEER}.offer", offer, timeout_s=LONG_S)
+        ask = partial(self._client.call, f"{PEER}.offer", offer, timeout_s=LONG_S)
         try:
             answer = await (ask(user=self._user, device=self._device) if self._device else ask(user=self._user))
         except errors.NoProvider:
@@ -186,12 +186,12 @@ class _Peer:
         direct = self._direct
         if direct is not None and direct.path == "direct":
             size = min(DIRECT_PIECE_BYTES, piece_bytes(self._client))
-            return _way("direct", size, partial(direct.pull, f"{PEER}.data"))
-        pull = partial(self._client.pull, f"{PEER}.data", session=self._session)
+            return _way("direct", size, partial(direct.call, f"{PEER}.data"))
+        pull = partial(self._client.call, f"{PEER}.data", session=self._session)
         return _way("node", piece_bytes(self._client), pull)
 
     async def done(self, transfer: str) -> None:
-        await self._client.pull(f"{PEER}.done", transfer, session=self._session, timeout_s=LONG_S)
+        await self._client.call(f"{PEER}.done", transfer, session=self._session, timeout_s=LONG_S)
 
     def close(self) -> None:
         if self._calling is not None:

@@ -104,7 +104,7 @@ class Tunnels:
         await self._step()
         self._stops = [
             self._client.on_push(f"{PREFIX}.closed", self._closed_by_node).stop,
-            self._client.on_pull(f"{PREFIX}.asked", self._asked),
+            self._client.on_call(f"{PREFIX}.asked", self._asked),
         ]
         self._tasks.spawn(self._keep())
         self._tasks.spawn(self._tick())
@@ -147,7 +147,7 @@ class Tunnels:
         async with self._stepping:
             self.tunnels.pop(tunnel.number, None)
             try:
-                await self._client.pull(f"{PREFIX}.close", tunnel.number)
+                await self._client.call(f"{PREFIX}.close", tunnel.number)
             finally:
                 self._end(tunnel, None)
 
@@ -185,7 +185,7 @@ class Tunnels:
                 await self._open(tunnel, carrier)
             elif tunnel.healthy != tunnel.told_healthy:
                 healthy = tunnel.healthy
-                await client.pull(f"{PREFIX}.health", {"number": tunnel.number, "healthy": healthy})
+                await client.call(f"{PREFIX}.health", {"number": tunnel.number, "healthy": healthy})
                 tunnel.told_healthy = healthy
                 self._on_change(tunnel)
         failed = [each.error for each in self.tunnels.values() if each.error is not None]
@@ -196,7 +196,7 @@ class Tunnels:
         before = self._carrier
         ticket = "" if before is None or before.mux.over else before.lease.ticket
         try:
-            lease = _read(await self._client.pull(f"{PREFIX}.carrier", ticket), Lease)
+            lease = _read(await self._client.call(f"{PREFIX}.carrier", ticket), Lease)
         except (errors.Denied, errors.Unsupported) as error:
             for tunnel in list(self.tunnels.values()):
                 self._end(tunnel, error)
@@ -214,7 +214,7 @@ class Tunnels:
     async def _open(self, tunnel: Tunnel, carrier: ClientMuxSession) -> None:
         try:
             asked = {"number": tunnel.number, "wanted": tunnel.wanted}
-            granted = _read(await self._client.pull(f"{PREFIX}.open", asked), TunnelGrant)
+            granted = _read(await self._client.call(f"{PREFIX}.open", asked), TunnelGrant)
             host = self._client.address.host or LOOPBACK
             if granted.secret:
                 await self._flow(tunnel, carrier, host, granted)
@@ -229,7 +229,7 @@ class Tunnels:
             return
         if tunnel.closed.is_set():
             self._end(tunnel, tunnel.error)
-            await self._client.pull(f"{PREFIX}.close", tunnel.number)
+            await self._client.call(f"{PREFIX}.close", tunnel.number)
             return
         tunnel.wanted = msgspec.structs.replace(tunnel.wanted, name=granted.name, port=granted.port)
         tunnel.url = granted.url.replace("://:", f"://[{host}]:" if ":" in host else f"://{host}:")
