@@ -70,27 +70,27 @@ def _reason(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
-class _LineProtocol(asyncio.Protocol):
+class _StreamProtocol(asyncio.Protocol):
     """Forwards a stream connection's data and flow control events to a ``TransportAdapter``."""
 
-    def __init__(self, line: TransportAdapter) -> None:
-        self._line = line
+    def __init__(self, adapter: TransportAdapter) -> None:
+        self._adapter = adapter
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the same interface as asyncio's, but are not subclasses of them.
-        self._line.opened(_Output(cast(asyncio.Transport, transport)))
+        self._adapter.opened(_Output(cast(asyncio.Transport, transport)))
 
     def data_received(self, data: bytes) -> None:
-        self._line.received(data)
+        self._adapter.received(data)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._line.lost("the server closed the connection" if error is None else _reason(error))
+        self._adapter.lost("the server closed the connection" if error is None else _reason(error))
 
     def pause_writing(self) -> None:
-        self._line.writable(False)
+        self._adapter.writable(False)
 
     def resume_writing(self) -> None:
-        self._line.writable(True)
+        self._adapter.writable(True)
 
 
 class _DatagramProtocol(asyncio.DatagramProtocol):
@@ -160,10 +160,10 @@ class AsyncioRuntime:
 
     async def resolve(self, host: str) -> list[str]:
         try:
-            found = await self._loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+            results = await self._loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
         except OSError as error:
             raise Unavailable(f"{host}: {_reason(error)}") from None
-        return in_turn(_place(*each[4]) for each in found)
+        return in_turn(_format_host(*each[4]) for each in results)
 
     def random_bytes(self, size: int) -> bytes:
         return os.urandom(size)
@@ -179,38 +179,38 @@ class AsyncioRuntime:
         opening.task = self.spawn(self._open_datagrams(address, line, opening))
         return opening
 
-    async def _open(self, address: Address, line: TransportAdapter) -> None:
+    async def _open(self, address: Address, adapter: TransportAdapter) -> None:
         try:
             if address.scheme == "unix":
-                await self._loop.create_unix_connection(lambda: _LineProtocol(line), address.path)
+                await self._loop.create_unix_connection(lambda: _StreamProtocol(adapter), address.path)
                 return
             context = tls_context(self._tls) if address.tls else None
             name = (self._tls.server_name or address.host) if address.tls else None
             await self._loop.create_connection(
-                lambda: _LineProtocol(line), address.host, address.port, ssl=context, server_hostname=name
+                lambda: _StreamProtocol(adapter), address.host, address.port, ssl=context, server_hostname=name
             )
         except OSError as error:  # also ssl.SSLError and name resolution
-            line.lost(_reason(error))
+            adapter.lost(_reason(error))
 
-    async def _open_datagrams(self, address: Address, line: TransportAdapter, opening: DatagramOpening) -> None:
+    async def _open_datagrams(self, address: Address, adapter: TransportAdapter, opening: DatagramOpening) -> None:
         try:
-            place = address.at
-            if not place:
-                found = await self._loop.getaddrinfo(address.host, address.port, type=socket.SOCK_DGRAM)
-                places = in_turn(_place(*each[4]) for each in found)
-                place = places[0]
-                if len(places) > 1:
-                    line.told(places)
-            made = _DatagramProtocol(maker(address, self._options, self, line))
-            await self._loop.create_datagram_endpoint(lambda: made, remote_addr=(place, address.port))
+            ip = address.at
+            if not ip:
+                results = await self._loop.getaddrinfo(address.host, address.port, type=socket.SOCK_DGRAM)
+                ips = in_turn(_format_host(*each[4]) for each in results)
+                ip = ips[0]
+                if len(ips) > 1:
+                    adapter.told(ips)
+            made = _DatagramProtocol(maker(address, self._options, self, adapter))
+            await self._loop.create_datagram_endpoint(lambda: made, remote_addr=(ip, address.port))
             opening.connection = made.connection
         except ConfigError as error:
-            line.lost(str(error))
+            adapter.lost(str(error))
         except OSError as error:
-            line.lost(_reason(error))
+            adapter.lost(_reason(error))
 
 
-def _place(host: str, port: int, flow: int = 0, scope: int = 0) -> str:
+def _format_host(host: str, port: int, flow: int = 0, scope: int = 0) -> str:
     """Format an address from ``getaddrinfo``, including the scope ID that link-local IPv6 addresses need."""
     return f"{host}%{scope}" if scope else host
 

@@ -100,11 +100,11 @@ class Client(QueueCalls):
         check_name(channel)
         message = compose(kinds.PUBLISH, channel, value, dict(extras), codec, flags, filters)
         if ack:
-            reply = await self._ask(message, timeout_s, again="idempotency_key" in extras)
+            reply = await self._request(message, timeout_s, again="idempotency_key" in extras)
             get = reply.get
             place = get(kinds.OFFSET), get(kinds.EPOCH), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
             return Published(get(kinds.REACHED, 0), *place)
-        await self._tell(message)
+        await self._send_oneway(message)
         return None
 
     def subscribe(
@@ -216,7 +216,7 @@ class Client(QueueCalls):
             wanted = limit - len(events)
             options = handshake.HistoryOptions(after, before, since_ms, wanted, backwards, epoch, tags)
             message = handshake.write(kinds.HISTORY, options, name=channel)
-            reply = await self._ask(message, timeout_s, True, partial(_collect, page))
+            reply = await self._request(message, timeout_s, True, partial(_collect, page))
             end = handshake.read(reply, handshake.HistoryEnd)
             events += [Event(page[offset]) for offset in sorted(page, reverse=backwards)]
             if not end.next or len(events) >= limit:
@@ -243,7 +243,7 @@ class Client(QueueCalls):
             page: dict[str, Message] = {}
             options = handshake.LastValuesOptions(after, limit - len(events))
             message = handshake.write(kinds.LAST_VALUES, options, name=pattern)
-            reply = await self._ask(message, timeout_s, True, partial(_collect_names, page))
+            reply = await self._request(message, timeout_s, True, partial(_collect_names, page))
             end = handshake.read(reply, handshake.LastValuesEnd)
             events += [Event(page[name]) for name in sorted(page)]
             if not end.next or len(events) >= limit:
@@ -302,13 +302,13 @@ class Client(QueueCalls):
         message = Message(kinds.PRESENCE, channel)
         if count_only:
             message = handshake.write(kinds.PRESENCE, handshake.PresenceOptions(count_only), name=channel)
-        reply = await self._ask(message, timeout_s, again=True)
+        reply = await self._request(message, timeout_s, again=True)
         return handshake.read(reply, handshake.Members)
 
     async def online(self, user: str, *, timeout_s: float | None = None) -> handshake.UserPresence:
         """Return whether ``user`` is online, the number of their sessions, and when they were last seen."""
         message = Message(kinds.PRESENCE, fields={kinds.USER: user})
-        return handshake.read(await self._ask(message, timeout_s, again=True), handshake.UserPresence)
+        return handshake.read(await self._request(message, timeout_s, again=True), handshake.UserPresence)
 
     # --- direct messages --------------------------------------------------------------------------------------------
 
@@ -362,9 +362,9 @@ class Client(QueueCalls):
         set_due(fields)
         message = compose(kinds.PUSH, name, value, fields, codec, flags, filters)
         if not ack:
-            await self._tell(message)
+            await self._send_oneway(message)
             return None
-        reply = await self._ask(message, timeout_s, again=targets.get("level") == 2)
+        reply = await self._request(message, timeout_s, again=targets.get("level") == 2)
         get = reply.get
         place = get(kinds.OFFSET), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
         return Pushed(get(kinds.ADDRESSED, 0), get(kinds.REACHED, 0), *place)
@@ -411,7 +411,7 @@ class Client(QueueCalls):
         """
         check_name(name)
         message = compose(kinds.PULL, name, value, dict(targets), codec, (), filters)
-        return Event(await self._ask(message, timeout_s))
+        return Event(await self._request(message, timeout_s))
 
     def call_stream(
         self,
@@ -502,7 +502,7 @@ class Client(QueueCalls):
     @cached_property
     def rooms(self) -> Rooms:
         """The API for game rooms, as in ``await client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``."""
-        return Rooms(self._driver, self._pull_node)
+        return Rooms(self._driver, self._call_node)
 
     # --- the session ----------------------------------------------------------------------------------------------
 
@@ -609,18 +609,18 @@ class Client(QueueCalls):
         from relay.client.direct.nat_report import StunServers, examine
         from relay.client.direct.signaling import node_host
 
-        servers = handshake.read((await self._pull_node("$direct.servers", {})).message, StunServers)
+        servers = handshake.read((await self._call_node("$direct.servers", {})).message, StunServers)
         return await examine(self._driver.runtime, node_host(self._driver), servers)
 
     @cached_property
     def _conversations(self) -> ConversationManager:
         from relay.client.direct.manager import ConversationManager  # Lazy: it imports cryptography.
 
-        return ConversationManager(self._driver, self._pull_node)
+        return ConversationManager(self._driver, self._call_node)
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
-    async def _ask(
+    async def _request(
         self,
         message: Message,
         timeout_s: float | None,
@@ -634,14 +634,14 @@ class Client(QueueCalls):
         )
         return reply
 
-    async def _tell(self, message: Message) -> None:
+    async def _send_oneway(self, message: Message) -> None:
         """Send ``message`` without expecting a response. Waits only while the send queue is more than half full."""
         if not self._core.outbound.roomy:
             await self._driver.wait(self._core.room)
         self._driver.run(lambda now: self._core.requests.tell(message, now))
 
-    async def _pull_node(self, name: str, value: object, timeout_s: float | None = None) -> Event:
-        return Event(await self._ask(compose(kinds.PULL, name, value, {}), timeout_s))
+    async def _call_node(self, name: str, value: object, timeout_s: float | None = None) -> Event:
+        return Event(await self._request(compose(kinds.PULL, name, value, {}), timeout_s))
 
 
 class Settings(TypedDict, total=False):

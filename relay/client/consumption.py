@@ -202,23 +202,23 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         """Acknowledge a message without waiting for the response."""
         if not delivery.settled:
             delivery.settled = True
-            self._tell(delivery, Message(kinds.ACK, self.queue, fields={kinds.OFFSET: delivery.offset}))
+            self._send_settlement(delivery, Message(kinds.ACK, self.queue, fields={kinds.OFFSET: delivery.offset}))
 
     def give_back(self, delivery: Delivery, reason: str) -> None:
         """Return a message whose handler failed, without waiting for the response."""
-        self._refuse(delivery, {"reason": reason[:REASON_CHARS_MAX]})
+        self._nack(delivery, {"reason": reason[:REASON_CHARS_MAX]})
 
     def _release(self, delivery: Delivery) -> None:
-        self._refuse(delivery, {"released": True})
+        self._nack(delivery, {"released": True})
 
-    def _refuse(self, delivery: Delivery, body: dict[str, Any]) -> None:
+    def _nack(self, delivery: Delivery, body: dict[str, Any]) -> None:
         if not delivery.settled:
             delivery.settled = True
             message = handshake.write(kinds.NACK, body, name=self.queue)
             message.fields = {kinds.OFFSET: delivery.offset}
-            self._tell(delivery, message)
+            self._send_settlement(delivery, message)
 
-    def _tell(self, delivery: Delivery, message: Message) -> None:
+    def _send_settlement(self, delivery: Delivery, message: Message) -> None:
         core = self._driver.core
         self.holdings.drop(delivery, message.kind == kinds.ACK)
         if core.requests.closed is None or core.closing:

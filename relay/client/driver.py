@@ -43,8 +43,8 @@ class Driver:
         self.state: effects.Changed | None = None
         self.closed: effects.Closed | None = None
         self._token_source = token_source
-        self._line: TransportAdapter | None = None  # The connection in use.
-        self._lines: dict[int, TransportAdapter] = {}  # By attempt number, including those opening or closing.
+        self._adapter: TransportAdapter | None = None  # The connection in use.
+        self._adapters: dict[int, TransportAdapter] = {}  # By attempt number, including those opening or closing.
         self._queue: deque[effects.Effect] = deque()
         self._performing = False
         self._timer: Task | None = None
@@ -118,8 +118,8 @@ class Driver:
                 perform[type(effect)](effect)
         finally:
             self._performing = False
-        if self._line is not None:
-            self._line.flush()
+        if self._adapter is not None:
+            self._adapter.flush()
         at = self.core.next_timer()
         if at < self._timer_at:
             if self._timer is not None:
@@ -134,39 +134,39 @@ class Driver:
 
     def _connect(self, effect: effects.Connect) -> None:
         framing = framing_for(effect.address, self.core.options, self.runtime.random_bytes)
-        line = self._lines[effect.attempt] = TransportAdapter(self, effect.attempt, framing)
-        line.opening = self.runtime.open(effect.address, line)
+        adapter = self._adapters[effect.attempt] = TransportAdapter(self, effect.attempt, framing)
+        adapter.opening = self.runtime.open(effect.address, adapter)
 
     def _chosen(self, effect: effects.Chosen) -> None:
-        self._line = self._lines.get(effect.attempt)
+        self._adapter = self._adapters.get(effect.attempt)
 
     def _send(self, effect: effects.Send) -> None:
-        line = self._line if not effect.attempt else self._lines.get(effect.attempt)
-        if line is not None:
-            line.send(line.framing.encode(effect.message))
-            if line is not self._line:
-                line.flush()
+        adapter = self._adapter if not effect.attempt else self._adapters.get(effect.attempt)
+        if adapter is not None:
+            adapter.send(adapter.framing.encode(effect.message))
+            if adapter is not self._adapter:
+                adapter.flush()
 
     def _hangup(self, effect: effects.Hangup) -> None:
-        line = self._lines.get(effect.attempt)
-        if line is not None and not line.dropped:
-            self.drop(line, effect.abort)
+        adapter = self._adapters.get(effect.attempt)
+        if adapter is not None and not adapter.dropped:
+            self.drop(adapter, effect.abort)
 
-    def drop(self, line: TransportAdapter, abort: bool = True) -> None:
+    def drop(self, adapter: TransportAdapter, abort: bool = True) -> None:
         """Close a connection that is no longer needed."""
-        if self._line is line:
-            self._line = None
-        opened = line.transport is not None
-        line.drop(abort)
+        if self._adapter is adapter:
+            self._adapter = None
+        opened = adapter.transport is not None
+        adapter.drop(abort)
         if not opened:
-            self.gone(line)
+            self.gone(adapter)
 
-    def gone(self, line: TransportAdapter) -> None:
+    def gone(self, adapter: TransportAdapter) -> None:
         """Remove a connection that has closed or never opened."""
-        if self._line is line:
-            self._line = None
-        self._lines.pop(line.attempt, None)
-        if self.closed is not None and not self._lines:
+        if self._adapter is adapter:
+            self._adapter = None
+        self._adapters.pop(adapter.attempt, None)
+        if self.closed is not None and not self._adapters:
             self._gone.happen()
 
     def _want_token(self, effect: effects.WantToken) -> None:
@@ -210,5 +210,5 @@ class Driver:
             self._timer.cancel()
             self._timer = None
         self.ready.happen(effect.error or self.core.requests.closed)
-        if not self._lines:
+        if not self._adapters:
             self._gone.happen()

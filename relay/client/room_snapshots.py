@@ -32,27 +32,27 @@ class SnapshotBuffer:
     def __init__(self) -> None:
         self.stills: deque[RoomSnapshot] = deque(maxlen=KEPT)
         self.input = 0
-        self._behind = float("inf")
+        self._lag = float("inf")
 
-    def add(self, picture: StateUpdate, now: float) -> bool:
+    def add(self, update: StateUpdate, now: float) -> bool:
         """Apply a state update. Return False if it is outdated or its base snapshot is missing."""
-        stills, state = self.stills, picture.state
-        if stills and picture.tick <= stills[-1].tick:
+        stills, state = self.stills, update.state
+        if stills and update.tick <= stills[-1].tick:
             return False
-        if picture.base:
-            base = next((each for each in reversed(stills) if each.tick == picture.base), None)
+        if update.base:
+            base = next((each for each in reversed(stills) if each.tick == update.base), None)
             if base is None:
                 return False
-            state = changed(base.state, state, picture.gone)
-        stills.append(RoomSnapshot(picture.tick, picture.time, state))
-        self.input = picture.input
-        behind = now - picture.time
-        self._behind = behind if behind < self._behind else self._behind + (behind - self._behind) * DRIFT
+            state = changed(base.state, state, update.gone)
+        stills.append(RoomSnapshot(update.tick, update.time, state))
+        self.input = update.input
+        lag = now - update.time
+        self._lag = lag if lag < self._lag else self._lag + (lag - self._lag) * DRIFT
         return True
 
     def time(self, now: float) -> float:
         """Estimate the room time of an update that would arrive at ``now``."""
-        return now - self._behind
+        return now - self._lag
 
     def around(self, time: float) -> tuple[State, State, float]:
         """Return the states before and after ``time``, and the interpolation factor between them, from 0 to 1."""

@@ -36,8 +36,8 @@ EARLY_MAX: Final = 1000
 FIRST_S: Final = 30.0
 """How long to wait for the first snapshot."""
 
-_picture: Final = msgspec.json.Decoder(StateUpdate).decode
-_told: Final = msgspec.json.Decoder(RoomEvent).decode
+_decode_update: Final = msgspec.json.Decoder(StateUpdate).decode
+_decode_event: Final = msgspec.json.Decoder(RoomEvent).decode
 
 
 class JoinOptions(TypedDict, total=False):
@@ -68,7 +68,7 @@ class Rooms:
         self.joined: dict[str, JoinedRoom] = {}
         self._early: deque[StateUpdate | tuple[str, RoomEvent]] = deque(maxlen=EARLY_MAX)
         self._pieces = rooms.Reassembler()
-        self._asking = 0
+        self._pending_joins = 0
         self._abandoned = ""
         Pushes(driver, f"{rooms.PREFIX}.*", self._pushed)
 
@@ -111,22 +111,22 @@ class Rooms:
         reply = await self.pull(rooms.LIST, {"room": pattern, "properties": properties})
         return msgspec.json.decode(reply.body, type=list[RoomListing])
 
-    async def seat(self, wish: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
+    async def seat(self, criteria: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
         """Request a seat, wrap it with ``seated``, and deliver the updates that arrived before the response."""
-        self._asking += 1
+        self._pending_joins += 1
         try:
-            joined = seated(msgspec.json.decode((await self.pull(rooms.JOIN, wish)).body, type=Seat))
+            joined = seated(msgspec.json.decode((await self.pull(rooms.JOIN, criteria)).body, type=Seat))
             self.joined[joined.name] = joined
             early, self._early = self._early, deque(maxlen=EARLY_MAX)
         finally:
-            self._asking -= 1
+            self._pending_joins -= 1
         for each in early:
-            self._hand_on(each)
+            self._dispatch(each)
         return joined
 
-    async def _join(self, wish: JoinCriteria, more: JoinOptions) -> JoinedRoom:
-        wish = msgspec.structs.replace(wish, info=more.get("info"))
-        joined = await self.seat(wish, lambda seat: JoinedRoom(self, seat, more))
+    async def _join(self, criteria: JoinCriteria, more: JoinOptions) -> JoinedRoom:
+        criteria = msgspec.structs.replace(criteria, info=more.get("info"))
+        joined = await self.seat(criteria, lambda seat: JoinedRoom(self, seat, more))
         try:
             await joined.first.wait()
         except BaseException:
@@ -138,16 +138,16 @@ class Rooms:
         whole = self._pieces.add(event.body) if event.name == rooms.PIECE else (event.name, event.body)
         if whole is not None and whole[0] in (rooms.STATE, rooms.EVENT, rooms.LEFT):
             name, body = whole
-            self._hand_on(_picture(body) if name == rooms.STATE else (name, _told(body)))
+            self._dispatch(_decode_update(body) if name == rooms.STATE else (name, _decode_event(body)))
 
-    def _hand_on(self, said: StateUpdate | tuple[str, RoomEvent]) -> None:
-        about = said if isinstance(said, StateUpdate) else said[1]
+    def _dispatch(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
+        about = payload if isinstance(payload, StateUpdate) else payload[1]
         joined = self.joined.get(about.room)
         if joined is not None and about.member in ("", joined.member):
-            joined.take(said)
-        elif self._asking:
-            self._early.append(said)
-        elif isinstance(said, StateUpdate) and about.member != self._abandoned:
+            joined.take(payload)
+        elif self._pending_joins:
+            self._early.append(payload)
+        elif isinstance(payload, StateUpdate) and about.member != self._abandoned:
             # This belongs to an abandoned join, so free the seat.
             self._abandoned = about.member
             leaving = self.pull(rooms.LEAVE, {"room": about.room, "member": about.member})
@@ -176,37 +176,37 @@ class JoinedRoom:
         self._driver = driver = owner.driver
         self.first = OneShotEvent(driver.runtime)
         self._next = OneShotEvent(driver.runtime)
-        self._pictures = SnapshotBuffer()
+        self._snapshots = SnapshotBuffer()
         self._events: deque[RoomEvent] = deque(maxlen=EARLY_MAX)
         self._seq = 0
         self._value = msgspec.Raw(b"null")
-        self._said_at = float("-inf")
+        self._sent_at = float("-inf")
         self._began = driver.runtime.now()
         self._session = self._session_now()
-        self._timer: Task = driver.runtime.call_at(self._began + LOOK_S, self._look)
+        self._timer: Task = driver.runtime.call_at(self._began + LOOK_S, self._poll)
 
     @property
     def state(self) -> State:
         """The newest state. Do not modify it."""
-        return self._pictures.stills[-1].state
+        return self._snapshots.stills[-1].state
 
     @property
     def tick(self) -> int:
         """The tick number of ``state``."""
-        return self._pictures.stills[-1].tick
+        return self._snapshots.stills[-1].tick
 
     @property
     def taken(self) -> int:
         """The sequence number of the last input that ``state`` reflects."""
-        return self._pictures.input
+        return self._snapshots.input
 
     def now(self) -> float:
         """Estimate the room time, as its ``step`` method sees it, of a state that would arrive now."""
-        return self._pictures.time(self._driver.runtime.now())
+        return self._snapshots.time(self._driver.runtime.now())
 
     def around(self, delay_s: float) -> tuple[State, State, float]:
         """Return the states before and after ``now() - delay_s`` and the factor for interpolating between them."""
-        return self._pictures.around(self.now() - delay_s)
+        return self._snapshots.around(self.now() - delay_s)
 
     def input(self, value: object) -> int:
         """Set the player's current input, and return its sequence number.
@@ -217,10 +217,10 @@ class JoinedRoom:
             raise errors.Denied("a spectator has no input")
         self._value = msgspec.Raw(encode_body(value, kinds.JSON))
         self._seq += 1
-        self._say()
+        self._send_input()
         state, runtime, seq = self._driver.state, self._driver.runtime, self._seq
         if state is not None and state.address.scheme in LOSSY:
-            runtime.call_at(runtime.now() + AGAIN_S, lambda: self._say() if seq == self._seq else None)
+            runtime.call_at(runtime.now() + AGAIN_S, lambda: self._send_input() if seq == self._seq else None)
         return self._seq
 
     async def ask(self, name: str, value: object = None) -> Any:
@@ -246,23 +246,23 @@ class JoinedRoom:
 
     # --- for Rooms --------------------------------------------------------------------------------------------------
 
-    def take(self, said: StateUpdate | tuple[str, RoomEvent]) -> None:
+    def take(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
         """Handle a state update or an event from the room. Events are buffered until the first state arrives."""
         call, now = self._driver.callbacks.call, self._driver.runtime.now()
-        if isinstance(said, StateUpdate):
-            if not self._pictures.add(said, now):
+        if isinstance(payload, StateUpdate):
+            if not self._snapshots.add(payload, now):
                 return
-            if now - self._said_at >= CONFIRM_S:
-                self._say()
+            if now - self._sent_at >= CONFIRM_S:
+                self._send_input()
             call(self._more.get("on_state"), self.state)
             self.first.happen()
             waiting, self._next = self._next, OneShotEvent(self._driver.runtime)
             waiting.happen()
-        elif said[0] == rooms.LEFT:
-            self.end(said[1].name)
+        elif payload[0] == rooms.LEFT:
+            self.end(payload[1].name)
         else:
-            self._events.append(said[1])
-        while self._events and self._pictures.stills:
+            self._events.append(payload[1])
+        while self._events and self._snapshots.stills:
             event = self._events.popleft()
             call(self._more.get("on_event"), event.name, event.value)
 
@@ -276,7 +276,7 @@ class JoinedRoom:
             del self._owner.joined[self.name]
         self.first.happen(errors.Gone(f"the seat in {self.name} has ended before its first state: {reason}"))
         self._next.happen()
-        if self._pictures.stills:
+        if self._snapshots.stills:
             self._driver.callbacks.call(self._more.get("on_left"), reason)
 
     # --- internals --------------------------------------------------------------------------------------------------
@@ -286,33 +286,33 @@ class JoinedRoom:
         state, welcome = self._driver.state, self._driver.core.link.welcome
         return welcome.session if welcome is not None and state is not None and state.state == "ready" else ""
 
-    def _say(self) -> None:
+    def _send_input(self) -> None:
         """Acknowledge the newest snapshot, and send the current input if the room has not processed it."""
-        core, pictures = self._driver.core, self._pictures
+        core, snapshots = self._driver.core, self._snapshots
         if self.reason or not self._session_now() or core.requests.closed is not None or not core.outbound.roomy:
             return
-        said = Input(self.name, pictures.stills[-1].tick if pictures.stills else 0)
-        if self._seq > pictures.input:
-            said.seq, said.value = self._seq, self._value
+        payload = Input(self.name, snapshots.stills[-1].tick if snapshots.stills else 0)
+        if self._seq > snapshots.input:
+            payload.seq, payload.value = self._seq, self._value
         flags, fields = kinds.UNRELIABLE | kinds.LATEST, {kinds.CONFLATION_KEY: self.name}
-        message = Message(kinds.PUSH, rooms.INPUT, msgspec.json.encode(said), kinds.JSON, flags, 0, fields)
-        self._said_at = self._driver.runtime.now()
+        message = Message(kinds.PUSH, rooms.INPUT, msgspec.json.encode(payload), kinds.JSON, flags, 0, fields)
+        self._sent_at = self._driver.runtime.now()
         self._driver.run(lambda now: core.requests.tell(message, now))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         now, session = self._driver.runtime.now(), self._session_now()
-        self._timer = self._driver.runtime.call_at(now + LOOK_S, self._look)
+        self._timer = self._driver.runtime.call_at(now + LOOK_S, self._poll)
         if self._driver.closed is not None:
             self.end("left" if self._driver.closed.error is None else "lost")
-        elif not self._pictures.stills and now - self._began > FIRST_S:
+        elif not self._snapshots.stills and now - self._began > FIRST_S:
             self.end("lost")
         elif session and self._session not in (session, "asking"):
             self._session = "asking"
-            self._driver.callbacks.spawn(self._take_up(session), f"joining {self.name} again")
-        elif self._seq > self._pictures.input and now - self._said_at >= LOOK_S:
-            self._say()
+            self._driver.callbacks.spawn(self._rejoin(session), f"joining {self.name} again")
+        elif self._seq > self._snapshots.input and now - self._sent_at >= LOOK_S:
+            self._send_input()
 
-    async def _take_up(self, session: str) -> None:
+    async def _rejoin(self, session: str) -> None:
         try:
             await self._owner.seat(JoinCriteria(self.name, key=self.key), lambda seat: self)
         except errors.RelayError as error:

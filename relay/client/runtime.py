@@ -60,7 +60,7 @@ class Runtime(Protocol):
         """Run ``coroutine`` in the background. It must not raise anything except cancellation."""
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
-        """Connect to ``address`` and report the outcome to the adapter. Cancelling the task ends the attempt silently.
+        """Connect to ``address`` and report the outcome to ``line``. Cancelling the task ends the attempt silently.
         """
 
     def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:

@@ -139,7 +139,7 @@ class Subscription(MessageStream, Confirmable):
     ) -> None:
         self.name = name
         self._members: dict[str, handshake.Member] = {}
-        self._whole = True
+        self._members_complete = True
         self.user: handshake.UserPresence | None = None
         self.recovered: bool | None = None
         self.since: handshake.Position | None = None
@@ -166,24 +166,24 @@ class Subscription(MessageStream, Confirmable):
 
     def renew(self, message: Message) -> None:
         """Compare the new session's presence list with the old one, and deliver the differences as events."""
-        before, user, whole = self._members, self.user, self._whole
+        before, user, whole = self._members, self.user, self._members_complete
         self._read(message)
         if user is not None and self.user is not None:
             if user.online != self.user.online:
-                self._tell(kinds.OCCUPIED if self.user.online else kinds.VACATED, None)
+                self._emit_presence(kinds.OCCUPIED if self.user.online else kinds.VACATED, None)
             return
-        if is_pattern(self.name) or not (whole and self._whole):
+        if is_pattern(self.name) or not (whole and self._members_complete):
             return  # The lists describe the pattern's subscribers, or are truncated.
         now = self._members
         self._members = dict(before)
         # Report joins first, so that a user who reconnected under a new ID never appears absent.
         for key in now.keys() - before.keys():
-            self._tell(kinds.JOINED, now[key])
+            self._emit_presence(kinds.JOINED, now[key])
         for key in before.keys() - now.keys():
-            self._tell(kinds.LEFT, before[key])
+            self._emit_presence(kinds.LEFT, before[key])
         self._members = now
 
-    def _tell(self, kind: int, member: handshake.Member | None) -> None:
+    def _emit_presence(self, kind: int, member: handshake.Member | None) -> None:
         message = Message(kind, self.name) if member is None else handshake.write(kind, member, name=self.name)
         self.deliver(Event(message))
 
@@ -201,11 +201,11 @@ class Subscription(MessageStream, Confirmable):
                 else:
                     found = handshake.read(message, _SubscribeReply)
                     self._members = {each.key: each for each in found.presence}
-                    self._whole = found.count == len(found.presence)
-                    said = handshake.read(message, handshake.Subscribed)
-                    self.recovered = said.recovered
-                    if said.offset is not None:
-                        self.since = handshake.Position(said.offset, said.epoch)
+                    self._members_complete = found.count == len(found.presence)
+                    subscribed = handshake.read(message, handshake.Subscribed)
+                    self.recovered = subscribed.recovered
+                    if subscribed.offset is not None:
+                        self.since = handshake.Position(subscribed.offset, subscribed.epoch)
             except BadBody as error:
                 self._driver.callbacks.report(f"{self!r}: the server's answer", error)
 

@@ -73,32 +73,32 @@ class _DeferredWaiter:
 
 
 @implementer(IPushProducer)
-class _LineProtocol(Protocol):
+class _StreamProtocol(Protocol):
     """Forwards a stream connection's data and flow control events to a ``TransportAdapter``."""
 
-    def __init__(self, line: TransportAdapter) -> None:
-        self._line = line
+    def __init__(self, adapter: TransportAdapter) -> None:
+        self._adapter = adapter
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
         assert self.transport is not None
         IConsumer(self.transport).registerProducer(self, True)
-        self._line.opened(_Closable(self.transport))
+        self._adapter.opened(_Closable(self.transport))
 
     def dataReceived(self, data: bytes) -> None:
-        self._line.received(data)
+        self._adapter.received(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._line.lost(reason.getErrorMessage())
+        self._adapter.lost(reason.getErrorMessage())
 
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        self._line.writable(False)
+        self._adapter.writable(False)
 
     def resumeProducing(self) -> None:
-        self._line.writable(True)
+        self._adapter.writable(True)
 
     def stopProducing(self) -> None:
         """Do nothing: ``connectionLost`` follows."""
@@ -127,13 +127,13 @@ class _DatagramProtocol(DatagramProtocol):
     noisy = False
 
     def __init__(self, make: Make, host: str, port: int) -> None:
-        self._place = host, port
+        self._remote = host, port
         self.connection = make(self._send, self._shut)
 
     def startProtocol(self) -> None:
         transport: Any = self.transport
         transport.getHandle().setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, DATAGRAM_BUFFER_BYTES)
-        transport.connect(*self._place)
+        transport.connect(*self._remote)
         self.connection.start()
 
     def datagramReceived(self, datagram: bytes, addr: object) -> None:
@@ -156,7 +156,7 @@ class _DatagramProtocol(DatagramProtocol):
 
 
 @implementer(IResolutionReceiver)
-class _Places:
+class _AddressReceiver:
     """Collects the results of a DNS lookup. ``found`` fires with the addresses, or fails with ``DNSLookupError``."""
 
     def __init__(self) -> None:
@@ -210,7 +210,7 @@ class TwistedRuntime:
         return reader
 
     async def resolve(self, host: str) -> list[str]:
-        receiver = _Places()
+        receiver = _AddressReceiver()
         self._reactor.nameResolver.resolveHostName(receiver, host, transportSemantics="UDP")
         try:
             return in_turn(await receiver.found)
@@ -232,32 +232,32 @@ class TwistedRuntime:
             endpoint = self._endpoint(address)
         except OSError as error:  # A certificate file cannot be read.
             return self.spawn(self._refuse(line, str(error)))
-        factory = Factory.forProtocol(lambda: _LineProtocol(line))
+        factory = Factory.forProtocol(lambda: _StreamProtocol(line))
         factory.noisy = False  # Otherwise Twisted logs two lines per attempt throughout an outage.
         deferred: Deferred[Any] = endpoint.connect(factory)
         deferred.addErrback(lambda failure: line.lost(failure.getErrorMessage()))
         return deferred
 
-    async def _open_datagrams(self, address: Address, line: TransportAdapter, opening: DatagramOpening) -> None:
+    async def _open_datagrams(self, address: Address, adapter: TransportAdapter, opening: DatagramOpening) -> None:
         try:
-            place = address.at
-            if not place:
-                receiver = _Places()
+            ip = address.at
+            if not ip:
+                receiver = _AddressReceiver()
                 self._reactor.nameResolver.resolveHostName(
                     receiver, address.host, address.port, transportSemantics="UDP"
                 )
-                places = in_turn(await receiver.found)
-                place = places[0]
-                if len(places) > 1:
-                    line.told(places)
-            made = _DatagramProtocol(maker(address, self._options, self, line), place, address.port)
+                ips = in_turn(await receiver.found)
+                ip = ips[0]
+                if len(ips) > 1:
+                    adapter.told(ips)
+            made = _DatagramProtocol(maker(address, self._options, self, adapter), ip, address.port)
             opening.connection = made.connection
-            self._reactor.listenUDP(0, made, interface="::" if ":" in place else "")
+            self._reactor.listenUDP(0, made, interface="::" if ":" in ip else "")
         except (ConfigError, DNSLookupError, CannotListenError) as error:
-            line.lost(str(error))
+            adapter.lost(str(error))
 
-    async def _refuse(self, line: TransportAdapter, reason: str) -> None:
-        line.lost(reason)
+    async def _refuse(self, adapter: TransportAdapter, reason: str) -> None:
+        adapter.lost(reason)
 
     def _endpoint(self, address: Address) -> Any:
         reactor = self._reactor

@@ -51,20 +51,20 @@ class Direct:
     def __init__(
         self,
         driver: Driver,
-        ring: CallInvite,
+        invite: CallInvite,
         calling: bool,
         form: FrameEncoding,
         make: Callable[[PathOwner], DirectPath] | None,
     ) -> None:
-        self.user = ring.user
-        self.session = ring.session
-        self.device = ring.device
-        self.info = ring.info
+        self.user = invite.user
+        self.session = invite.session
+        self.device = invite.device
+        self.info = invite.info
         self.calling = calling
         self._driver = driver
-        self._talk = ConversationListener(driver, ring, form, lambda: self.paths)
-        self.paths: PathSelector = PathSelector(driver, ring.call, calling, form, make, self._talk)
-        self._talk.hold("new")
+        self._listener = ConversationListener(driver, invite, form, lambda: self.paths)
+        self.paths: PathSelector = PathSelector(driver, invite.call, calling, form, make, self._listener)
+        self._listener.hold("new")
 
     @property
     def path(self) -> str:
@@ -89,19 +89,19 @@ class Direct:
             raises ``Full``.
         """
         check_name(name)
-        self._talk.send(compose(kinds.PUSH, name, value, {}, codec))
+        self._listener.send(compose(kinds.PUSH, name, value, {}, codec))
         return self.paths.counted.roomy
 
     async def room(self) -> None:
         """Wait until the send window has space."""
-        await self._talk.room()
+        await self._listener.room()
 
     async def push(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True
     ) -> None:
         """Send a one-way message and wait until it is received or, if ``ack`` is False, until the window has space."""
         self.tell(name, value, codec=codec)
-        await (self._talk.confirmed() if ack else self._talk.room())
+        await (self._listener.confirmed() if ack else self._listener.room())
 
     async def call(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, timeout_s: float | None = None
@@ -114,42 +114,42 @@ class Direct:
             RelayError: If the handler raised it.
         """
         check_name(name)
-        return Event(await self._talk.ask(compose(kinds.PULL, name, value, {}, codec), timeout_s))
+        return Event(await self._listener.ask(compose(kinds.PULL, name, value, {}, codec), timeout_s))
 
     pull = call  # The protocol's name for a call.
 
     def on_push(self, name: str, callback: Callback) -> None:
         """Call ``callback(event)`` for each push named ``name``. The name ``**`` matches all otherwise unhandled ones.
         """
-        self._talk.pushes[name] = callback
+        self._listener.pushes[name] = callback
 
     def register(self, name: str, handler: Handler) -> None:
         """Handle calls to ``name``. ``handler(call)`` returns a value or an ``Answer``, and may be async."""
-        self._talk.handlers[name] = handler
+        self._listener.handlers[name] = handler
 
     def on_path(self, callback: Callable[[str], Any]) -> None:
         """Call ``callback(path)`` whenever :attr:`path` changes."""
-        self._talk.watchers.append(callback)
+        self._listener.watchers.append(callback)
 
     def pause(self) -> None:
         """Stop receiving messages, including replies, until :meth:`resume`. This applies backpressure to the sender."""
-        self._talk.hold("application")
+        self._listener.hold("application")
 
     def resume(self) -> None:
         """Resume receiving messages after :meth:`pause`."""
-        self._talk.release("application")
+        self._listener.release("application")
 
     def begin(self) -> None:
         """Start delivering messages in the next event loop iteration, after the application has set its callbacks."""
         runtime = self._driver.runtime
-        runtime.call_at(runtime.now(), partial(self._talk.release, "new"))
+        runtime.call_at(runtime.now(), partial(self._listener.release, "new"))
 
     async def close(self) -> None:
         """End the conversation once the other client has received everything, or after ``close_timeout_s``."""
         runtime = self._driver.runtime
         late = runtime.call_at(runtime.now() + self._driver.core.options.close_timeout_s, self.abort)
         try:
-            await self._talk.confirmed()
+            await self._listener.confirmed()
         except ConnectionClosed:
             return  # Already closed, which is what the caller wanted.
         finally:
@@ -162,8 +162,8 @@ class Direct:
 
     async def wait_closed(self) -> RelayError | None:
         """Wait until the conversation ends. Return the error, or None if either side closed it or left."""
-        await self._talk.gone.wait()
-        return self._talk.error
+        await self._listener.gone.wait()
+        return self._listener.error
 
     async def __aenter__(self) -> Self:
         return self
@@ -176,7 +176,7 @@ class ConversationListener:
     """The ``PathListener`` of a conversation. It dispatches incoming messages and tracks pending calls and sends."""
 
     def __init__(
-        self, driver: Driver, ring: CallInvite, form: FrameEncoding, paths: Callable[[], PathSelector]
+        self, driver: Driver, invite: CallInvite, form: FrameEncoding, paths: Callable[[], PathSelector]
     ) -> None:
         self.pushes: dict[str, Callback] = {}
         self.handlers: dict[str, Handler] = {}
@@ -186,13 +186,17 @@ class ConversationListener:
         self._driver = driver
         self._form = form
         self._paths = paths
-        self._from = {kinds.FROM_USER: ring.user, kinds.FROM_SESSION: ring.session, kinds.FROM_DEVICE: ring.device}
-        self._held: set[str] = set()
+        self._from = {
+            kinds.FROM_USER: invite.user,
+            kinds.FROM_SESSION: invite.session,
+            kinds.FROM_DEVICE: invite.device,
+        }
+        self._pause_reasons: set[str] = set()
         self._seq = 0
-        self._asked: dict[int, Waiter] = {}
+        self._pending_calls: dict[int, Waiter] = {}
         self._answering: dict[object, Task | None] = {}
         self._unconfirmed: deque[tuple[int, Waiter]] = deque()
-        self._cramped: list[Waiter] = []
+        self._blocked_senders: list[Waiter] = []
 
     def send(self, message: Message) -> None:
         """Encode and send a message. Raises ``ConnectionClosed``, ``FrameTooLarge`` or ``Full``."""
@@ -217,36 +221,36 @@ class ConversationListener:
     async def room(self) -> None:
         """Wait until the send window has space."""
         if not self._paths().counted.roomy:
-            self._cramped.append(waiter := self._waiter())
+            self._blocked_senders.append(waiter := self._waiter())
             await waiter
 
     async def ask(self, message: Message, timeout_s: float | None) -> Message:
         """Send a call and return its reply."""
         runtime, options = self._driver.runtime, self._driver.core.options
-        if len(self._asked) >= options.pending_max:
+        if len(self._pending_calls) >= options.pending_max:
             raise Full(f"{options.pending_max} calls are already waiting for replies (pending_max)")
         message.seq = self._seq = self._seq + 1
         self.send(message)
-        waiter = self._asked[message.seq] = runtime.waiter()
+        waiter = self._pending_calls[message.seq] = runtime.waiter()
         at = runtime.now() + (options.request_timeout_s if timeout_s is None else timeout_s)
         late = runtime.call_at(at, lambda: waiter.fail(DeadlineExceeded(f"no answer to {message.name} in time")))
         try:
             reply: Message = await waiter
         finally:
             late.cancel()
-            del self._asked[message.seq]
+            del self._pending_calls[message.seq]
         return reply
 
     def hold(self, reason: str) -> None:
         """Pause delivery until ``reason`` is released."""
-        self._held.add(reason)
+        self._pause_reasons.add(reason)
         self._paths().counted.paused = True
 
     def release(self, reason: str) -> None:
         """Remove one reason for pausing, and resume delivery if it was the last."""
-        self._held.discard(reason)
+        self._pause_reasons.discard(reason)
         paths = self._paths()
-        paths.counted.paused = bool(self._held) or paths.over
+        paths.counted.paused = bool(self._pause_reasons) or paths.over
         paths.heard([])
 
     # --- PathListener -----------------------------------------------------------------------------------------------
@@ -263,7 +267,7 @@ class ConversationListener:
             task = self._driver.runtime.spawn(self._answer(key, message))
             if key in self._answering:
                 self._answering[key] = task
-        elif (waiter := self._asked.get(message.seq)) is not None:
+        elif (waiter := self._pending_calls.get(message.seq)) is not None:
             if message.kind == kinds.ERROR:
                 waiter.fail(error_of(message))
             else:
@@ -274,9 +278,9 @@ class ConversationListener:
         counted = self._paths().counted
         while self._unconfirmed and self._unconfirmed[0][0] <= counted.confirmed:
             self._unconfirmed.popleft()[1].succeed(None)
-        if self._cramped and counted.roomy:
-            cramped, self._cramped = self._cramped, []
-            for waiter in cramped:
+        if self._blocked_senders and counted.roomy:
+            blocked, self._blocked_senders = self._blocked_senders, []
+            for waiter in blocked:
                 waiter.succeed(None)
 
     def moved(self) -> None:
@@ -289,9 +293,9 @@ class ConversationListener:
         self.error = error
         self.hold("over")
         self.progressed()
-        waiting = [*(waiter for _, waiter in self._unconfirmed), *self._cramped, *self._asked.values()]
+        waiting = [*(waiter for _, waiter in self._unconfirmed), *self._blocked_senders, *self._pending_calls.values()]
         self._unconfirmed.clear()
-        self._cramped = []
+        self._blocked_senders = []
         for waiter in waiting:
             waiter.fail(self._closed("unknown"))
         for task in list(self._answering.values()):
@@ -319,8 +323,8 @@ class ConversationListener:
                     return
                 if not isinstance(error, RelayError):
                     self._driver.callbacks.report(f"the provider of {pull.name}", error)
-                told = error if isinstance(error, RelayError) else InternalError("the provider failed")
-                self.send(error_message(pull.seq, told))
+                reported = error if isinstance(error, RelayError) else InternalError("the provider failed")
+                self.send(error_message(pull.seq, reported))
         except Full as error:  # The other client keeps calling but does not read the replies.
             self._answering.pop(key)
             self._paths().end(error)

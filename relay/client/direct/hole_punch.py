@@ -91,9 +91,9 @@ class PunchSockets:
 class HolePunchPath:
     """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP link over it."""
 
-    def __init__(self, runtime: Runtime, guide: PunchSignaling, owner: PathOwner) -> None:
+    def __init__(self, runtime: Runtime, signaling: PunchSignaling, owner: PathOwner) -> None:
         self._runtime = runtime
-        self._guide = guide
+        self._signaling = signaling
         self._owner = owner
         self._private = runtime.random_bytes(KEY_BYTES)
         self._sockets = Sockets(runtime, self._receive)
@@ -101,14 +101,14 @@ class HolePunchPath:
         self._began = runtime.now()
         self._ticks = 0
         self._local: tuple[Place, ...] = ()
-        self._survey: NatDetector | None = None
+        self._nat: NatDetector | None = None
         self._own: Offer | None = None
         self._other: Offer | None = None
         self._method: Method | None = None
         self._puncher: HolePuncher | None = None
         self._link: kcp_link.SecureKcpLink | None = None
         self._path: tuple[int, Place] | None = None
-        self._stands = False
+        self._is_open = False
         self._silent = 0
         self._resend_at: int | None = None
         self._closed = False
@@ -121,17 +121,17 @@ class HolePunchPath:
     def signalled(self, signal: dict[str, Any]) -> None:
         """Handle a signal from the other client. Raises ``RemoteProtocolError``."""
         try:
-            said = msgspec.convert(signal, Signal)
+            parsed = msgspec.convert(signal, Signal)
         except msgspec.ValidationError as error:
             raise RemoteProtocolError(str(error)) from None
-        if said.offer is not None and self._other is None:
-            self._other = said.offer
-            if self._guide.calling and self._own is not None:
-                self._timers.keep("plan", self._runtime.spawn(self._plan(self._own.profile, said.offer.profile)))
-        elif said.method is not None and not self._guide.calling and self._puncher is None:
-            self._punch(said.method)
-        elif said.word is not None and self._puncher is not None and self._path is None:
-            self._puncher.told(said.word)
+        if parsed.offer is not None and self._other is None:
+            self._other = parsed.offer
+            if self._signaling.calling and self._own is not None:
+                self._timers.keep("plan", self._runtime.spawn(self._plan(self._own.profile, parsed.offer.profile)))
+        elif parsed.method is not None and not self._signaling.calling and self._puncher is None:
+            self._punch(parsed.method)
+        elif parsed.word is not None and self._puncher is not None and self._path is None:
+            self._puncher.told(parsed.word)
 
     def write(self, line: Line) -> bool:
         """Buffer a record until the next ``flush``."""
@@ -166,27 +166,27 @@ class HolePunchPath:
 
     async def _begin(self) -> None:
         try:
-            hosts, servers = await self._guide.places()
+            hosts, servers = await self._signaling.places()
             self._sockets.add(1)
         except (RelayError, OSError):  # DNS or sockets are unavailable; the next attempt may succeed.
             self._timers.after("tick", 0, self._fail)
             return
         self._local = self._sockets.local(hosts)
-        self._survey = NatDetector(servers, lambda *what: self._sockets.send(0, *what), self._runtime.random_bytes)
-        self._survey.start()
+        self._nat = NatDetector(servers, lambda *what: self._sockets.send(0, *what), self._runtime.random_bytes)
+        self._nat.start()
         self._advance()
 
     async def _plan(self, own: NatProfile, other: NatProfile) -> None:
         try:
-            method = await self._guide.method(own.kind, other.kind)
+            method = await self._signaling.method(own.kind, other.kind)
             self._owner.signal({"method": method})
             self._punch(method)
         except RelayError:  # The node is unreachable, or the other client's key is invalid.
             self._timers.after("tick", 0, self._fail)
 
     def _punch(self, method: Method) -> None:
-        own, other, calling = self._own, self._other, self._guide.calling
-        if own is None or other is None or self._survey is None:
+        own, other, calling = self._own, self._other, self._signaling.calling
+        if own is None or other is None or self._nat is None:
             raise RemoteProtocolError("a punching method arrived before the offers")
         if method != "dial" and method not in methods_for(*self._kinds()):
             raise RemoteProtocolError(f"the method {method} does not work between these networks")
@@ -198,9 +198,9 @@ class HolePunchPath:
             )
 
         sending, receiving = (expand(secret, b"direct records" + each.key, KEY_BYTES) for each in (own, other))
-        self._link = kcp_link.SecureKcpLink(sending, receiving, self._send, self._guide.held_bytes_max)
+        self._link = kcp_link.SecureKcpLink(sending, receiving, self._send, self._signaling.held_bytes_max)
         self._method = method
-        plan = PunchPlan(calling, method, self._guide.seen, self._survey.life)
+        plan = PunchPlan(calling, method, self._signaling.seen, self._nat.life)
         outlets = PunchSockets(self._sockets, self._owner)
         self._puncher = HolePuncher(side(own), side(other), plan, outlets, self._runtime.random_bytes)
         self._puncher.start()
@@ -213,8 +213,8 @@ class HolePunchPath:
                 self._link.say(kcp_link.ASK)
         elif self._puncher is not None:
             self._puncher.tick()
-        elif self._survey is not None and self._own is None:
-            self._survey.tick()
+        elif self._nat is not None and self._own is None:
+            self._nat.tick()
         self._advance()
 
     def _advance(self) -> None:
@@ -222,10 +222,10 @@ class HolePunchPath:
         puncher = self._puncher
         if self._ticks > ATTEMPT_TICKS_MAX or (puncher is not None and puncher.missed and self._path is None):
             self._fail()
-        elif self._own is None and self._survey is not None and self._survey.done:
-            self._own = Offer(ephemeral_public(self._private), profile_of(self._survey.seen, self._local), self._local)
+        elif self._own is None and self._nat is not None and self._nat.done:
+            self._own = Offer(ephemeral_public(self._private), profile_of(self._nat.seen, self._local), self._local)
             self._owner.signal({"offer": self._own})
-        elif puncher is not None and puncher.found is not None and self._guide.calling and self._path is None:
+        elif puncher is not None and puncher.found is not None and self._signaling.calling and self._path is None:
             self._choose(puncher.found.socket, puncher.found.place)
 
     def _choose(self, socket: int, place: Place) -> None:
@@ -244,8 +244,8 @@ class HolePunchPath:
         if self._link is None or not datagram.startswith(kcp_link.MARK):
             if self._puncher is not None and self._path is None:
                 self._puncher.receive(socket, datagram, source)
-            elif self._survey is not None and self._own is None:
-                self._survey.receive(datagram, source)
+            elif self._nat is not None and self._own is None:
+                self._nat.receive(datagram, source)
             self._advance()
             return
         payload = self._link.open(datagram)
@@ -261,10 +261,10 @@ class HolePunchPath:
         if self._link.ended:
             self._fail()
             return
-        if self._link.answered and not self._stands:
-            self._stands = True
-            self._timers.after("tick", BEAT_S, self._beat)
-            self._tell(True)
+        if self._link.answered and not self._is_open:
+            self._is_open = True
+            self._timers.after("tick", BEAT_S, self._keepalive)
+            self._report_result(True)
         self._owner.soon()
         if lines and not self._closed:
             self._owner.heard(lines)
@@ -273,7 +273,7 @@ class HolePunchPath:
         self._resend_at = None
         self.flush()
 
-    def _beat(self) -> None:
+    def _keepalive(self) -> None:
         assert self._link is not None
         self._silent = 0 if self._link.answered else self._silent + 1
         self._link.answered = False
@@ -281,26 +281,26 @@ class HolePunchPath:
             self._fail()
         else:
             self._link.say(kcp_link.ASK)
-            self._timers.after("tick", BEAT_S, self._beat)
+            self._timers.after("tick", BEAT_S, self._keepalive)
 
     def _fail(self) -> None:
         if not self._closed:
             self.close()
-            if self._stands:
+            if self._is_open:
                 self._owner.broken()
             else:
-                self._tell(False)
+                self._report_result(False)
 
     def _kinds(self) -> tuple[Kind, Kind]:
         """Return the NAT kinds of the caller and the callee."""
         own, other = (NatProfile().kind if each is None else each.profile.kind for each in (self._own, self._other))
-        return (own, other) if self._guide.calling else (other, own)
+        return (own, other) if self._signaling.calling else (other, own)
 
-    def _tell(self, opened: bool) -> None:
+    def _report_result(self, opened: bool) -> None:
         found = self._puncher.found if self._puncher is not None else None
         how = found.how if found is not None else (self._method or "dial").partition("-")[0]
         caller, callee = self._kinds()
-        if self._guide.calling and self._method is not None:
-            self._guide.result(caller, callee, self._method, opened)
-        own, other = (caller, callee) if self._guide.calling else (callee, caller)
+        if self._signaling.calling and self._method is not None:
+            self._signaling.result(caller, callee, self._method, opened)
+        own, other = (caller, callee) if self._signaling.calling else (callee, caller)
         self._owner.tried(AttemptResult(opened, how, self._runtime.now() - self._began, own, other))

@@ -35,23 +35,23 @@ class ConversationManager:
 
     def __init__(self, driver: Driver, pull: Pulling) -> None:
         self._driver = driver
-        self._pull = pull
+        self._call_node = pull
         self._open: dict[str, tuple[Direct, FrameEncoding]] = {}
-        self._ringing = 0
+        self._pending_invites = 0
         self._early: deque[Event] = deque(maxlen=EARLY_MAX)
-        self._taking: LocalRoute | None = None
+        self._invite_route: LocalRoute | None = None
         for name in ("signal", "frames", "end"):
             driver.core.calls.listen(LocalRoute(f"$direct.{name}", self))
 
     async def call(self, target: dict[str, Any], timeout_s: float) -> Direct:
         """Invite another client and wait until it accepts."""
-        self._ringing += 1
+        self._pending_invites += 1
         try:
-            reply = await self._pull("$direct.call", {**target, "ways": [PUNCH]}, timeout_s=timeout_s)
+            reply = await self._call_node("$direct.call", {**target, "ways": [PUNCH]}, timeout_s=timeout_s)
         finally:
-            self._ringing -= 1
+            self._pending_invites -= 1
             early = list(self._early)
-            if not self._ringing:
+            if not self._pending_invites:
                 self._early.clear()
         direct = self._begin(handshake.read(reply.message, CallInvite), True)
         self._early.clear()  # deliver() buffers the events of other pending invitations again.
@@ -62,16 +62,16 @@ class ConversationManager:
 
     def take(self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None) -> Callable[[], None]:
         """Start accepting invitations, and return a function that stops it."""
-        if self._taking is not None:
+        if self._invite_route is not None:
             raise ConfigError("on_direct already has a handler; remove it before setting another")
         pulls = self._driver.core.calls.pulls
-        answering = Registration(self._driver, "$direct.ring", partial(self._rung, handler, accept), None)
-        route = self._taking = LocalRoute("$direct.ring", answering)
+        answering = Registration(self._driver, "$direct.ring", partial(self._handle_invite, handler, accept), None)
+        route = self._invite_route = LocalRoute("$direct.ring", answering)
         pulls.add(route.pattern, route)
 
         def stop() -> None:
-            if self._taking is route:
-                self._taking = None
+            if self._invite_route is route:
+                self._invite_route = None
                 pulls.remove(route.pattern, route)
 
         return stop
@@ -81,7 +81,7 @@ class ConversationManager:
         call, _, rest = event.message.body.partition(b" ")
         found = self._open.get(call.decode("ascii", "replace"))
         if found is None:
-            if self._ringing:
+            if self._pending_invites:
                 self._early.append(event)
             return
         paths, form = found[0].paths, found[1]
@@ -104,14 +104,14 @@ class ConversationManager:
         for direct, _ in list(self._open.values()):
             direct.paths.end(error)
 
-    async def _rung(
+    async def _handle_invite(
         self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, pull: Call
     ) -> CallAccepted:
-        ring = handshake.read(pull.message, CallInvite)
-        verdict = True if accept is None else accept(ring)
+        invite = handshake.read(pull.message, CallInvite)
+        verdict = True if accept is None else accept(invite)
         if (await verdict if inspect.isawaitable(verdict) else verdict) is False:
             raise Refused("declined")
-        direct, runtime = self._begin(ring, False), self._driver.runtime
+        direct, runtime = self._begin(invite, False), self._driver.runtime
         # Deferred until this reply is sent, because the node rejects the conversation's messages before that.
         runtime.call_at(runtime.now(), lambda: self._spawn(self._hand_over(handler, direct)))
         return CallAccepted((PUNCH,))
@@ -124,24 +124,24 @@ class ConversationManager:
         if inspect.isawaitable(result):
             await result
 
-    def _begin(self, ring: CallInvite, calling: bool) -> Direct:
+    def _begin(self, invite: CallInvite, calling: bool) -> Direct:
         driver = self._driver
-        form: FrameEncoding = BinaryEncoding() if PUNCH in ring.ways else TextEncoding()
-        direct = Direct(driver, ring, calling, form, self._maker(ring, calling))
-        self._open[ring.call] = direct, form
-        self._spawn(self._forget(ring.call, direct))
+        form: FrameEncoding = BinaryEncoding() if PUNCH in invite.ways else TextEncoding()
+        direct = Direct(driver, invite, calling, form, self._maker(invite, calling))
+        self._open[invite.call] = direct, form
+        self._spawn(self._forget(invite.call, direct))
         direct.paths.start()
         return direct
 
-    def _maker(self, ring: CallInvite, calling: bool) -> Callable[[PathOwner], DirectPath] | None:
+    def _maker(self, invite: CallInvite, calling: bool) -> Callable[[PathOwner], DirectPath] | None:
         """Return a factory for direct path attempts, or None if they are disabled or unsupported."""
         driver = self._driver
         if not driver.core.options.direct.attempts:
             return None
-        guide = NodeSignaling(driver, self._pull, ring, calling)
-        if PUNCH in ring.ways:
-            return partial(HolePunchPath, driver.runtime, guide)
-        return partial(WebRtcPath, driver.runtime, calling, guide.ice_servers) if find_spec("aiortc") else None
+        signaling = NodeSignaling(driver, self._call_node, invite, calling)
+        if PUNCH in invite.ways:
+            return partial(HolePunchPath, driver.runtime, signaling)
+        return partial(WebRtcPath, driver.runtime, calling, signaling.ice_servers) if find_spec("aiortc") else None
 
     async def _forget(self, call: str, direct: Direct) -> None:
         await direct.wait_closed()

@@ -72,7 +72,7 @@ async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatRepor
 
 async def _admits(runtime: Runtime, server: Place, other: Place) -> Admits:
     """Test the NAT's filtering behaviour (RFC 5780 section 4.4) on a fresh socket."""
-    heard: set[Place] = set()
+    responders: set[Place] = set()
     transactions = {
         change: runtime.random_bytes(stun.TRANSACTION_BYTES) for change in (CHANGE_PORT, CHANGE_PORT | CHANGE_HOST)
     }
@@ -80,19 +80,19 @@ async def _admits(runtime: Runtime, server: Place, other: Place) -> Admits:
     def receive(number: int, datagram: bytes, source: Place) -> None:
         with suppress(RemoteProtocolError):
             if stun.decode(datagram).transaction in transactions.values():
-                heard.add(source)
+                responders.add(source)
 
     def ask(ticks: int) -> None:
         for change, transaction in transactions.items() if not ticks or ticks in AGAIN_TICKS else ():
-            question = StunMessage(stun.BINDING, stun.REQUEST, transaction, {stun.CHANGE_REQUEST: change})
-            sockets.send(0, stun.encode(question), server)
+            request = StunMessage(stun.BINDING, stun.REQUEST, transaction, {stun.CHANGE_REQUEST: change})
+            sockets.send(0, stun.encode(request), server)
 
     with closing(Sockets(runtime, receive)) as sockets:
         sockets.add(1)
-        await _ticking(runtime, ask, lambda ticks: other in heard or ticks >= FILTER_TICKS)
-    if other in heard:
+        await _ticking(runtime, ask, lambda ticks: other in responders or ticks >= FILTER_TICKS)
+    if other in responders:
         return "everybody"
-    return "known addresses" if (server[0], other[1]) in heard else "known addresses and ports"
+    return "known addresses" if (server[0], other[1]) in responders else "known addresses and ports"
 
 
 async def _ticking(runtime: Runtime, tick: Callable[[int], object], done: Callable[[int], bool]) -> None:

@@ -81,11 +81,11 @@ class PathSelector:
         self._call = call
         self._calling = calling
         self._make = make
-        self._to = to
+        self._listener = to
         self._timers = Timers(driver.runtime)
         self._session = self._session_now()
         self._relayed = True  # Whether the node still knows the conversation.
-        self._way: DirectPath | None = None
+        self._path: DirectPath | None = None
         self._generation = 0
         self._begun: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
         self._failures = 0
@@ -108,8 +108,8 @@ class PathSelector:
                     raise RemoteProtocolError(f"{ATTEMPTS_KEPT} attempts within {HASTE_S:g} s")
                 self._generation = generation - 1
                 self._attempt()
-            if generation == self._generation and self._way is not None:
-                self._way.signalled(signal)
+            if generation == self._generation and self._path is not None:
+                self._path.signalled(signal)
         except (msgspec.MsgspecError, RemoteProtocolError) as error:
             self.end(RemoteProtocolError(f"the other client sent invalid signals: {error}"))
 
@@ -126,17 +126,17 @@ class PathSelector:
             return
         self.over = True
         self.counted.report()
-        if self._way is not None:
-            self._way.flush()
+        if self._path is not None:
+            self._path.flush()
         if self._relayed:
             self.node.clear()
             self.node.write((0, self.counted.received, b""))
             self.node.flush(everything=True)
             relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.end", self._call.encode(), kinds.TEXT))
-        if self._way is not None:
-            self._way.close()
+        if self._path is not None:
+            self._path.close()
         self._timers.stop()
-        self._to.ended(error)
+        self._listener.ended(error)
 
     # --- PathOwner --------------------------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class PathSelector:
 
     def broken(self) -> None:
         """Fall back to the relayed path and, on the calling side, schedule another attempt."""
-        self._way = None
+        self._path = None
         if not self._relayed:
             self.end(None)
             return
@@ -175,7 +175,7 @@ class PathSelector:
         except RemoteProtocolError as error:
             self.end(error)
         self.soon()
-        self._to.progressed()
+        self._listener.progressed()
 
     def soon(self) -> None:
         """Schedule an acknowledgement and a flush for the next event loop iteration."""
@@ -188,24 +188,24 @@ class PathSelector:
     def _attempt(self) -> None:
         if self._make is None or not self._relayed:
             return
-        if self._way is not None:
-            self._way.close()
+        if self._path is not None:
+            self._path.close()
         self._generation += 1
-        self._way = way = self._make(self)
+        self._path = path = self._make(self)
         self._use(False)
         if not self.over:
-            way.start()
+            path.start()
 
     def _use(self, direct: bool) -> None:
         if direct != self.direct and not self.over:
             self.direct = direct
             self.node.clear()
             self.counted.again(self._options.window_bytes if direct else relayed_path.WINDOW_BYTES)
-            self._to.moved()
-            self._to.progressed()
+            self._listener.moved()
+            self._listener.progressed()
 
     def _write(self, line: Line) -> None:
-        if not (self.direct and self._way is not None and self._way.write(line)):
+        if not (self.direct and self._path is not None and self._path.write(line)):
             self.node.write(line)
         self.soon()
 
@@ -213,8 +213,8 @@ class PathSelector:
         self.counted.report()
         self._flushing = False
         self.node.flush()
-        if self._way is not None:
-            self._way.flush()
+        if self._path is not None:
+            self._path.flush()
 
     def _refused(self, error: RelayError) -> None:
         if self.over:

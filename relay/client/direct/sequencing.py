@@ -133,8 +133,8 @@ class SequencedChannel:
         self._window_bytes = window_bytes
         self._early_bytes_max = early_bytes_max
         self._waiting: deque[bytes] = deque()
-        self._under_way: deque[bytes] = deque()
-        self._under_way_bytes = 0
+        self._in_flight: deque[bytes] = deque()
+        self._in_flight_bytes = 0
         self._early: dict[int, bytes] = {}
         self._early_bytes = 0
         self._reported = 0
@@ -192,18 +192,18 @@ class SequencedChannel:
     def again(self, window_bytes: int) -> None:
         """Switch to a new path's window size and retransmit every unacknowledged frame."""
         self._window_bytes = window_bytes
-        self._waiting.extendleft(reversed(self._under_way))
-        self._under_way.clear()
-        self._under_way_bytes = 0
+        self._waiting.extendleft(reversed(self._in_flight))
+        self._in_flight.clear()
+        self._in_flight_bytes = 0
         self._reported = -1
         self._fill()
         self.report()
 
     def _confirm(self, received: int) -> None:
         for _ in range(received - self.confirmed):
-            if self._under_way:
-                size = len(self._under_way.popleft())
-                self._under_way_bytes -= size
+            if self._in_flight:
+                size = len(self._in_flight.popleft())
+                self._in_flight_bytes -= size
             else:
                 size = len(self._waiting.popleft())  # It had arrived on the previous path.
             self.kept_bytes -= size
@@ -211,12 +211,12 @@ class SequencedChannel:
         self._fill()
 
     def _fill(self) -> None:
-        waiting, under_way = self._waiting, self._under_way
-        while waiting and len(under_way) < FRAMES_MAX:
-            if under_way and self._under_way_bytes + len(waiting[0]) > self._window_bytes:
+        waiting, in_flight = self._waiting, self._in_flight
+        while waiting and len(in_flight) < FRAMES_MAX:
+            if in_flight and self._in_flight_bytes + len(waiting[0]) > self._window_bytes:
                 return
             frame = waiting.popleft()
-            under_way.append(frame)
-            self._under_way_bytes += len(frame)
+            in_flight.append(frame)
+            self._in_flight_bytes += len(frame)
             self._reported = self.received
-            self._write((self.confirmed + len(under_way), self.received, frame))
+            self._write((self.confirmed + len(in_flight), self.received, frame))

@@ -28,27 +28,27 @@ def node_host(driver: Driver) -> str:
 class NodeSignaling:
     """Implements ``relay.client.direct.hole_punch.PunchSignaling`` for one conversation."""
 
-    def __init__(self, driver: Driver, pull: Pulling, ring: CallInvite, calling: bool) -> None:
+    def __init__(self, driver: Driver, pull: Pulling, invite: CallInvite, calling: bool) -> None:
         self.calling = calling
-        self.seen = ring.address
+        self.seen = invite.address
         self.held_bytes_max = driver.core.options.direct.held_bytes_max
         self._driver = driver
-        self._pull = pull
-        self._ring = ring
+        self._call_node = pull
+        self._invite = invite
         self._missed: list[Method] = []
 
     async def places(self) -> tuple[list[str], list[Place]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
         hosts = await self._driver.runtime.resolve(node_host(self._driver))
-        return hosts, await stun_servers(self._driver.runtime, self._ring.stun, hosts)
+        return hosts, await stun_servers(self._driver.runtime, self._invite.stun, hosts)
 
     async def ice_servers(self) -> list[dict[str, Any]]:
         """Return the STUN servers and the node's TURN server as WebRTC ``RTCIceServer`` dictionaries."""
         host = node_host(self._driver)
         host = f"[{host}]" if ":" in host else host
-        servers: list[dict[str, Any]] = [{"urls": _at(url, host)} for url in self._ring.stun]
-        if self._ring.turn:
-            turn = handshake.read((await self._pull("$turn.credentials", {})).message, Credentials)
+        servers: list[dict[str, Any]] = [{"urls": _at(url, host)} for url in self._invite.stun]
+        if self._invite.turn:
+            turn = handshake.read((await self._call_node("$turn.credentials", {})).message, Credentials)
             urls = [_at(url, host) for url in sorted(turn.urls, key=lambda url: "udp" not in url)]
             servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
         return servers
@@ -57,15 +57,15 @@ class NodeSignaling:
         """Choose the method with the fewest failures since the last success. The node's ranking breaks ties."""
         methods = methods_for(caller, callee) if self.seen else ("dial",)
         if len(methods) > 1:
-            order = (await self._pull("$direct.plan", {"caller": caller, "callee": callee})).value
+            order = (await self._call_node("$direct.plan", {"caller": caller, "callee": callee})).value
             methods = tuple(each for each in order if each in methods) or methods
         return min(methods, key=self._missed.count)
 
     def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
         """Record the outcome and report it to the node, which uses it to rank the methods."""
         self._missed = [] if opened else [*self._missed[-8:], method]
-        told = {"call": self._ring.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
-        ask(self._driver, compose(kinds.PULL, "$direct.result", told, {}))
+        outcome = {"call": self._invite.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
+        ask(self._driver, compose(kinds.PULL, "$direct.result", outcome, {}))
 
 
 def _at(url: str, host: str) -> str:

@@ -37,14 +37,14 @@ class Sockets:
         first = len(self._open)
         for number in range(first, first + count):
             try:
-                made = _bound()
+                sock = _bound()
             except OSError as error:
                 if not number or error.errno not in (errno.EMFILE, errno.ENFILE):
                     raise
                 for spare in range(max(first, number - SPARE_DESCRIPTORS), number):
                     self._shut(spare)
                 break
-            self._open[number] = made, self._runtime.watch(made.fileno(), partial(self._read, number, made))
+            self._open[number] = sock, self._runtime.watch(sock.fileno(), partial(self._read, number, sock))
         return range(first, len(self._open))
 
     def local(self, hosts: Sequence[str]) -> tuple[Place, ...]:
@@ -53,27 +53,27 @@ class Sockets:
         found: dict[Place, None] = {}
         for host in hosts:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as way:
-                way.connect((host, STUN_PORT))
-                found[way.getsockname()[0], port] = None
+            with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect((host, STUN_PORT))
+                found[probe.getsockname()[0], port] = None
         return tuple(found)
 
     def send(self, number: int, datagram: bytes, place: Place, life: int = 0) -> None:
         """Send a datagram with the TTL ``life`` (0 for the default). Send errors count as packet loss."""
-        made = self._open[number][0]
-        old = ":" not in place[0]
-        to = (_MAPPED + place[0], place[1]) if old and made.family == socket.AF_INET6 else place
+        sock = self._open[number][0]
+        is_ipv4 = ":" not in place[0]
+        to = (_MAPPED + place[0], place[1]) if is_ipv4 and sock.family == socket.AF_INET6 else place
         with suppress(OSError):
             if not life:
-                made.sendto(datagram, to)
+                sock.sendto(datagram, to)
                 return
-            option = (socket.IPPROTO_IP, socket.IP_TTL) if old else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
-            usual = made.getsockopt(*option)
-            made.setsockopt(*option, life)
+            option = (socket.IPPROTO_IP, socket.IP_TTL) if is_ipv4 else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
+            usual = sock.getsockopt(*option)
+            sock.setsockopt(*option, life)
             try:
-                made.sendto(datagram, to)
+                sock.sendto(datagram, to)
             finally:
-                made.setsockopt(*option, usual)
+                sock.setsockopt(*option, usual)
 
     def keep(self, kept: int) -> None:
         """Close all sockets except ``kept``, and enlarge its buffers for carrying data."""
@@ -88,18 +88,18 @@ class Sockets:
         for number in list(self._open):
             self._shut(number)
 
-    def _read(self, number: int, made: socket.socket) -> None:
+    def _read(self, number: int, sock: socket.socket) -> None:
         for _ in range(READS_MAX):
             try:
-                datagram, source = made.recvfrom(DATAGRAM_BYTES_MAX)
+                datagram, source = sock.recvfrom(DATAGRAM_BYTES_MAX)
             except OSError:  # There is no more data, or the receiver closed the socket.
                 return
             self._receive(number, datagram, (source[0].removeprefix(_MAPPED), source[1]))
 
     def _shut(self, number: int) -> None:
-        made, watching = self._open.pop(number)
+        sock, watching = self._open.pop(number)
         watching.cancel()
-        made.close()
+        sock.close()
 
 
 async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[str]) -> list[Place]:
@@ -121,17 +121,17 @@ async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[st
 
 def _bound() -> socket.socket:
     try:
-        made = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+        sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     except OSError as error:
         if error.errno != errno.EAFNOSUPPORT:
             raise
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
-        if made.family == socket.AF_INET6:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        made.setblocking(False)
-        made.bind(("", 0))
+        if sock.family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.setblocking(False)
+        sock.bind(("", 0))
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock

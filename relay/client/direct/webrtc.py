@@ -116,9 +116,9 @@ class Peer:
             elif signal.get("candidate") and may_probe(signal["candidate"]["candidate"]):
                 candidates.append(signal["candidate"])
             while candidates and connection.remoteDescription is not None:
-                said = candidates.pop()
-                candidate = candidate_from_sdp(said["candidate"].removeprefix("candidate:"))
-                candidate.sdpMid, candidate.sdpMLineIndex = said.get("sdpMid"), said.get("sdpMLineIndex")
+                init = candidates.pop()
+                candidate = candidate_from_sdp(init["candidate"].removeprefix("candidate:"))
+                candidate.sdpMid, candidate.sdpMLineIndex = init.get("sdpMid"), init.get("sdpMLineIndex")
                 await connection.addIceCandidate(candidate)
 
     async def _describe(self, connection: Any, description: Any) -> None:
@@ -137,19 +137,19 @@ class WebRtcPath:
         self._peer = Peer(calling, self._back)
         self._timers = Timers(runtime)
         self._form = TextEncoding()
-        self._bell, self._rope = socket.socketpair()
-        self._happened: deque[tuple[str, Any]] = deque()
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._events: deque[tuple[str, Any]] = deque()
         self._texts: list[str] = []
         self._began = runtime.now()
         self._signals = 0
         self._silent = 0
-        self._stands = False
+        self._is_open = False
         self._closed = False
 
     def start(self) -> None:
-        self._bell.setblocking(False)
-        self._rope.setblocking(False)
-        self._timers.keep("bell", self._runtime.watch(self._bell.fileno(), self._rung))
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
+        self._timers.keep("bell", self._runtime.watch(self._wake_reader.fileno(), self._process_events))
         self._timers.after("beat", BEAT_S, self._beat)
         self._timers.keep("begin", self._runtime.spawn(self._begin()))
 
@@ -177,8 +177,8 @@ class WebRtcPath:
             self._closed = True
             self._timers.stop()
             self._peer.signal(None)
-            self._bell.close()
-            self._rope.close()
+            self._wake_reader.close()
+            self._wake_writer.close()
 
     async def _begin(self) -> None:
         try:
@@ -190,15 +190,15 @@ class WebRtcPath:
 
     def _back(self, what: str, value: Any) -> None:
         """Queue an event and wake the client's loop. This runs in the ``Peer`` thread."""
-        self._happened.append((what, value))
+        self._events.append((what, value))
         with suppress(OSError):  # A wake-up is already pending, or the socket is closed.
-            self._rope.send(b"!")
+            self._wake_writer.send(b"!")
 
-    def _rung(self) -> None:
+    def _process_events(self) -> None:
         with suppress(BlockingIOError):
-            self._bell.recv(65_536)
-        for _ in range(len(self._happened)):
-            what, value = self._happened.popleft()
+            self._wake_reader.recv(65_536)
+        for _ in range(len(self._events)):
+            what, value = self._events.popleft()
             if self._closed:
                 return
             if what == "signal":
@@ -213,8 +213,8 @@ class WebRtcPath:
     def _message(self, data: str | bytes) -> None:
         if data == "!":
             self._silent = 0
-            if not self._stands:
-                self._stands = True
+            if not self._is_open:
+                self._is_open = True
                 self._owner.tried(AttemptResult(True, "webrtc", self._runtime.now() - self._began))
             return
         try:
@@ -226,7 +226,7 @@ class WebRtcPath:
 
     def _beat(self) -> None:
         self._silent += 1
-        if self._silent > (SILENT_BEATS if self._stands else ATTEMPT_BEATS_MAX):
+        if self._silent > (SILENT_BEATS if self._is_open else ATTEMPT_BEATS_MAX):
             self._fail()
         else:
             self._peer.send(["?"])
@@ -234,7 +234,7 @@ class WebRtcPath:
 
     def _fail(self) -> None:
         self.close()
-        if self._stands:
+        if self._is_open:
             self._owner.broken()
         else:
             self._owner.tried(AttemptResult(False, "webrtc", self._runtime.now() - self._began))

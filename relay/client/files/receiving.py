@@ -135,7 +135,7 @@ class Receiver:
         """Download a stored file if ``accept`` allows it, then delete it from the node. Raises ``RelayError``."""
         client, source = self._client, _StoredSource(self._client, stored)
         await source.load()
-        here = _Here(self, stored.sender, piece_bytes(client))
+        here = _LocalDestination(self, stored.sender, piece_bytes(client))
         await FileTransfer(source, here, lambda progress: None, lambda: client.state == "closed").run()
         with suppress(errors.NotFound):  # Another client of this user deleted it first.
             await client.call(f"{STORE}.remove", stored.id)
@@ -303,7 +303,7 @@ class _StoredSource:
         return (await self._client.call(f"{STORE}.read", {"id": self._id, "offset": offset, "size": size})).body
 
 
-class _Here:
+class _LocalDestination:
     """A ``Destination`` that writes to a ``Receiver`` in this process."""
 
     def __init__(self, receiver: Receiver, user: str, size: int) -> None:

@@ -85,22 +85,22 @@ async def send(
 
         if store != "always":
             peer = _Peer(client, to, device, direct)
-            carrying = FileTransfer(source, peer, on_progress, over, patience_s, wait)
+            upload = FileTransfer(source, peer, on_progress, over, patience_s, wait)
             try:
-                await carrying.run()
+                await upload.run()
             except (errors.NoReceiver, errors.NoProvider) as error:
                 if store == "never":
-                    cure = "run `relay receive` there, or let the node store it"
-                    raise type(error)(f"no client of {to} is receiving files; {cure}") from None
+                    hint = "run `relay receive` there, or let the node store it"
+                    raise type(error)(f"no client of {to} is receiving files; {hint}") from None
             else:
                 return None
             finally:
                 peer.close()
         source.offer = msgspec.structs.replace(source.offer, to=to, keep_s=keep_s)
-        shelf = _Store(client)
-        carrying = FileTransfer(source, shelf, on_progress, over, patience_s, wait=True)
-        await carrying.run()
-        return shelf.stored or read_answer(await client.call(f"{STORE}.done", carrying.transfer), StoredFileInfo)
+        uploader = _Store(client)
+        upload = FileTransfer(source, uploader, on_progress, over, patience_s, wait=True)
+        await upload.run()
+        return uploader.stored or read_answer(await client.call(f"{STORE}.done", upload.transfer), StoredFileInfo)
     finally:
         os.close(descriptor)
 
@@ -122,7 +122,7 @@ class FileSource:
         return os.pread(self._descriptor, size, offset)
 
 
-def _way(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:
+def _chunk_sender(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:
     async def send_piece(piece: ChunkPart) -> int:
         return read_answer(await pull(write_piece(piece)), int)
 
@@ -146,7 +146,7 @@ class _Store:
         return read_answer(await self._client.call(f"{STORE}.offer", offer, timeout_s=LONG_S), OfferAccepted)
 
     def way(self) -> ChunkSender:
-        return _way("store", piece_bytes(self._client), partial(self._client.call, f"{STORE}.data"))
+        return _chunk_sender("store", piece_bytes(self._client), partial(self._client.call, f"{STORE}.data"))
 
     async def done(self, transfer: str) -> None:
         self.stored = read_answer(await self._client.call(f"{STORE}.done", transfer, timeout_s=LONG_S), StoredFileInfo)
@@ -186,9 +186,9 @@ class _Peer:
         direct = self._direct
         if direct is not None and direct.path == "direct":
             size = min(DIRECT_PIECE_BYTES, piece_bytes(self._client))
-            return _way("direct", size, partial(direct.call, f"{PEER}.data"))
+            return _chunk_sender("direct", size, partial(direct.call, f"{PEER}.data"))
         pull = partial(self._client.call, f"{PEER}.data", session=self._session)
-        return _way("node", piece_bytes(self._client), pull)
+        return _chunk_sender("node", piece_bytes(self._client), pull)
 
     async def done(self, transfer: str) -> None:
         await self._client.call(f"{PEER}.done", transfer, session=self._session, timeout_s=LONG_S)

@@ -128,11 +128,11 @@ class FileTransfer:
                     most, stuck_at, damaged = whole, time.monotonic(), 0
                     backoff.reset()
                 damaged += isinstance(error, errors.BadBody)
-                passing = error.temporary or isinstance(error, errors.ConnectionClosed)
+                retryable = error.temporary or isinstance(error, errors.ConnectionClosed)
                 late = time.monotonic() - stuck_at > self._patience_s
-                if not passing or not (self.transfer or self._wait) or late or damaged > DAMAGED_MAX or self._over():
+                if not retryable or not (self.transfer or self._wait) or late or damaged > DAMAGED_MAX or self._over():
                     raise
-                self._tell("waiting", str(error))
+                self._report_progress("waiting", str(error))
             await asyncio.sleep(backoff.next_s())
 
     async def _attempt(self) -> None:
@@ -143,26 +143,26 @@ class FileTransfer:
             have = accepted.have.ljust(chunks_of(size) // 8 + 1, b"\0")
             missing = [chunk for chunk in range(chunks_of(size)) if not have[chunk >> 3] >> (chunk & 7) & 1]
             self._done -= sum(chunk_bytes(size, chunk) for chunk in missing)
-            self._tell(self._destination.way().path)
+            self._report_progress(self._destination.way().path)
             await self._send(missing)
             await self._destination.done(self.transfer)
-        self._tell(self._destination.way().path)
+        self._report_progress(self._destination.way().path)
 
     async def _send(self, missing: list[int]) -> None:
-        flying: deque[tuple[asyncio.Task[int], int, str]] = deque()
-        flying_bytes = 0
+        in_flight: deque[tuple[asyncio.Task[int], int, str]] = deque()
+        in_flight_bytes = 0
         try:
             for way, chunk, offset, size in self._pieces(missing):
-                while flying and flying_bytes + size > min(self._window, WINDOW_BYTES_MAX):
-                    flying_bytes -= await self._landed(flying)
-                flying.append((asyncio.create_task(self._piece(way, chunk, offset, size)), size, way.path))
-                flying_bytes += size
-            while flying:
-                await self._landed(flying)
+                while in_flight and in_flight_bytes + size > min(self._window, WINDOW_BYTES_MAX):
+                    in_flight_bytes -= await self._await_oldest(in_flight)
+                in_flight.append((asyncio.create_task(self._piece(way, chunk, offset, size)), size, way.path))
+                in_flight_bytes += size
+            while in_flight:
+                await self._await_oldest(in_flight)
         finally:
-            for task, _, _ in flying:
+            for task, _, _ in in_flight:
                 task.cancel()
-            await asyncio.gather(*(task for task, _, _ in flying), return_exceptions=True)
+            await asyncio.gather(*(task for task, _, _ in in_flight), return_exceptions=True)
 
     def _pieces(self, missing: list[int]) -> Iterator[tuple[ChunkSender, int, int, int]]:
         for chunk in missing:
@@ -178,14 +178,14 @@ class FileTransfer:
         digest = self._source.hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
         return await way.send(ChunkPart(self.transfer, chunk, offset, digest, data))
 
-    async def _landed(self, flying: deque[tuple[asyncio.Task[int], int, str]]) -> int:
-        task, size, path = flying[0]
+    async def _await_oldest(self, in_flight: deque[tuple[asyncio.Task[int], int, str]]) -> int:
+        task, size, path = in_flight[0]
         self._window = await task
-        flying.popleft()
+        in_flight.popleft()
         self._done += size
-        self._tell(path)
+        self._report_progress(path)
         return size
 
-    def _tell(self, path: str, why: str = "") -> None:
+    def _report_progress(self, path: str, why: str = "") -> None:
         offer = self._source.offer
         self._on_progress(Progress(offer.name, self._done, offer.size, path, why))

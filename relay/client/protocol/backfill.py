@@ -84,58 +84,58 @@ class HistoryBackfill:
         self._active = 0
         self._waiting.clear()
 
-    def begin(self, track: BackfillCursor, now: float) -> None:
+    def begin(self, cursor: BackfillCursor, now: float) -> None:
         """Queue a backfill of the events after the cursor's position."""
-        track.filling = True
-        self._waiting.append((track, track.number))
-        self._go_on(now)
+        cursor.filling = True
+        self._waiting.append((cursor, cursor.number))
+        self._start_waiting(now)
 
-    def _go_on(self, now: float) -> None:
+    def _start_waiting(self, now: float) -> None:
         while self._waiting and self._active < FILLS_MAX:
-            track, number = self._waiting.popleft()
-            if track.number == number and self._requests.closed is None:
+            cursor, number = self._waiting.popleft()
+            if cursor.number == number and self._requests.closed is None:
                 self._active += 1
-                self._ask(track, now)
+                self._request_page(cursor, now)
 
-    def _ask(self, track: BackfillCursor, now: float) -> None:
-        session, number = self._sessions, track.number
+    def _request_page(self, cursor: BackfillCursor, now: float) -> None:
+        session, number = self._sessions, cursor.number
         page: dict[int, Message] = {}
 
         def answered(result: Message | RelayError, now: float) -> None:
             if session != self._sessions:
                 return
-            if track.number != number or not self._answered(track, page, result, now):
+            if cursor.number != number or not self._answered(cursor, page, result, now):
                 self._active -= 1
-                self._go_on(now)
+                self._start_waiting(now)
 
         def more(message: Message) -> None:
             page[message.get(kinds.OFFSET, 0)] = message
 
-        options = HistoryOptions(track.offset, limit=PAGE, epoch=track.epoch)
-        message = handshake.write(kinds.HISTORY, options, name=track.name)
+        options = HistoryOptions(cursor.offset, limit=PAGE, epoch=cursor.epoch)
+        message = handshake.write(kinds.HISTORY, options, name=cursor.name)
         self._requests.ask(message, None, now, fate="drop", answer=answered, more=more, forced=True)
 
     def _answered(
-        self, track: BackfillCursor, page: dict[int, Message], result: Message | RelayError, now: float
+        self, cursor: BackfillCursor, page: dict[int, Message], result: Message | RelayError, now: float
     ) -> bool:
         """Handle a history response, and return whether the next page was requested."""
         if isinstance(result, RelayError):
-            track.tries += 1
-            if result.temporary and track.tries < TRIES_MAX:
-                number = track.number
-                self._deadlines.add(now + RETRY_S * track.tries, lambda now: self._retry(track, number, now))
+            cursor.tries += 1
+            if result.temporary and cursor.tries < TRIES_MAX:
+                number = cursor.number
+                self._deadlines.add(now + RETRY_S * cursor.tries, lambda now: self._retry(cursor, number, now))
             else:
-                self._on_failure(track, now)
+                self._on_failure(cursor, now)
             return False
         try:
             end = handshake.read(result, HistoryEnd)
         except BadBody as error:
             raise RemoteProtocolError(str(error)) from None
-        if self._on_page(track, page, end, now):
-            self._ask(track, now)
+        if self._on_page(cursor, page, end, now):
+            self._request_page(cursor, now)
             return True
         return False
 
-    def _retry(self, track: BackfillCursor, number: int, now: float) -> None:
-        if track.number == number:
-            self.begin(track, now)
+    def _retry(self, cursor: BackfillCursor, number: int, now: float) -> None:
+        if cursor.number == number:
+            self.begin(cursor, now)

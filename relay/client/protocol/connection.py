@@ -77,27 +77,27 @@ class ClientConnection:
 
     def __init__(
         self,
-        plan: ReconnectPolicy,
+        policy: ReconnectPolicy,
         identity: Identity,
         options: ClientOptions,
         outbound: SendQueue,
         effects: list[Effect],
-        upper: ConnectionDelegate,
+        delegate: ConnectionDelegate,
     ) -> None:
         self.state = "idle"
         self.attempt = 0
         self.welcome: handshake.Welcome | None = None
-        self._upper = upper
-        self._plan = plan
+        self._delegate = delegate
+        self._policy = policy
         self._identity = identity
         self._options = options
         self._outbound = outbound
         self._effects = effects
         self._deadline = _INF
-        self._race = ConnectRace(plan.address, options, effects)
+        self._race = ConnectRace(policy.address, options, effects)
         self._resume: tuple[str, str] | None = None  # session, secret
         self.credentials = Credentials(identity, effects)
-        self._silence = HeartbeatMonitor()
+        self._heartbeat = HeartbeatMonitor()
         self._probed = False
         self._pings = 0
         self._welcomed_at = 0.0
@@ -134,10 +134,10 @@ class ClientConnection:
         resume = None
         if self._resume is not None and ledger is not None:
             resume = handshake.Resume(*self._resume, ledger.received)
-        wished = (("resume", options.resume), ("renew", True), ("operate", options.operates))
+        supported = (("resume", options.resume), ("renew", True), ("operate", options.operates))
         hello = handshake.Hello(
             realm=identity.realm, user=identity.user, device=identity.device, password=identity.password,
-            token=self.credentials.token, resume=resume, features=tuple(name for name, can in wished if can),
+            token=self.credentials.token, resume=resume, features=tuple(name for name, can in supported if can),
             filters=options.filters, heartbeat_ms=int((options.heartbeat_s or way.heartbeat_s) * 1000),
             client=CLIENT_NAME,
             info=identity.info,
@@ -152,7 +152,7 @@ class ClientConnection:
         """
         if places:
             self._race.spread(attempt, places, now)
-        elif attempt == self.attempt and self.state == "ready" and self._silence.doubt(now):
+        elif attempt == self.attempt and self.state == "ready" and self._heartbeat.doubt(now):
             self.ping()
 
     def received(self, attempt: int, messages: list[Message], now: float) -> None:
@@ -161,19 +161,19 @@ class ClientConnection:
             self.connected(attempt, now)
         if attempt != self.attempt or self.state not in ("greeting", "ready"):
             return
-        self._silence.heard(now)
+        self._heartbeat.heard(now)
         report = False
         try:
             for message in messages:
                 if message.kind < kinds.SESSION_KIND_MIN:
                     self._control(message, now)
                 elif self.state == "ready":
-                    self._silence.happened()
+                    self._heartbeat.happened()
                     ledger = self._outbound.ledger
                     apart = self._outbound.apart
                     if ledger is not None and not (apart and is_loose(message, apart)):
                         report = ledger.heard(message) or report
-                    self._upper.frame(message, now)
+                    self._delegate.frame(message, now)
                 else:
                     raise RemoteProtocolError(f"{message.describe()} before the welcome")
                 if self.state not in ("greeting", "ready"):
@@ -182,7 +182,7 @@ class ClientConnection:
             self.failed(attempt, error, now)
             return
         if report:
-            self._effects.append(_sign(self, kinds.PONG))
+            self._effects.append(_heartbeat_frame(self, kinds.PONG))
 
     def failed(self, attempt: int, error: RelayError, now: float) -> None:
         """Handle a protocol violation by the server. The session is discarded, since resuming could replay the frame.
@@ -223,7 +223,7 @@ class ClientConnection:
     def next_wake(self) -> float:
         """Return when ``wake`` should next be called."""
         if self.state == "ready":
-            return self._silence.next()
+            return self._heartbeat.next()
         if self.state in ("connecting", "greeting"):
             return min(self._race.deadline, self._race.next_at)
         return self._deadline
@@ -247,20 +247,20 @@ class ClientConnection:
             self._race.give_up(reason)
             self._retry(reason, now)
         elif self.state == "ready":
-            if self._silence.ask(now):
+            if self._heartbeat.ask(now):
                 self.ping()
             else:
                 goodbye = handshake.Goodbye(kinds.IDLE, "idle", True)
                 self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
                 self._effects.append(Hangup(self.attempt, True))
-                self._retry(f"the server sent nothing for {now - self._silence.heard_at:.1f} s", now)
+                self._retry(f"the server sent nothing for {now - self._heartbeat.heard_at:.1f} s", now)
 
     # --- called by the session layer --------------------------------------------------------------------------------
 
     def ping(self) -> None:
         """Send a ping. The server's pong also acknowledges the frames that it has received."""
         self._pings = self._pings % 0xFFFF_FFFF + 1
-        self._effects.append(_sign(self, kinds.PING, self._pings))
+        self._effects.append(_heartbeat_frame(self, kinds.PING, self._pings))
 
     def probe(self) -> None:
         """Request an acknowledgement from the server, unless such a request is already pending."""
@@ -286,13 +286,13 @@ class ClientConnection:
             self.credentials.want()
             return
         self.state = "connecting"
-        self._race.open(self._plan.ways(now), now, self.welcome is not None)
+        self._race.open(self._policy.ways(now), now, self.welcome is not None)
         self.attempt = self._race.attempt
 
     def _control(self, message: Message, now: float) -> None:
         kind = message.kind
         if kind == kinds.PING:
-            self._effects.append(_sign(self, kinds.PONG, message.seq))
+            self._effects.append(_heartbeat_frame(self, kinds.PONG, message.seq))
         if kind in (kinds.PING, kinds.PONG):
             ledger = self._outbound.ledger
             if ledger is None or self.state != "ready":
@@ -301,20 +301,20 @@ class ClientConnection:
                 frames = message.get(kinds.SKIPPED)
                 ledger.skip(frames)
                 self._effects.append(Gap(frames))
-                self._upper.left_out(now)
+                self._delegate.left_out(now)
             received = message.get(kinds.RECEIVED)
             if received is not None:
                 self._probed = False
                 if ledger.acknowledge(received):
                     self._outbound.flush(now)
         elif kind == kinds.WELCOME and self.state == "greeting":
-            self._greet(handshake.read(message, handshake.Welcome), now)
+            self._handle_welcome(handshake.read(message, handshake.Welcome), now)
         elif kind == kinds.GOODBYE:
             self._goodbye(handshake.read(message, handshake.Goodbye), now)
         elif kind in kinds.KINDS:
             raise RemoteProtocolError(f"{message.describe()} in the state {self.state}")
 
-    def _greet(self, welcome: handshake.Welcome, now: float) -> None:
+    def _handle_welcome(self, welcome: handshake.Welcome, now: float) -> None:
         address, outbound = self._race.way, self._outbound
         resumed = welcome.resumed
         if resumed and (self._resume is None or welcome.session != self._resume[0] or outbound.ledger is None):
@@ -323,10 +323,12 @@ class ClientConnection:
         self._welcomed_at = now
         expires_in_ms = welcome.expires_in_ms
         self.credentials.accepted(None if expires_in_ms is None else now + expires_in_ms / 1000)
-        self._silence = HeartbeatMonitor(now, welcome.heartbeat_ms / 1000 or _INF, IDLE_FACTOR, address.heartbeat_s > 0)
+        self._heartbeat = HeartbeatMonitor(
+            now, welcome.heartbeat_ms / 1000 or _INF, IDLE_FACTOR, address.heartbeat_s > 0
+        )
         self._probed = False
-        self._plan.answered(address, now)
-        self._plan.learn(welcome.addresses)
+        self._policy.answered(address, now)
+        self._policy.learn(welcome.addresses)
         limits = (welcome.limits.frame_bytes_max, address.frame_bytes_max)
         outbound.frame_bytes_max = min((limit for limit in limits if limit), default=0)
         self.state = "ready"
@@ -342,7 +344,7 @@ class ClientConnection:
         self.welcome = welcome
         self._resume = (welcome.session, welcome.secret) if keeps else None
         self._effects.append(Changed("ready", address, False, lost))
-        self._upper.fresh(welcome, now)
+        self._delegate.fresh(welcome, now)
         outbound.restore(now)
 
     def _goodbye(self, goodbye: handshake.Goodbye, now: float) -> None:
@@ -359,7 +361,7 @@ class ClientConnection:
             self._close(_ERROR_OF_REASON.get(goodbye.reason, ConnectionClosed)(why))
 
     def _retry(self, reason: str, now: float, goodbye: handshake.Goodbye | None = None) -> None:
-        plan, options = self._plan, self._options
+        policy, options = self._policy, self._options
         address = self._race.way
         if self.state in ("connecting", "greeting") and goodbye is None:
             if self.state == "greeting":
@@ -374,12 +376,12 @@ class ClientConnection:
             self._lost_at = now
         wait_s, prefer = (goodbye.reconnect_after_ms / 1000, goodbye.reconnect_to) if goodbye else (0.0, "")
         if self.state == "ready":
-            delay = plan.dropped(now - self._welcomed_at, wait_s, prefer)
+            delay = policy.dropped(now - self._welcomed_at, wait_s, prefer)
         elif wait_s or prefer:
-            delay = plan.redirected(wait_s, prefer)
+            delay = policy.redirected(wait_s, prefer)
         else:
-            delay = plan.failed()
-        if self.welcome is None and 0 < options.connect_rounds_max <= plan.rounds:
+            delay = policy.failed()
+        if self.welcome is None and 0 < options.connect_rounds_max <= policy.rounds:
             self._close(CannotConnect(f"cannot connect to {address}: {reason}"))
         elif self.welcome is not None and 0 < options.reconnect_timeout_s <= now + delay - self._lost_at:
             self._close(
@@ -400,11 +402,11 @@ class ClientConnection:
         self.state = "closed"
         self._deadline = _INF
         self._outbound.detach()
-        self._upper.ended(error)
+        self._delegate.ended(error)
         self._effects.append(Closed(error))
 
 
-def _sign(link: ClientConnection, kind: int, seq: int = 0) -> Send:
+def _heartbeat_frame(link: ClientConnection, kind: int, seq: int = 0) -> Send:
     """Build a ping or pong that acknowledges the frames received so far."""
     ledger = link._outbound.ledger
     fields: Fields | None = ledger.report() if ledger is not None and link.state == "ready" else None

@@ -68,9 +68,9 @@ class ClientCore:
         self.closing = False
         self._close_deadline: Deadline | None = None
         self._refresh_due = False
-        self._said = SessionRestorer(self.requests, self._effects)
-        self.bind = self._said.bind
-        self.will = self._said.will
+        self._restorer = SessionRestorer(self.requests, self._effects)
+        self.bind = self._restorer.bind
+        self.will = self._restorer.will
         self._room: dict[Any, Deadline] = {}
         self._kinds: dict[int, Callable[[Message, float], None]] = {
             kinds.EVENT: self.positions.event,
@@ -185,7 +185,7 @@ class ClientCore:
         self.consumers.welcomed(welcome.features)
         self.positions.fresh(welcome.session, now)
         again = self.requests.renewed(now)
-        self._said.again(now)
+        self._restorer.again(now)
         self.subscriptions.renewed(now)
         if not self.closing:
             self.registrations.renewed(now)

@@ -60,17 +60,17 @@ class Positions:
         self._deadlines = deadlines
         self._options = options
         self._effects = effects
-        self._tracks: dict[str, BackfillCursor] = {}
+        self._cursors: dict[str, BackfillCursor] = {}
         self._fills = HistoryBackfill(
-            requests, deadlines, self._page, lambda track, now: self._lost(track, track.epoch, track.offset, now)
+            requests, deadlines, self._page, lambda cursor, now: self._lost(cursor, cursor.epoch, cursor.offset, now)
         )
         self._sessions: deque[str] = deque(maxlen=SESSIONS_MAX)
         self._checking = False
 
     def position(self, name: str) -> Position | None:
         """Return the position up to which the channel's events have been received."""
-        track = self._tracks.get(name)
-        return None if track is None else Position(track.offset, track.epoch)
+        cursor = self._cursors.get(name)
+        return None if cursor is None else Position(cursor.offset, cursor.epoch)
 
     # --- events ---------------------------------------------------------------------------------------------------
 
@@ -84,182 +84,184 @@ class Positions:
         if message.fields is None or kinds.OFFSET not in message.fields or message.flags & kinds.RETAINED:
             self._deliver(message)
             return
-        track = self._tracks.get(message.name)
-        if track is None:
+        cursor = self._cursors.get(message.name)
+        if cursor is None:
             if self._subscriptions.listeners(message.name):
-                self._track(message.name, message.get(kinds.EPOCH, ""), message.get(kinds.OFFSET), now)
+                self._add_cursor(message.name, message.get(kinds.EPOCH, ""), message.get(kinds.OFFSET), now)
             self._deliver(message)
         else:
-            track.heard_at = now
-            self._take(track, message, now)
+            cursor.heard_at = now
+            self._take(cursor, message, now)
 
     def published(self, sent: Message | None, reply: Message) -> None:
         """Advance past this client's own ``no_echo`` publication, so that its absence is not mistaken for a gap."""
         if sent is None or sent.kind != kinds.PUBLISH or not sent.flags & kinds.NO_ECHO or reply.get(kinds.REPEATED):
             return
-        track = self._tracks.get(sent.name)
+        cursor = self._cursors.get(sent.name)
         place = reply.get(kinds.EPOCH), reply.get(kinds.OFFSET)
-        if track is not None and not track.filling and place == (track.epoch, track.offset + 1):
-            track.offset += 1
+        if cursor is not None and not cursor.filling and place == (cursor.epoch, cursor.offset + 1):
+            cursor.offset += 1
 
     def left_out(self, now: float) -> None:
         """Check every channel for missed events, because the server has dropped frames."""
-        for track in self._tracks.values():
-            self._check(track, now)
+        for cursor in self._cursors.values():
+            self._check(cursor, now)
 
     def fresh(self, session: str, now: float) -> None:
         """Abandon all backfills and mark every channel as possibly having a gap, because a new session has started."""
         self._sessions.append(session)
         self._fills.fresh()
-        for track in list(self._tracks.values()):
-            track.stop_filling()
-            track.away = True
-            if not self._subscriptions.listeners(track.name):
-                del self._tracks[track.name]
+        for cursor in list(self._cursors.values()):
+            cursor.stop_filling()
+            cursor.away = True
+            if not self._subscriptions.listeners(cursor.name):
+                del self._cursors[cursor.name]
 
-    def _track(self, name: str, epoch: str, offset: int, now: float) -> BackfillCursor:
-        if len(self._tracks) >= self._options.positions_max:
-            self._drop(self._tracks[next(iter(self._tracks))])
-        track = self._tracks[name] = BackfillCursor(name, epoch, offset, now)
+    def _add_cursor(self, name: str, epoch: str, offset: int, now: float) -> BackfillCursor:
+        if len(self._cursors) >= self._options.positions_max:
+            self._drop(self._cursors[next(iter(self._cursors))])
+        cursor = self._cursors[name] = BackfillCursor(name, epoch, offset, now)
         if not self._checking and self._options.position_check_s > 0:
             self._checking = True
             self._deadlines.add(now + self._options.position_check_s, self._check_quiet)
-        return track
+        return cursor
 
-    def _drop(self, track: BackfillCursor) -> None:
-        self._tracks.pop(track.name, None)
-        for message in track.held:
+    def _drop(self, cursor: BackfillCursor) -> None:
+        self._cursors.pop(cursor.name, None)
+        for message in cursor.held:
             self._deliver(message)
-        track.stop_filling()
+        cursor.stop_filling()
 
-    def _take(self, track: BackfillCursor, message: Message, now: float) -> None:
+    def _take(self, cursor: BackfillCursor, message: Message, now: float) -> None:
         offset = message.get(kinds.OFFSET)
         epoch = message.get(kinds.EPOCH, "")
-        if track.filling:
-            if len(track.held) >= self._options.events_max:
-                track.held.clear()
-                track.again = True  # The discarded events will be fetched later.
-            track.held.append(message)
-        elif epoch != track.epoch and (track.offset or not track.epoch.startswith("-")):
-            self._tell(track, False)  # The epoch changed, so the old history is lost.
-            track.epoch, track.offset = epoch, offset
+        if cursor.filling:
+            if len(cursor.held) >= self._options.events_max:
+                cursor.held.clear()
+                cursor.again = True  # The discarded events will be fetched later.
+            cursor.held.append(message)
+        elif epoch != cursor.epoch and (cursor.offset or not cursor.epoch.startswith("-")):
+            self._report_recovery(cursor, False)  # The epoch changed, so the old history is lost.
+            cursor.epoch, cursor.offset = epoch, offset
             self._deliver(message)
-        elif offset == track.offset + 1 or (offset > track.offset and not _is_whole(self._subscriptions, track.name)):
+        elif offset == cursor.offset + 1 or (
+            offset > cursor.offset and not _is_whole(self._subscriptions, cursor.name)
+        ):
             # A channel gets its real epoch with its first publication.
-            track.epoch, track.offset = epoch, offset
+            cursor.epoch, cursor.offset = epoch, offset
             self._deliver(message)
-        elif offset > track.offset:
-            track.held = [message]
-            self._fills.begin(track, now)
+        elif offset > cursor.offset:
+            cursor.held = [message]
+            self._fills.begin(cursor, now)
 
-    def _tell(self, track: BackfillCursor, recovered: bool) -> None:
-        track.away = False
-        self._effects.append(Recovered(track.name, recovered))
+    def _report_recovery(self, cursor: BackfillCursor, recovered: bool) -> None:
+        cursor.away = False
+        self._effects.append(Recovered(cursor.name, recovered))
 
     # --- InterestObserver -------------------------------------------------------------------------------------------
 
     def asking(self, name: str, options: SubscribeOptions, first: bool) -> SubscribeOptions:
         """Return the options to send. The original replay is requested only once; a new session uses the position."""
-        track = self._tracks.get(name)
-        if first and (track is None or not track.away):
+        cursor = self._cursors.get(name)
+        if first and (cursor is None or not cursor.away):
             return options
-        since = Position(track.offset, track.epoch) if track is not None and first else None
+        since = Position(cursor.offset, cursor.epoch) if cursor is not None and first else None
         return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=False)
 
     def confirmed(self, name: str, sent: SubscribeOptions, reply: Message, now: float) -> None:
         """Update the position from the server's response to a subscribe request."""
         try:
-            said = handshake.read(reply, Subscribed)
+            subscribed = handshake.read(reply, Subscribed)
         except BadBody as error:
             raise RemoteProtocolError(str(error)) from None
-        track = self._tracks.get(name)
-        if said.offset is None:
-            if track is not None and track.away:
-                self._tell(track, False)
-                self._drop(track)
+        cursor = self._cursors.get(name)
+        if subscribed.offset is None:
+            if cursor is not None and cursor.away:
+                self._report_recovery(cursor, False)
+                self._drop(cursor)
             self._seen_through(name, now)
             return
-        if track is None:
-            track = self._track(name, said.epoch, said.offset, now)
+        if cursor is None:
+            cursor = self._add_cursor(name, subscribed.epoch, subscribed.offset, now)
         elif sent.since is not None or sent.last or sent.since_time:
-            track.stop_filling()
-            if track.away:
-                self._tell(track, bool(said.recovered))
-            track.epoch, track.offset, track.heard_at = said.epoch, said.offset, now
-        elif track.partial and track.epoch == said.epoch and not track.filling:
-            track.offset = max(track.offset, said.offset)  # Earlier events were filtered out deliberately.
-        track.partial = is_part(sent)
+            cursor.stop_filling()
+            if cursor.away:
+                self._report_recovery(cursor, bool(subscribed.recovered))
+            cursor.epoch, cursor.offset, cursor.heard_at = subscribed.epoch, subscribed.offset, now
+        elif cursor.partial and cursor.epoch == subscribed.epoch and not cursor.filling:
+            cursor.offset = max(cursor.offset, subscribed.offset)  # Earlier events were filtered out deliberately.
+        cursor.partial = is_part(sent)
 
     def released(self, pattern: str) -> None:
         """Stop tracking the channels that match ``pattern`` and have no listeners left."""
-        for track in [each for each in self._tracks.values() if matches(pattern, each.name)]:
-            if not self._subscriptions.listeners(track.name):
-                self._drop(track)
+        for cursor in [each for each in self._cursors.values() if matches(pattern, each.name)]:
+            if not self._subscriptions.listeners(cursor.name):
+                self._drop(cursor)
 
     def _seen_through(self, pattern: str, now: float) -> None:
         """Fetch the missed events of the channels that match a restored pattern subscription."""
-        for track in self._tracks.values():
-            if track.away and track.name not in self._subscriptions and matches(pattern, track.name):
-                self._check(track, now)
+        for cursor in self._cursors.values():
+            if cursor.away and cursor.name not in self._subscriptions and matches(pattern, cursor.name):
+                self._check(cursor, now)
 
     # --- backfill ---------------------------------------------------------------------------------------------------
 
     def _check_quiet(self, now: float) -> None:
         """Check idle channels for missed events, and schedule the next check."""
         period_s = self._options.position_check_s
-        self._checking = bool(self._tracks) and self._requests.closed is None
+        self._checking = bool(self._cursors) and self._requests.closed is None
         if self._checking:
             self._deadlines.add(now + period_s, self._check_quiet)
-            for track in self._tracks.values():
-                if now - track.heard_at >= period_s:
-                    track.heard_at = now
-                    self._check(track, now)
+            for cursor in self._cursors.values():
+                if now - cursor.heard_at >= period_s:
+                    cursor.heard_at = now
+                    self._check(cursor, now)
 
-    def _check(self, track: BackfillCursor, now: float) -> None:
-        if not track.filling and _is_whole(self._subscriptions, track.name):
-            self._fills.begin(track, now)
+    def _check(self, cursor: BackfillCursor, now: float) -> None:
+        if not cursor.filling and _is_whole(self._subscriptions, cursor.name):
+            self._fills.begin(cursor, now)
 
-    def _page(self, track: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
+    def _page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
         """Deliver a page of history, and return whether to fetch the next one."""
-        found = [page[offset] for offset in sorted(page) if offset > track.offset]
+        found = [page[offset] for offset in sorted(page) if offset > cursor.offset]
         # A previously empty channel got its real epoch with its first publication.
-        begun = track.offset == 0 and track.epoch.startswith("-") and bool(found) and found[0].get(kinds.OFFSET) == 1
-        trimmed = end.last > track.offset and end.first > track.offset + 1
-        if (end.epoch != track.epoch and not begun) or trimmed or end.last < track.offset:
-            self._lost(track, end.epoch, end.last, now)
+        begun = cursor.offset == 0 and cursor.epoch.startswith("-") and bool(found) and found[0].get(kinds.OFFSET) == 1
+        trimmed = end.last > cursor.offset and end.first > cursor.offset + 1
+        if (end.epoch != cursor.epoch and not begun) or trimmed or end.last < cursor.offset:
+            self._lost(cursor, end.epoch, end.last, now)
             return False
-        track.epoch = end.epoch
+        cursor.epoch = end.epoch
         for message in found:
             message.kind, message.seq = kinds.EVENT, 0
             message.flags &= ~kinds.MORE
             self._deliver(message)
-        track.offset = end.next or end.last
+        cursor.offset = end.next or end.last
         if end.next:
             return True
-        if track.away:
-            self._tell(track, True)
-        self._resume(track, now)
+        if cursor.away:
+            self._report_recovery(cursor, True)
+        self._resume(cursor, now)
         return False
 
-    def _lost(self, track: BackfillCursor, epoch: str, offset: int, now: float) -> None:
+    def _lost(self, cursor: BackfillCursor, epoch: str, offset: int, now: float) -> None:
         """Report an unrecoverable gap and continue after it."""
-        self._tell(track, False)
-        known = {track.epoch: track.offset}
+        self._report_recovery(cursor, False)
+        known = {cursor.epoch: cursor.offset}
         known[epoch] = max(offset, known.get(epoch, 0))
-        track.epoch, track.offset = epoch, known[epoch]
-        if track.held:
-            track.epoch = track.held[0].get(kinds.EPOCH, "")
-            track.offset = max(known.get(track.epoch, 0), track.held[0].get(kinds.OFFSET) - 1)
-        self._resume(track, now)
+        cursor.epoch, cursor.offset = epoch, known[epoch]
+        if cursor.held:
+            cursor.epoch = cursor.held[0].get(kinds.EPOCH, "")
+            cursor.offset = max(known.get(cursor.epoch, 0), cursor.held[0].get(kinds.OFFSET) - 1)
+        self._resume(cursor, now)
 
-    def _resume(self, track: BackfillCursor, now: float) -> None:
+    def _resume(self, cursor: BackfillCursor, now: float) -> None:
         """Finish a backfill and process the buffered events."""
-        held, again = track.held, track.again
-        track.stop_filling()
+        held, again = cursor.held, cursor.again
+        cursor.stop_filling()
         for message in held:
-            self._take(track, message, now)
+            self._take(cursor, message, now)
         if again:
-            self._check(track, now)
+            self._check(cursor, now)
 
     def _deliver(self, message: Message) -> None:
         if message.flags & kinds.NO_ECHO and message.get(kinds.FROM_SESSION) in self._sessions:

@@ -15,12 +15,12 @@ from relay.wire import kinds
 from relay.wire.message import Message, latest_key
 
 INF: Final = float("inf")
-_TOLD: Final = (kinds.PUBLISH, kinds.PUSH)
+_ONEWAY_KINDS: Final = (kinds.PUBLISH, kinds.PUSH)
 
 
 def worth_until(message: Message, now: float) -> float:
     """Return the time at which ``message``, sent at ``now``, expires."""
-    if message.fields is None or kinds.TTL_MS not in message.fields or message.kind not in _TOLD:
+    if message.fields is None or kinds.TTL_MS not in message.fields or message.kind not in _ONEWAY_KINDS:
         return INF
     return now + float(message.fields[kinds.TTL_MS]) / 1000
 
@@ -31,7 +31,7 @@ def stale(frames: Reversible[UnackedFrame], now: float) -> set[UnackedFrame]:
     newer: set[str] = set()
     for outgoing in reversed(frames):
         message = outgoing.message
-        if message.seq or message.kind not in _TOLD or outgoing.dropped:
+        if message.seq or message.kind not in _ONEWAY_KINDS or outgoing.dropped:
             continue
         key = latest_key(message)
         if outgoing.until <= now or key in newer:

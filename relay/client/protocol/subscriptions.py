@@ -167,7 +167,7 @@ class InterestRegistry(Generic[Options]):
             self._table.add(name, entry)
         pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(name, listener, now))
         entry.wanted[listener] = _Wanted(listener, options, pending)
-        self._pursue(entry, now)
+        self._sync(entry, now)
 
     def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:
         """Remove ``listener``. ``waiter``, if given, is resolved once any necessary request to the server completes."""
@@ -198,7 +198,7 @@ class InterestRegistry(Generic[Options]):
         for entry in list(self._entries.values()):
             entry.known = entry.request = None
             entry.covers = ()
-            self._pursue(entry, now)
+            self._sync(entry, now)
 
     def release_all(self, now: float) -> None:
         """Release all entries on the server without waiting. The listeners remain until :meth:`close`."""
@@ -222,7 +222,7 @@ class InterestRegistry(Generic[Options]):
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _pursue(self, entry: _Entry[Options], now: float) -> None:
+    def _sync(self, entry: _Entry[Options], now: float) -> None:
         if entry.request is not None or not entry.wanted:
             return
         merged = self._merge([each.options for each in entry.wanted.values()])
@@ -258,7 +258,7 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Renewed(each.listener, result))
         elif isinstance(result, Unavailable) and result.temporary and any(each.pending is None for each in here):
-            self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._pursue(entry, now))
+            self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
         else:
             for each in here:
@@ -266,7 +266,7 @@ class InterestRegistry(Generic[Options]):
             if not here:
                 entry.known = entry.asked  # Removing an unneeded option failed; do not retry.
         if entry.wanted:
-            self._pursue(entry, now)
+            self._sync(entry, now)
         elif self._entries.get(entry.name) is entry:
             self._release(entry, None, now)
 
@@ -288,11 +288,11 @@ class InterestRegistry(Generic[Options]):
         follower = self._follower()
         if follower is not None:
             follower.released(entry.name)
-        told = entry.known is not None
+        server_knows = entry.known is not None
         if entry.request is not None:
-            told = not self._requests.forget(entry.request) or told
+            server_knows = not self._requests.forget(entry.request) or server_knows
             entry.request = None
-        if told:
+        if server_knows:
             self._ask_release(entry.name, waiter, now)
         elif waiter is not None:
             self._effects.append(Resolve(waiter, None))

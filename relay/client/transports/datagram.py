@@ -65,7 +65,7 @@ Make = Callable[[Callable[[Sequence[bytes]], object], Callable[[], object]], Dat
 """A connection factory. Its arguments are a function that sends datagrams and one that closes the socket."""
 
 
-def maker(address: Address, options: ClientOptions, runtime: Runtime, line: TransportAdapter) -> Make:
+def maker(address: Address, options: ClientOptions, runtime: Runtime, adapter: TransportAdapter) -> Make:
     """Return the connection factory for ``address``. The factory raises ``ConfigError`` for invalid options."""
     # Imported lazily, because these modules import cryptography.
     if address.scheme == "kcp":
@@ -75,14 +75,14 @@ def maker(address: Address, options: ClientOptions, runtime: Runtime, line: Tran
         if "mtu" in values:
             values["mtu"] = int(values["mtu"])
         kcp = msgspec.structs.replace(options.kcp, **values)
-        return lambda send, shut: KcpConnection(kcp, runtime, line, send, shut)
+        return lambda send, shut: KcpConnection(kcp, runtime, adapter, send, shut)
     if address.scheme == "quic":
         try:
             from relay.client.transports.quic import QuicConnection
         except ImportError as error:
             raise ConfigError(f"quic: needs aioquic: pip install 'relay-messaging[quic]' ({error})") from None
 
-        return lambda send, shut: QuicConnection(address, options.tls, runtime, line, send, shut)
+        return lambda send, shut: QuicConnection(address, options.tls, runtime, adapter, send, shut)
     from relay.client.transports.udp import UdpConnection
 
-    return lambda send, shut: UdpConnection(address, options.secure, runtime, line, send, shut)
+    return lambda send, shut: UdpConnection(address, options.secure, runtime, adapter, send, shut)

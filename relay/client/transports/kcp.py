@@ -45,7 +45,7 @@ class KcpConnection:
         self,
         settings: KcpSettings,
         runtime: Runtime,
-        line: TransportAdapter,
+        adapter: TransportAdapter,
         send: Callable[[Sequence[bytes]], object],
         shut: Callable[[], object],
     ) -> None:
@@ -53,14 +53,14 @@ class KcpConnection:
         self.options = options_of(settings)
         self.session = KcpSession(conv, self.options, cipher_for(settings), runtime.random_bytes)
         self._runtime = runtime
-        self._line = line
+        self._adapter = adapter
         self._send = send
         self._shut = shut
         self._high_bytes = self.options.send_window * self.options.mtu
         self._full = False
         self._reached = False
         self._closing = False
-        self._over = False
+        self._closed = False
         self._timer: Task | None = None
         self._timer_at = 0
         self._zero = int.from_bytes(runtime.random_bytes(4), "little")
@@ -70,20 +70,20 @@ class KcpConnection:
 
     def start(self) -> None:
         """Report the transport as open. KCP has no handshake, so the server first responds to the client's data."""
-        self._line.opened(self, reached=False)
+        self._adapter.opened(self, reached=False)
 
     def datagram(self, datagram: bytes) -> None:
-        if self._over:
+        if self._closed:
             return
         session = self.session
         session.receive_datagram(datagram, self._now())
         if not self._reached and (session.kcp.una or session.kcp.expected):
             self._reached = True
-            self._line.reached()
+            self._adapter.reached()
         data = session.receive()
         if data is not None:
-            self._line.received(data)
-        if self._over:
+            self._adapter.received(data)
+        if self._closed:
             return
         if self._flushing is None:
             # Flush after the other pending reads, so that one acknowledgement covers them all.
@@ -94,19 +94,19 @@ class KcpConnection:
         if not self._reached:
             self._end(reason)
         else:
-            self._line.told()
+            self._adapter.told()
 
     # --- called by the adapter --------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        if self._over or self._closing:
+        if self._closed or self._closing:
             return
         self.session.send(data)
         if self._flushing is None:
             self._flush()
         if not self._full and self.session.kcp.queued_bytes > self._high_bytes:
             self._full = True
-            self._line.writable(False)
+            self._adapter.writable(False)
 
     def close(self) -> None:
         """Close once all data has been acknowledged."""
@@ -124,7 +124,7 @@ class KcpConnection:
 
     def _flush(self) -> None:
         self._flushing = None
-        if self._over:
+        if self._closed:
             return
         now = self._now()
         session = self.session
@@ -139,12 +139,12 @@ class KcpConnection:
         else:
             if self._full and queued <= self._high_bytes // 2:
                 self._full = False
-                self._line.writable(True)
+                self._adapter.writable(True)
             self._arm(now)
 
     def _arm(self, now: int) -> None:
         at = self.session.next_timer()
-        if at is None or self._over:
+        if at is None or self._closed:
             return
         if self._timer is not None:
             if self._timer_at <= at:
@@ -160,13 +160,13 @@ class KcpConnection:
             self._flush()
 
     def _end(self, reason: str) -> None:
-        if self._over:
+        if self._closed:
             return
-        self._over = True
+        self._closed = True
         for task in (self._timer, self._flushing):
             if task is not None:
                 task.cancel()
         self._timer = self._flushing = None
         self._shut()
         # Deferred, so that the adapter is not re-entered.
-        self._runtime.call_at(self._runtime.now(), lambda: self._line.lost(reason))
+        self._runtime.call_at(self._runtime.now(), lambda: self._adapter.lost(reason))

@@ -55,16 +55,16 @@ def forget_tickets() -> None:
     _tickets.clear()
 
 
-def _remember(place: str, ticket: SessionTicket) -> None:
-    known = _tickets.setdefault(place, [])
+def _remember(ticket_key: str, ticket: SessionTicket) -> None:
+    known = _tickets.setdefault(ticket_key, [])
     known.append(ticket)
     del known[:-TICKETS_EACH_MAX]
     if len(_tickets) > TICKETS_MAX:
         del _tickets[next(iter(_tickets))]
 
 
-def _ticket(place: str) -> SessionTicket | None:
-    known = _tickets.get(place)
+def _ticket(ticket_key: str) -> SessionTicket | None:
+    known = _tickets.get(ticket_key)
     while known:
         ticket = known.pop()
         if ticket.is_valid:
@@ -74,7 +74,7 @@ def _ticket(place: str) -> SessionTicket | None:
 
 def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
     """Create a QUIC configuration that verifies the server. Raises ``ConfigError`` if a file cannot be used."""
-    made = QuicConfiguration(
+    config = QuicConfiguration(
         is_client=True, alpn_protocols=[ALPN], connection_id_length=CONNECTION_ID_BYTES, idle_timeout=IDLE_TIMEOUT_S,
         max_datagram_frame_size=DATAGRAM_FRAME_BYTES_MAX, max_stream_data=WINDOW_BYTES,
         server_name=files.server_name or host,
@@ -82,17 +82,17 @@ def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
     try:
         if files.ca:
             with open(files.ca, "rb") as file:
-                made.load_verify_locations(cadata=file.read())
+                config.load_verify_locations(cadata=file.read())
         else:
             found = ssl.get_default_verify_paths()
-            made.load_verify_locations(cafile=found.cafile, capath=found.capath)
+            config.load_verify_locations(cafile=found.cafile, capath=found.capath)
         if files.certificate:
-            made.load_cert_chain(files.certificate, files.key or None)
+            config.load_cert_chain(files.certificate, files.key or None)
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}") from None
     except (ValueError, TypeError, IndexError) as error:
         raise ConfigError(f"{files.certificate}: not usable for QUIC ({error})") from None
-    return made
+    return config
 
 
 class QuicConnection:
@@ -107,27 +107,27 @@ class QuicConnection:
         address: Address,
         files: TlsFiles,
         runtime: Runtime,
-        line: TransportAdapter,
+        adapter: TransportAdapter,
         send: Callable[[Sequence[bytes]], object],
         shut: Callable[[], object],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        made = configuration_of(files, address.host)
+        config = configuration_of(files, address.host)
         # Resumption skips certificate checks, so a ticket is valid only for the trust settings that obtained it.
-        self._place = f"{address.host}:{address.port} {made.server_name} {files.ca} {files.certificate}"
-        made.session_ticket = _ticket(self._place)
+        self._ticket_key = f"{address.host}:{address.port} {config.server_name} {files.ca} {files.certificate}"
+        config.session_ticket = _ticket(self._ticket_key)
         self._apart = address.apart
-        self._early = made.session_ticket is not None
+        self._early = config.session_ticket is not None
         self._runtime = runtime
-        self._line = line
+        self._adapter = adapter
         self._send = send
         self._shut = shut
         self._clock = clock
         self._peer = ("server", 0)  # A placeholder, since the socket is connected.
-        place = self._place
+        key = self._ticket_key
         self.link = QuicLink(
             BoundedConnection(
-                made, STREAMS_MAX, STREAM_BYTES_MAX, session_ticket_handler=lambda ticket: _remember(place, ticket)
+                config, STREAMS_MAX, STREAM_BYTES_MAX, session_ticket_handler=lambda ticket: _remember(key, ticket)
             ),
             self,
         )
@@ -137,7 +137,7 @@ class QuicConnection:
         self._unanswered = 0
         self._full = False
         self._closing = False
-        self._over = False
+        self._closed = False
         self._timer: Task | None = None
         self._timer_at = 0.0
         self._flushing: Task | None = None
@@ -148,11 +148,11 @@ class QuicConnection:
         """Start the handshake. With a session ticket, the hello is sent immediately."""
         self.link.connection.connect(self._peer, self._clock())
         if self._early:
-            self._line.opened(self, reached=False)
+            self._adapter.opened(self, reached=False)
         self._flush()
 
     def datagram(self, datagram: bytes) -> None:
-        if self._over:
+        if self._closed:
             return
         connection = self.link.connection
         connection.receive_datagram(datagram, self._peer, self._clock())
@@ -170,13 +170,13 @@ class QuicConnection:
         if not self.link.connection.begun:
             self._end(reason)
         else:
-            self._line.told()
+            self._adapter.told()
 
     # --- called by the adapter --------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
         """Queue framed data, to be sent together in the next event loop iteration."""
-        if self._over or self._closing:
+        if self._closed or self._closing:
             return
         link = self.link
         if not self._apart:
@@ -189,11 +189,11 @@ class QuicConnection:
         self._flush_soon()
         if not self._full and link.connection.queued_bytes() > QUEUE_BYTES_MAX:
             self._full = True
-            self._line.writable(False)
+            self._adapter.writable(False)
 
     def close(self) -> None:
         """Close once all data has been acknowledged."""
-        if not self._closing and not self._over:
+        if not self._closing and not self._closed:
             self._closing = True
             self.link.finish()
             self._flush_soon()
@@ -205,21 +205,21 @@ class QuicConnection:
 
     def received(self, data: bytes) -> None:
         """Handle data from the session's stream."""
-        self._line.received(data)
-        if self._held and self._line.ready:
+        self._adapter.received(data)
+        if self._held and self._adapter.ready:
             held, self._held = self._held, []
             for message in held:
-                self._line.apart(message)
+                self._adapter.apart(message)
 
     def apart(self, message: Message) -> None:
         """Handle an out-of-band message, buffering it if it arrived before the welcome."""
-        if self._held or not self._line.ready:
+        if self._held or not self._adapter.ready:
             if len(self._held) < HELD_MAX:
                 self._held.append(message)
             else:
                 self.link.dropped += 1
             return
-        self._line.apart(message)
+        self._adapter.apart(message)
 
     def confirmed(self, resumed: bool, early: bool) -> None:
         """Handle the completed handshake, which has authenticated the server."""
@@ -227,9 +227,9 @@ class QuicConnection:
         if self._apart and not self.link.connection.datagram_bytes_max:
             self._end("the server accepts no QUIC datagrams; add ?form=json to the address, which needs none")
         elif self._early:
-            self._line.reached()
+            self._adapter.reached()
         else:
-            self._line.opened(self)
+            self._adapter.opened(self)
 
     def ended(self, reason: str, clean: bool) -> None:
         self._end(reason)
@@ -259,20 +259,20 @@ class QuicConnection:
             link.write(data[start:])
 
     def _flush_soon(self) -> None:
-        if self._flushing is None and not self._over:
+        if self._flushing is None and not self._closed:
             # Flush after the other pending reads and writes, so that they can share a datagram.
             self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def _flush(self) -> None:
         self._flushing = None
-        if self._over:
+        if self._closed:
             return
         connection = self.link.connection
         self._unanswered = 0
         connection.acknowledge_now()
         self._transmit()
         self.link.take()
-        if self._over or (not self._full and not self._closing):
+        if self._closed or (not self._full and not self._closing):
             self._arm()
             return
         queued = connection.queued_bytes()
@@ -281,7 +281,7 @@ class QuicConnection:
             return
         if self._full and queued * 2 <= QUEUE_BYTES_MAX:
             self._full = False
-            self._line.writable(True)
+            self._adapter.writable(True)
         self._arm()
 
     def _transmit(self) -> None:
@@ -291,7 +291,7 @@ class QuicConnection:
 
     def _arm(self) -> None:
         at = self.link.connection.get_timer()
-        if at is None or self._over:
+        if at is None or self._closed:
             return
         if self._timer is not None:
             if self._timer_at <= at:
@@ -303,14 +303,14 @@ class QuicConnection:
 
     def _due(self) -> None:
         self._timer = None
-        if not self._over:
+        if not self._closed:
             self.link.connection.handle_timer(self._clock())
             self._flush_soon()
 
     def _end(self, reason: str) -> None:
-        if self._over:
+        if self._closed:
             return
-        self._over = True
+        self._closed = True
         if self.link.connection.started:
             self.link.close()
             self._transmit()
@@ -320,4 +320,4 @@ class QuicConnection:
         self._timer = self._flushing = None
         self._shut()
         # Deferred, so that the adapter is not re-entered.
-        self._runtime.call_at(self._runtime.now(), lambda: self._line.lost(reason))
+        self._runtime.call_at(self._runtime.now(), lambda: self._adapter.lost(reason))

@@ -44,14 +44,14 @@ class UdpConnection:
         address: Address,
         options: SecureChannel,
         runtime: Runtime,
-        line: TransportAdapter,
+        adapter: TransportAdapter,
         send: Callable[[Sequence[bytes]], object],
         shut: Callable[[], object],
     ) -> None:
         self._address = address
         self._known = options.known
         self._runtime = runtime
-        self._line = line
+        self._adapter = adapter
         self._send = send
         self._shut = shut
         self._nonce = runtime.random_bytes(packets.NONCE_BYTES)
@@ -66,10 +66,10 @@ class UdpConnection:
         self._opener: DatagramOpener | None = None
         self._rekey_at = 0.0
         self.link: UdpLink | None = None
-        self._heard = False
+        self._established = False
         self._full = False
         self._closing = False
-        self._over = False
+        self._closed = False
         self._timer: Task | None = None
         self._flushing: Task | None = None
 
@@ -77,11 +77,11 @@ class UdpConnection:
 
     def start(self) -> None:
         """Start the handshake."""
-        self._say()
+        self._send_handshake()
 
     def datagram(self, datagram: bytes) -> None:
         """Handle a datagram. Invalid ones are ignored, because anyone could have sent them."""
-        if self._over or not datagram:
+        if self._closed or not datagram:
             return
         what = datagram[0]
         try:
@@ -91,7 +91,7 @@ class UdpConnection:
                 nonce, cookie = packets.decode_retry(datagram)
                 if nonce == self._nonce and cookie != self._cookie:
                     self._cookie = cookie
-                    self._say()
+                    self._send_handshake()
             elif what == packets.ACCEPT and self.link is None:
                 self._accepted(packets.decode_accept(datagram))
             elif what == packets.GONE and self.link is not None and datagram[1:] == self._head[1:]:
@@ -103,17 +103,17 @@ class UdpConnection:
 
     def refused(self, reason: str) -> None:
         """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
-        if not self._heard:
+        if not self._established:
             self._end(reason)
         else:
-            self._line.told()
+            self._adapter.told()
 
     # --- called by the adapter --------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
         """Queue the frames in ``data``, to be sent together in the next event loop iteration."""
         link = self.link
-        if self._over or self._closing or link is None:
+        if self._closed or self._closing or link is None:
             return
         now = self._runtime.now()
         at, end = 0, len(data)
@@ -124,7 +124,7 @@ class UdpConnection:
         self._flush_soon()
         if not self._full and link.waiting_bytes > QUEUE_BYTES_MAX:
             self._full = True
-            self._line.writable(False)
+            self._adapter.writable(False)
 
     def close(self) -> None:
         """Close once all data has been acknowledged."""
@@ -136,25 +136,25 @@ class UdpConnection:
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
-    def _say(self) -> None:
+    def _send_handshake(self) -> None:
         """Send the pending handshake packet (hello or finish), if any, and schedule its retransmission."""
         if self._timer is not None:
             self._timer.cancel()
         if self.link is None:
             secure = self._handshake.hello if self._handshake is not None else b""
             self._send([packets.encode_hello(packets.Hello(self._nonce, self._cookie, secure))])
-        elif self._finish and not self._heard:
+        elif self._finish and not self._established:
             self._send([self._finish])
         else:
             self._timer = None
             return
-        self._timer = self._runtime.call_at(self._runtime.now() + self._backoff.delay_s, self._say_again)
+        self._timer = self._runtime.call_at(self._runtime.now() + self._backoff.delay_s, self._resend_handshake)
 
-    def _say_again(self) -> None:
+    def _resend_handshake(self) -> None:
         self._timer = None
-        if not self._over:
+        if not self._closed:
             self._backoff.increase()
-            self._say()
+            self._send_handshake()
 
     def _accepted(self, accept: packets.Accept) -> None:
         if accept.nonce != self._nonce:
@@ -173,9 +173,9 @@ class UdpConnection:
         self._head = head
         self.link = UdpLink(packets.MTU_BYTES_DEFAULT - overhead)
         self._backoff.reset()
-        self._heard = self._handshake is None
-        self._say()
-        self._line.opened(self)
+        self._established = self._handshake is None
+        self._send_handshake()
+        self._adapter.opened(self)
 
     def _trusts(self, identity: bytes) -> bool:
         found = fingerprint(identity)
@@ -194,15 +194,15 @@ class UdpConnection:
         if content is None:
             return
         frames = link.receive(content, self._runtime.now())
-        if not self._heard:
-            self._heard = True
-            self._say()  # The server has received the finish, so this cancels its retransmission.
+        if not self._established:
+            self._established = True
+            self._send_handshake()  # The server has received the finish, so this cancels its retransmission.
         self._flush_soon()
         data = b"".join(
             len(frame).to_bytes(LENGTH_BYTES) + frame for frame, reliable in frames if reliable or is_loose_frame(frame)
         )
         if data:
-            self._line.received(data)
+            self._adapter.received(data)
         if link.ended:
             self._end("the server closed the connection")
 
@@ -221,14 +221,14 @@ class UdpConnection:
             self._runtime.call_at(now, lambda error=error: self._end(str(error)))  # type: ignore[misc]
 
     def _flush_soon(self) -> None:
-        if self._flushing is None and not self._over:
+        if self._flushing is None and not self._closed:
             # Flush after the other pending reads and writes, so that they can share a datagram.
             self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def _flush(self) -> None:
         self._flushing = None
         link = self.link
-        if self._over or link is None:
+        if self._closed or link is None:
             return
         now = self._runtime.now()
         self._send(self._sealed(link.transmit(now), now))
@@ -237,7 +237,7 @@ class UdpConnection:
         else:
             if self._full and link.waiting_bytes * 2 <= QUEUE_BYTES_MAX:
                 self._full = False
-                self._line.writable(True)
+                self._adapter.writable(True)
             self._arm(link, now)
 
     def _sealed(self, contents: list[bytes], now: float) -> list[bytes]:
@@ -251,7 +251,7 @@ class UdpConnection:
 
     def _arm(self, link: UdpLink, now: float) -> None:
         at = link.next_timer()
-        if not self._heard:
+        if not self._established:
             return  # The timer is retransmitting the finish. Frames are sent when the server responds.
         if self._timer is not None:
             self._timer.cancel()
@@ -262,7 +262,7 @@ class UdpConnection:
     def _due(self) -> None:
         self._timer = None
         link = self.link
-        if link is None or self._over:
+        if link is None or self._closed:
             return
         now = self._runtime.now()
         link.timer(now)
@@ -273,15 +273,15 @@ class UdpConnection:
             self._flush()
 
     def _end(self, reason: str) -> None:
-        if self._over:
+        if self._closed:
             return
         if self.link is not None:
             self._send(self._sealed([self.link.end()], self._runtime.now()))
-        self._over = True
+        self._closed = True
         for task in (self._timer, self._flushing):
             if task is not None:
                 task.cancel()
         self._timer = self._flushing = None
         self._shut()
         # Deferred, so that the adapter is not re-entered.
-        self._runtime.call_at(self._runtime.now(), lambda: self._line.lost(reason))
+        self._runtime.call_at(self._runtime.now(), lambda: self._adapter.lost(reason))

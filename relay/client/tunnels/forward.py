@@ -40,7 +40,7 @@ class DirectMuxSession:
         self.mux = Mux(self, FlowWindows(), time.monotonic, asyncio.get_running_loop().call_soon)
         self._service = service
         self._tasks = tasks
-        self._cramped = False
+        self._blocked = False
         direct.on_push(PUSH, self._received)
         self.mux.attach(self._write, 0)
         tasks.spawn(self._watch())
@@ -79,8 +79,8 @@ class DirectMuxSession:
             self.mux.pipe.detach()
             asyncio.get_running_loop().call_soon(self._broken, error)
             return
-        if not roomy and not self._cramped:
-            self._cramped = True
+        if not roomy and not self._blocked:
+            self._blocked = True
             self.mux.writable(False)
             self._tasks.spawn(self._wait_for_room())
 
@@ -90,7 +90,7 @@ class DirectMuxSession:
         except RelayError as error:
             self._broken(error)
         else:
-            self._cramped = False
+            self._blocked = False
             self.mux.writable(True)
 
     async def _watch(self) -> None:
@@ -188,8 +188,8 @@ class Forwards:
             direct = await self._client.direct(forward.user, info={PUSH: str(forward.name)})
         except errors.Refused:
             user = self._client.welcome.user or "USER"
-            cure = f"{forward.user} must run: relay expose tcp {forward.name} --to {user}"
-            raise errors.Refused(f"{forward.user} offers this user no service {forward.name}; {cure}") from None
+            hint = f"{forward.user} must run: relay expose tcp {forward.name} --to {user}"
+            raise errors.Refused(f"{forward.user} offers this user no service {forward.name}; {hint}") from None
         direct.on_path(lambda path: self._on_path(forward, path))
         return self._join(direct, None)
 

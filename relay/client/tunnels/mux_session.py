@@ -31,7 +31,7 @@ class ClientMuxSession:
         self.lease = lease
         self.mux = Mux(listening, lease.windows, time.monotonic, asyncio.get_running_loop().call_soon)
         self._options = options
-        self._line: _Line | None = None
+        self._connection: _MuxConnection | None = None
         self._pinged_at = self._attached_at = time.monotonic()
 
     @property
@@ -45,38 +45,38 @@ class ClientMuxSession:
             raise ConfigError(f"tunnels need a URL with tcp, tls, unix, ws or wss, not {address}")
         self.cut()
         hello = HELLO.pack(PREFACE, self.lease.ticket.encode(), self.mux.received)
-        line = self._line = _Line(self.mux, hello, address, self._options)
+        connection = self._connection = _MuxConnection(self.mux, hello, address, self._options)
         loop, tls = asyncio.get_running_loop(), self._options.tls
         try:
             async with asyncio.timeout(self._options.connect_timeout_s):
                 if address.scheme == "unix":
-                    await loop.create_unix_connection(lambda: line, address.path)
+                    await loop.create_unix_connection(lambda: connection, address.path)
                 else:
                     context, name = (tls_context(tls), tls.server_name or address.host) if address.tls else (None, None)
                     await loop.create_connection(
-                        lambda: line, address.host, address.port, ssl=context, server_hostname=name
+                        lambda: connection, address.host, address.port, ssl=context, server_hostname=name
                     )
-                await line.greeted.wait()
+                await connection.greeted.wait()
         except OSError as error:
             self.cut()
             raise Unavailable(f"no connection for tunnels to {address}: {reason_of(error)}") from None
-        if line.refusal is not None:
-            raise line.refusal
+        if connection.refusal is not None:
+            raise connection.refusal
 
     def cut(self) -> None:
         """Abort the current connection, but keep the session."""
-        line, self._line = self._line, None
-        if line is not None:
-            line.abort()
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.abort()
 
     async def close(self, why: str) -> None:
         """End the session, and wait for the node to read the remaining data and close the connection."""
-        attached, line = self.attached, self._line
+        attached, connection = self.attached, self._connection
         self.mux.close(why)
         try:
-            if attached and line is not None:
+            if attached and connection is not None:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(line.lost.wait(), self._options.close_timeout_s)
+                    await asyncio.wait_for(connection.lost.wait(), self._options.close_timeout_s)
         finally:
             self.cut()
 
@@ -107,7 +107,7 @@ class _Raw(StreamFraming):
         return [Message(kinds.PUSH, body=data)]
 
 
-class _Line(asyncio.Protocol):
+class _MuxConnection(asyncio.Protocol):
     """One connection of a mux session. ``greeted`` is set when the handshake ends, and ``refusal`` if it failed."""
 
     def __init__(self, mux: Mux, hello: bytes, address: Address, options: ClientOptions) -> None:

@@ -92,7 +92,7 @@ class Tunnels:
         self._on_change = on_change
         self._numbers = count(1)
         self._services = _Services()
-        self._carrier: ClientMuxSession | None = None
+        self._mux_session: ClientMuxSession | None = None
         self._former: list[ClientMuxSession] = []
         self._leased_in: object = None
         """The session ID and node that own the current mux session."""
@@ -104,7 +104,7 @@ class Tunnels:
         await self._step()
         self._stops = [
             self._client.on_push(f"{PREFIX}.closed", self._closed_by_node).stop,
-            self._client.on_call(f"{PREFIX}.asked", self._asked),
+            self._client.on_call(f"{PREFIX}.asked", self._handle_open_command),
         ]
         self._tasks.spawn(self._keep())
         self._tasks.spawn(self._tick())
@@ -116,12 +116,12 @@ class Tunnels:
             stop()
         for tunnel in list(self.tunnels.values()):
             self._end(tunnel, None)
-        await asyncio.gather(*(each.close("the client has stopped") for each in self._carriers()))
+        await asyncio.gather(*(each.close("the client has stopped") for each in self._mux_sessions()))
 
     @property
     def streams(self) -> int:
         """The number of open connections."""
-        return sum(len(each.mux.streams) for each in self._carriers())
+        return sum(len(each.mux.streams) for each in self._mux_sessions())
 
     async def expose(self, exposure: Exposure) -> Tunnel:
         """Open a tunnel and keep it open. Raises ``RelayError`` if the node rejects it or does not respond."""
@@ -169,7 +169,7 @@ class Tunnels:
             self._end(tunnel, why or errors.ConnectionClosed("the client is closed"))
 
     async def _step(self) -> None:
-        client, carrier = self._client, self._carrier
+        client, carrier = self._client, self._mux_session
         session = client.welcome.session, client.welcome.node
         if carrier is None or carrier.mux.over or session != self._leased_in:
             carrier = await self._lease()
@@ -193,7 +193,7 @@ class Tunnels:
             raise failed[0]
 
     async def _lease(self) -> ClientMuxSession:
-        before = self._carrier
+        before = self._mux_session
         ticket = "" if before is None or before.mux.over else before.lease.ticket
         try:
             lease = _read(await self._client.call(f"{PREFIX}.carrier", ticket), Lease)
@@ -208,8 +208,8 @@ class Tunnels:
             return before
         if before is not None:
             self._former.append(before)
-        self._carrier = ClientMuxSession(lease, self._services, self._client.options)
-        return self._carrier
+        self._mux_session = ClientMuxSession(lease, self._services, self._client.options)
+        return self._mux_session
 
     async def _open(self, tunnel: Tunnel, carrier: ClientMuxSession) -> None:
         try:
@@ -249,7 +249,7 @@ class Tunnels:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
-            for carrier in self._carriers():
+            for carrier in self._mux_sessions():
                 carrier.tick()
             for carrier in [each for each in self._former if not (each.attached and each.mux.streams)]:
                 self._former.remove(carrier)
@@ -275,7 +275,7 @@ class Tunnels:
         if closed.number in self.tunnels:
             self._end(self.tunnels[closed.number], errors.Gone(closed.why))
 
-    async def _asked(self, event: Event) -> str:
+    async def _handle_open_command(self, event: Event) -> str:
         asked = _read(event, OpenTunnelCommand)
         if event.sender_session or target_of(asked.target) not in self._allow:
             allowed = ", ".join(map(str, self._allow)) or "nothing"
@@ -298,8 +298,8 @@ class Tunnels:
         if tunnel.url:
             self._on_change(tunnel)
 
-    def _carriers(self) -> list[ClientMuxSession]:
-        return self._former if self._carrier is None else [self._carrier, *self._former]
+    def _mux_sessions(self) -> list[ClientMuxSession]:
+        return self._former if self._mux_session is None else [self._mux_session, *self._former]
 
 
 class _Services:

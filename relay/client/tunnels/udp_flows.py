@@ -82,11 +82,11 @@ class UdpFlows:
         self._service = service
         self._through = through
         self._flows: dict[int, _Socket] = {}
-        self._shortcut = DatagramPath(secret, at_node=False)
+        self._direct_path = DatagramPath(secret, at_node=False)
         self._heard_at = self._probed_at = -inf
-        self._beside: _Socket | None = None
+        self._direct_socket: _Socket | None = None
         with suppress(OSError):  # Without a UDP route, everything goes over the mux session.
-            self._beside = _Socket(node, self._from_node)
+            self._direct_socket = _Socket(node, self._from_node)
         self.tick()
 
     @property
@@ -116,9 +116,9 @@ class UdpFlows:
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in filter(None, (self._beside, *self._flows.values())):
+        for each in filter(None, (self._direct_socket, *self._flows.values())):
             each.close()
-        self._flows, self._beside = {}, None
+        self._flows, self._direct_socket = {}, None
 
     def _answer(self, flow: int, data: bytes) -> None:
         if self.beside:
@@ -127,16 +127,16 @@ class UdpFlows:
             self._through(flow, data)
 
     def _send(self, flow: int, data: bytes) -> None:
-        if self._beside is not None:
-            for packet in self._shortcut.pack(flow, data):
-                self._beside.send(packet)
+        if self._direct_socket is not None:
+            for packet in self._direct_path.pack(flow, data):
+                self._direct_socket.send(packet)
 
     def _probe(self) -> None:
         self._probed_at = time.monotonic()
         self._send(PROBE, bytes([self.beside]))
 
     def _from_node(self, packet: bytes) -> None:
-        whole = self._shortcut.unpack(packet)
+        whole = self._direct_path.unpack(packet)
         if whole is not None and whole[0] != PROBE:
             self.receive(*whole)
         elif whole is not None:

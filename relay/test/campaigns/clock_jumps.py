@@ -250,7 +250,7 @@ class Run:
         options = client_options(self.node, backoff_s_min=0.01, backoff_s_max=0.1)
         async with await connect(self.node.tcp, options=options, on_state=changes.put_nowait) as client:
             await asyncio.sleep(PUBLISH_EVERY_S)
-            line = client._driver._line
+            line = client._driver._adapter
             assert line is not None and line.transport is not None
             while not changes.empty():
                 changes.get_nowait()

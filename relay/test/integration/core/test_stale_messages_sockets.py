@@ -68,7 +68,7 @@ class Stalled(TestCase):
         self.say(0, **fields)
         while not arrived:
             await self.node.turn()
-        transport: Any = client._driver._line.transport  # type: ignore[union-attr]
+        transport: Any = client._driver._adapter.transport  # type: ignore[union-attr]
         below = transport._transport
         below.pauseProducing()
         for number in range(1, states + 1):

@@ -102,8 +102,8 @@ class NodesTests(ArenaCase):
                 # A session that begins anew takes up its seat.
                 session = ann.welcome.session
                 ann._core.link._resume = None
-                assert ann._driver._line is not None
-                ann._driver._line.lost("cut")
+                assert ann._driver._adapter is not None
+                ann._driver._adapter.lost("cut")
                 await until(lambda: ann.state == "ready" and ann.welcome.session != session)
                 await self.steer(own, 1, far)
                 await far.leave()
