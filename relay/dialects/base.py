@@ -118,8 +118,8 @@ class PersistentSessionState(SessionState, Protocol):
     def seen(self) -> int:
         """The number of session frames that were passed to this state, including those that are not stored."""
 
-    def skip(self, place: int) -> None:
-        """Abandon the session frames up to position ``place`` after an overflow, counting them as received."""
+    def skip(self, position: int) -> None:
+        """Abandon the session frames up to position ``position`` after an overflow, counting them as received."""
 
 
 class SharedEncoding:

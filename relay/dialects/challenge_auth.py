@@ -103,8 +103,8 @@ def scram_keys(salted: bytes) -> tuple[bytes, bytes]:
 
 def scram_answer(known: ScramPassword, authid: str, client_nonce: str, nonce: str, proof: str) -> str | None:
     """Verify a SCRAM client proof. Return the server signature, or None if the proof is wrong."""
-    said = f"n={authid},r={client_nonce},r={nonce},s={known.salt},i={known.iterations},c=,r={nonce}".encode()
-    signature = hmac.digest(known.stored, said, "sha256")
+    auth_message = f"n={authid},r={client_nonce},r={nonce},s={known.salt},i={known.iterations},c=,r={nonce}".encode()
+    signature = hmac.digest(known.stored, auth_message, "sha256")
     try:
         given = base64.b64decode(proof, validate=True)
     except (binascii.Error, ValueError):
@@ -112,7 +112,7 @@ def scram_answer(known: ScramPassword, authid: str, client_nonce: str, nonce: st
     client = bytes(one ^ other for one, other in zip(signature, given, strict=False))
     if len(given) != len(signature) or not hmac.compare_digest(hashlib.sha256(client).digest(), known.stored):
         return None
-    return base64.b64encode(hmac.digest(known.server, said, "sha256")).decode()
+    return base64.b64encode(hmac.digest(known.server, auth_message, "sha256")).decode()
 
 
 def read_salted(text: str) -> SaltedPassword | None:

@@ -31,8 +31,19 @@ class InflightWindow(Generic[T]):
     """
 
     __slots__ = (
-        "_bytes", "_expected", "_last", "_open", "_place", "_places", "_seen", "_under_way", "_waiting", "full",
-        "under_way_max", "waiting_bytes_max", "waiting_max",
+        "_bytes",
+        "_expected",
+        "_in_flight",
+        "_last",
+        "_open",
+        "_position",
+        "_positions",
+        "_seen",
+        "_waiting",
+        "full",
+        "under_way_max",
+        "waiting_bytes_max",
+        "waiting_max",
     )  # fmt: skip
 
     def __init__(
@@ -50,11 +61,11 @@ class InflightWindow(Generic[T]):
         self._last = 0
         self._open: dict[int, int] = {}
         """Maps the position of each unacknowledged frame, in order, to its packet number (0 until it has one)."""
-        self._places: dict[int, int] = {}
+        self._positions: dict[int, int] = {}
         self._waiting: deque[tuple[int, T, int]] = deque()
-        self._under_way: set[int] = set()
+        self._in_flight: set[int] = set()
         """The positions of the frames that are in flight on this connection."""
-        self._place = 0
+        self._position = 0
         self._seen = 0
         self.full = False
         """Whether the queue has overflowed. No frame is accepted until a resume, so the connection must close."""
@@ -80,24 +91,24 @@ class InflightWindow(Generic[T]):
 
     def knows(self, number: int) -> bool:
         """Return whether ``number`` belongs to an unacknowledged frame."""
-        return number in self._places
+        return number in self._positions
 
     @property
     def expected(self) -> bool:
         """Whether the next frame is a replay of one that is still unacknowledged."""
-        return self._place + 1 in self._open
+        return self._position + 1 in self._open
 
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued in addition to the usual limits."""
         self._expected = frames
 
-    def skip(self, place: int) -> None:
-        """Abandon the session frames up to position ``place``, counting them as received."""
-        self._seen = max(self._seen, place)
-        for each in [each for each in self._open if each <= place]:
+    def skip(self, position: int) -> None:
+        """Abandon the session frames up to position ``position``, counting them as received."""
+        self._seen = max(self._seen, position)
+        for each in [each for each in self._open if each <= position]:
             number = self._open.pop(each)
-            self._places.pop(number, None)
-            self._under_way.discard(each)
+            self._positions.pop(number, None)
+            self._in_flight.discard(each)
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration to another node."""
@@ -111,25 +122,25 @@ class InflightWindow(Generic[T]):
         """Load the state that ``dump`` returned, and return self."""
         self._last, self._seen, found = _dumped(parts[WINDOW])
         self._open = dict(found)
-        self._places = {number: place for place, number in found if number}
+        self._positions = {number: position for position, number in found if number}
         return self
 
     def resumed(self) -> None:
         """Prepare for a replay that starts at the first frame that ``received`` does not count."""
-        self._place = self.received
+        self._position = self.received
         self._waiting.clear()
         self._bytes = 0
-        self._under_way.clear()
+        self._in_flight.clear()
         self.full = False
 
     def unnumbered(self) -> bool:
         """Record a frame that needs no acknowledgement. Return False if it was already sent or ``full`` is set."""
         if self.full:
             return False
-        self._place += 1
-        if self._place <= self._seen:
+        self._position += 1
+        if self._position <= self._seen:
             return False
-        self._seen = self._place
+        self._seen = self._position
         return True
 
     def number(self, frame: T, size: int = 0) -> tuple[int, bool]:
@@ -141,48 +152,48 @@ class InflightWindow(Generic[T]):
         """
         if self.full:
             return 0, False
-        place = self._place = self._place + 1
-        if place > self._seen:
-            self._seen = place
-            self._open[place] = 0
-        elif place not in self._open:
+        position = self._position = self._position + 1
+        if position > self._seen:
+            self._seen = position
+            self._open[position] = 0
+        elif position not in self._open:
             return 0, True
         # Fast path: there is room.
-        if len(self._under_way) < self.under_way_max and not self._waiting:
-            return self._numbered(place)
+        if len(self._in_flight) < self.under_way_max and not self._waiting:
+            return self._numbered(position)
         if len(self._waiting) < self._expected:
             size = 0
-        self._waiting.append((place, frame, size))
+        self._waiting.append((position, frame, size))
         self._bytes += size
         self.full = len(self._waiting) > self.waiting_max + self._expected or self._bytes > self.waiting_bytes_max
         return 0, False
 
     def acknowledge(self, number: int) -> bool:
         """Record an acknowledgement. Return False if no unacknowledged frame has that number."""
-        place = self._places.pop(number, None)
-        if place is None:
+        position = self._positions.pop(number, None)
+        if position is None:
             return False
-        del self._open[place]
-        self._under_way.discard(place)
+        del self._open[position]
+        self._in_flight.discard(position)
         return True
 
     def released(self) -> Iterator[tuple[int, bool, T]]:
         """Yield ``(number, sent_before, frame)`` for each queued frame that may be written now."""
-        while self._waiting and len(self._under_way) < self.under_way_max:
-            place, frame, size = self._waiting.popleft()
+        while self._waiting and len(self._in_flight) < self.under_way_max:
+            position, frame, size = self._waiting.popleft()
             self._bytes -= size
             self._expected -= self._expected > 0
-            if place in self._open:
-                yield *self._numbered(place), frame
+            if position in self._open:
+                yield *self._numbered(position), frame
 
-    def _numbered(self, place: int) -> tuple[int, bool]:
-        self._under_way.add(place)
-        number = self._open[place]
+    def _numbered(self, position: int) -> tuple[int, bool]:
+        self._in_flight.add(position)
+        number = self._open[position]
         if number:
             return number, True
         number = self._last % NUMBERS_MAX + 1
-        while number in self._places:
+        while number in self._positions:
             number = number % NUMBERS_MAX + 1
-        self._last = self._open[place] = number
-        self._places[number] = place
+        self._last = self._open[position] = number
+        self._positions[number] = position
         return number, False

@@ -22,7 +22,7 @@ Note = TypeVar("Note")
 
 NOTHING: Final[tuple[Message, ...]] = ()
 ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
-TOLD: Final = (kinds.PUSH, kinds.EVENT)
+ONE_WAY_KINDS: Final = (kinds.PUSH, kinds.EVENT)
 KINDS: Final = {"call": kinds.PULL, "push": kinds.PUSH, "publish": kinds.PUBLISH}
 """Maps the kind names used in configured route tables to message kinds."""
 UNPACKED_BYTES_FREE: Final = 65_536
@@ -30,7 +30,7 @@ UNPACKED_BYTES_FREE: Final = 65_536
 UNPACK_LIMITS: Final = "limits.frame_bytes_max, limits.inflate_ratio_max"
 
 
-class _Said(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     """The body of an application error."""
 
     message: str = ""
@@ -111,9 +111,9 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: "not_done"}
         self.turns.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, pull.seq, fields))
 
-    def unheard(self, error: Message, what: str) -> None:
+    def log_error(self, error: Message, what: str) -> None:
         """Log an error that the protocol cannot report to the client."""
-        self.setting.warn(f"{self.name} {error.get(kinds.ERROR_CODE)}", f"{self.name}: {what}: {sentence_of(error)!r}")
+        self.setting.warn(f"{self.name} {error.get(kinds.ERROR_CODE)}", f"{self.name}: {what}: {error_text(error)!r}")
 
 
 def hello(login: Login) -> Message:
@@ -121,11 +121,11 @@ def hello(login: Login) -> Message:
     return write(kinds.HELLO, login)
 
 
-def sentence_of(error: Message) -> str:
+def error_text(error: Message) -> str:
     """Return the human-readable text of an error message."""
     if error.codec == kinds.JSON:
         try:
-            return msgspec.json.decode(error.body, type=_Said).message
+            return msgspec.json.decode(error.body, type=_ErrorBody).message
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             pass  # The provider uses its own error format, so show the body unchanged.
     return error.body.decode(errors="replace")

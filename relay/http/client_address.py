@@ -69,17 +69,17 @@ class ClientAddressResolver:
             local: False if a PROXY header showed that the client is remote, whatever its address.
         """
         local = local and on_this_machine(address, headers, self._pages)
-        return ClientAddress(self._behind(address, headers) if self.trusts(address) else address, local)
+        return ClientAddress(self._forwarded_client(address, headers) if self.trusts(address) else address, local)
 
     def trusts(self, address: str) -> bool:
         """Return whether ``address`` belongs to a trusted proxy."""
         return self._trusted is not None and self._trusted.admits(address or UNIX_SOCKET)
 
-    def _behind(self, address: str, headers: Headers) -> str:
+    def _forwarded_client(self, address: str, headers: Headers) -> str:
         """Return the client address that the trusted proxy reports, or the proxy's own if it reports none."""
-        said = b",".join(value for name, value in headers if name == self._header)
+        combined = b",".join(value for name, value in headers if name == self._header)
         read = _forwarded if self._header == b"forwarded" else _address
-        for word in reversed(said.split(b",")[-self._hops_max :]):
+        for word in reversed(combined.split(b",")[-self._hops_max :]):
             before = read(word.decode("latin-1"))
             if before is None:
                 break

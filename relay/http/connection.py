@@ -138,8 +138,20 @@ class HttpConnection(TimerEntry):
     """
 
     __slots__ = (
-        "_data", "_ending", "_forgotten", "_lost", "_running", "_skipped", "_transport", "client", "exchange",
-        "factory", "known", "outlet", "reading", "write",
+        "_data",
+        "_discarded_bytes",
+        "_ending",
+        "_lost",
+        "_running",
+        "_skipped",
+        "_transport",
+        "client",
+        "exchange",
+        "factory",
+        "known",
+        "outlet",
+        "reading",
+        "write",
     )  # fmt: skip
 
     def __init__(self, factory: HttpFactory, client: HttpPeer, lost: Callable[[], None]) -> None:
@@ -151,14 +163,14 @@ class HttpConnection(TimerEntry):
         """Values cached from the previous request's headers."""
         self.reading = True
         self.write: Callable[[bytes], object] = _nowhere
-        self.outlet = ResponseWriter(factory.later, self._turned)
+        self.outlet = ResponseWriter(factory.later, self._on_blocked_changed)
         self._lost = lost
         self._transport: Any = None
         self._data = b""
         self._skipped: RequestBody | None = None
         self._running = False
         self._ending = False
-        self._forgotten = 0
+        self._discarded_bytes = 0
 
     # --- for the exchange -------------------------------------------------------------------------------------------
 
@@ -310,7 +322,7 @@ class HttpConnection(TimerEntry):
         log.failure("unexpected error on an HTTP connection from {host!r}", host=self.client.host)
         self.abort()
 
-    def _turned(self) -> None:
+    def _on_blocked_changed(self) -> None:
         """Handle the transport becoming blocked or writable."""
         if self._ending:
             return
@@ -352,8 +364,8 @@ class HttpConnection(TimerEntry):
         exchange = self.exchange
         body = None if exchange is None else exchange.body
         if self._ending or (body is not None and body.failure is not None):
-            self._forgotten += len(data)
-            if self._forgotten > LINGER_BYTES_MAX:
+            self._discarded_bytes += len(data)
+            if self._discarded_bytes > LINGER_BYTES_MAX:
                 self.abort()
             return
         try:

@@ -97,20 +97,20 @@ class WrongLength(Exception):
 class ResponseWriter:
     """Streams response bodies to one connection, respecting backpressure.
 
-    ``blocked`` is True while the transport's buffer is full. The ``turned`` callback is called whenever that changes.
+    ``blocked`` is True while the transport's buffer is full. ``on_change`` is called whenever that changes.
     """
 
-    __slots__ = ("_later", "_turned", "_waiting", "blocked")
+    __slots__ = ("_later", "_on_change", "_waiting", "blocked")
 
-    def __init__(self, later: Callable[[Callable[[], None]], object], turned: Callable[[], None]) -> None:
+    def __init__(self, later: Callable[[Callable[[], None]], object], on_change: Callable[[], None]) -> None:
         self._later = later
-        self._turned = turned
+        self._on_change = on_change
         self._waiting: Deferred[None] | None = None
         self.blocked = False
 
     def forget(self) -> None:
         """Stop calling back, because the connection is closed."""
-        self._turned = _nobody
+        self._on_change = _nobody
 
     async def send(
         self, write: Callable[[bytes], object], source: AsyncGenerator[bytes, None], length: int | None, chunked: bool
@@ -142,10 +142,10 @@ class ResponseWriter:
         waiting: Deferred[None] = Deferred()
         self._waiting = waiting
         if not self.blocked:
-            self._later(self._go_on)
+            self._later(self._resume)
         await waiting
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         waiting = self._waiting
         if waiting is not None and not self.blocked:
             self._waiting = None
@@ -157,13 +157,13 @@ class ResponseWriter:
     def pauseProducing(self) -> None:
         """Suspend the body, because the transport's buffer is full."""
         self.blocked = True
-        self._turned()
+        self._on_change()
 
     def resumeProducing(self) -> None:
         """Resume the body, because the transport is writable again."""
         self.blocked = False
-        self._turned()
-        self._go_on()
+        self._on_change()
+        self._resume()
 
     def stopProducing(self) -> None:
         """Do nothing. The connection handles its own loss."""

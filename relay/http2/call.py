@@ -170,7 +170,7 @@ class GrpcCall(TimerEntry):
         if not self._held and self.receiver is not None:
             self.receiver.readConnectionLost()
 
-    def turned(self) -> None:
+    def update_producer(self) -> None:
         """Pause or resume the producer after the amount of buffered output has changed."""
         producer = self._producer
         if producer is None:

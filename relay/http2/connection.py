@@ -36,7 +36,7 @@ from relay.util.timer_wheel import TimerEntry, TimerWheel
 log = Logger(namespace="relay.protocols.http2")
 
 PIECE_BYTES: Final = 16_384
-LOOK_S: Final = 10.0
+CHECK_INTERVAL_S: Final = 10.0
 """The interval of the periodic check for idle connections and stalled calls."""
 GRPC: Final = b"application/grpc"
 TIMEOUT: Final = b"grpc-timeout"
@@ -60,7 +60,7 @@ class Http2Connection(TimerEntry):
     """
 
     __slots__ = (
-        "_answering", "_bodies", "_busy", "_calls", "_client", "_closing", "_flow", "_freed", "_h2", "_idle_looks",
+        "_answering", "_bodies", "_busy", "_calls", "_client", "_closing", "_flow", "_freed", "_h2", "_idle_checks",
         "_known", "_leaving", "_lengths", "_lost", "_options", "_transport", "_unread", "wheel",
     )  # fmt: skip
 
@@ -80,11 +80,11 @@ class Http2Connection(TimerEntry):
         """The window granted to each request beyond its initial one, oldest first."""
         self._freed = False
         self._busy = self._closing = self._leaving = False
-        self._idle_looks = 0
+        self._idle_checks = 0
         self._known: HeadCache | None = None
         self._lengths = FrameSizeGuard()
         self._h2 = machine(options)
-        self._flow = SendScheduler(self._h2, self._over, self._flush)
+        self._flow = SendScheduler(self._h2, self._response_complete, self._flush)
 
     # --- for calls ------------------------------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class Http2Connection(TimerEntry):
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
-    def _over(self, call: GrpcCall) -> None:
+    def _response_complete(self, call: GrpcCall) -> None:
         """Finish a call whose response is complete. If the client is still sending, tell it to stop."""
         if not call.ended:
             self._h2.reset_stream(call.number, ErrorCodes.NO_ERROR)
@@ -196,8 +196,8 @@ class Http2Connection(TimerEntry):
         call = GrpcCall(self, event.stream_id, request)
         self._calls[call.number] = call
         if not (request.get(b"content-type") or b"").startswith(GRPC) or request.method != "POST":
-            _say_where(self._h2, call.number)
-            self._over(call)
+            _reject_non_grpc(self._h2, call.number)
+            self._response_complete(call)
             return
         try:
             timeout = request.get(TIMEOUT)
@@ -227,7 +227,7 @@ class Http2Connection(TimerEntry):
         self._flow.idle_frames += 1
         number = getattr(event, "stream_id", 0)
         if not number:
-            self._flow.go_on()
+            self._flow.send_waiting()
         elif (call := self._calls.get(number)) is not None and call in self._flow.waiting:
             self._flow.send(call)
 
@@ -261,7 +261,7 @@ class Http2Connection(TimerEntry):
         if self._options.calls_max > 1:
             self._h2.increment_flow_control_window((self._options.calls_max - 1) * WINDOW_BYTES)
         self._flush()
-        self.wheel.add(self, LOOK_S)
+        self.wheel.add(self, CHECK_INTERVAL_S)
 
     def dataReceived(self, data: bytes) -> None:
         """Process incoming frames, and then send all resulting output in one write."""
@@ -311,18 +311,18 @@ class Http2Connection(TimerEntry):
             return
         self._flow.idle_frames = 0
         self._known = None  # The trusted proxies may have changed.
-        patient = max(1, round(self._options.idle_s / LOOK_S))
+        idle_checks_max = max(1, round(self._options.idle_s / CHECK_INTERVAL_S))
         if self._flow.blocked or not self._calls:
-            self._idle_looks += 1
-            if self._idle_looks >= patient:
+            self._idle_checks += 1
+            if self._idle_checks >= idle_checks_max:
                 if self._flow.blocked:
                     self._transport.abortConnection()
                 else:
-                    self.wheel.add(self, LOOK_S)  # A dead client would never complete the TLS shutdown.
+                    self.wheel.add(self, CHECK_INTERVAL_S)  # A dead client would never complete the TLS shutdown.
                     self._close()
                 return
         else:
-            self._idle_looks = 0
+            self._idle_checks = 0
         for call in list(self._flow.waiting):
             if call.moved or call.lasting:
                 call.moved = False
@@ -331,10 +331,10 @@ class Http2Connection(TimerEntry):
         if self._calls:  # Otherwise the loss of a receive-only client would go unnoticed.
             self._h2.ping(PING)
             self._flush()
-        self.wheel.add(self, LOOK_S)
+        self.wheel.add(self, CHECK_INTERVAL_S)
 
 
-def _say_where(engine: H2Connection, number: int) -> None:
+def _reject_non_grpc(engine: H2Connection, number: int) -> None:
     """Reject a request that is not gRPC, with a hint to use HTTP/1.1."""
     sentence = b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
     engine.send_headers(number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])

@@ -31,11 +31,11 @@ class SendScheduler:
         idle_frames: The number of overhead frames from the client that useful work has not offset.
     """
 
-    __slots__ = ("_engine", "_flush", "_over", "blocked", "idle_frames", "transport", "waiting")
+    __slots__ = ("_engine", "_flush", "_response_complete", "blocked", "idle_frames", "transport", "waiting")
 
     def __init__(self, engine: H2Connection, over: Callable[[GrpcCall], None], flush: Callable[[], None]) -> None:
         self._engine = engine
-        self._over = over
+        self._response_complete = over
         self._flush = flush
         self.transport: Any = None
         self.blocked = False
@@ -47,7 +47,7 @@ class SendScheduler:
         engine, number, waiting, ending = self._engine, call.number, call.waiting, call.ending
         if self.blocked:
             self.waiting[call] = None
-            call.turned()
+            call.update_producer()
             return
         if not call.begun and (waiting or ending is not None):
             call.begun = True
@@ -60,7 +60,7 @@ class SendScheduler:
             size = min(len(waiting), engine.local_flow_control_window(number), engine.max_outbound_frame_size)
             if size <= 0:
                 self.waiting[call] = None
-                call.turned()
+                call.update_producer()
                 return
             engine.send_data(number, bytes(waiting[:size]))
             del waiting[:size]
@@ -71,17 +71,17 @@ class SendScheduler:
             self._ended(call)
         else:
             self.waiting.pop(call, None)
-            call.turned()
+            call.update_producer()
 
     def _ended(self, call: GrpcCall) -> None:
         self.useful()
-        self._over(call)
+        self._response_complete(call)
 
     def useful(self) -> None:
         """Credit useful work against the count of overhead frames."""
         self.idle_frames = max(0, self.idle_frames - USEFUL)
 
-    def go_on(self) -> None:
+    def send_waiting(self) -> None:
         """Retry all calls that are waiting to send."""
         for call in list(self.waiting):
             if call in self.waiting:
@@ -100,7 +100,7 @@ class SendScheduler:
         self.blocked = False
         if self.transport is not None:
             self.transport.resumeProducing()
-            self.go_on()
+            self.send_waiting()
             self._flush()
 
     def stopProducing(self) -> None:

@@ -66,7 +66,7 @@ def properties_of(message: Message) -> Properties:
 
 def kind_of(message: Message) -> int:
     """Return the Cable message kind of a push or event, or 0 if it has none."""
-    said = whole((message.get(kinds.METADATA) or {}).get(KIND, ""))
-    if said is not None and 0 <= said < len(NAMES):
-        return said
+    declared = whole((message.get(kinds.METADATA) or {}).get(KIND, ""))
+    if declared is not None and 0 <= declared < len(NAMES):
+        return declared
     return NUMBERS.get(message.name, 0) if message.kind == kinds.PUSH else 0

@@ -20,7 +20,7 @@ from relay.dialects.cable import mapping, packets
 from relay.dialects.cable.mapping import NAMES, codec_of, metadata_of, properties_of
 from relay.dialects.cable.packets import CHANNEL, CLIENT, NO_PROPERTIES, USER, Properties, Reader, packet
 from relay.dialects.challenge_auth import is_token
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, TOLD, LengthPrefixedProtocol, hello, sentence_of
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, error_text, hello
 from relay.wire import kinds, names
 from relay.wire.handshake import Goodbye, Login, read, write
 from relay.wire.message import Fields, Message
@@ -44,7 +44,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._table = _table_of(setting.listener.cable)
-        self._greeted = self._welcomed = False
+        self._hello_sent = self._welcomed = False
         self._calls: dict[bytes, int] = {}
         """Maps the Cable ID of each call that the client has not answered to the core's sequence number."""
         self._to_me = ("", NO_PROPERTIES)
@@ -55,12 +55,12 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
     def take(self, frame: bytes) -> Iterable[Message]:
         # Fast path: from one user to another.
-        plain = packets.to_user(frame) if self._greeted else None
+        plain = packets.to_user(frame) if self._hello_sent else None
         if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
             kind, user, payload = plain
             return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
         body = Reader(frame)
-        if not self._greeted:
+        if not self._hello_sent:
             return (self._connect(body),)
         match body.type:
             case packets.MESSAGE:
@@ -91,8 +91,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             before = mapping.BYTES.get(message.name, b"\0") + self._to_me[1]
             head = packets.head(packets.MESSAGE, len(before) + len(message.body))
             self.line.write(head + before, message.body, key, flags)
-        elif message.kind in TOLD:
-            self.line.write(b"", shared.packet or self._told(shared), key, flags)
+        elif message.kind in ONE_WAY_KINDS:
+            self.line.write(b"", shared.packet or self._encode_message(shared), key, flags)
         elif message.kind in ANSWERS:
             self._answered(message)
         elif message.kind == kinds.PULL:
@@ -116,7 +116,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
     def _connect(self, body: Reader) -> Message:
         if body.type != packets.CONNECT:
             raise errors.RemoteProtocolError("CONNECT is expected first")
-        self._greeted = True
+        self._hello_sent = True
         _, user, client, password = body.byte(), body.text(), body.text(), body.text()
         if not self.setting.listener.cable.passwords:
             password = ""
@@ -131,8 +131,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             return (_with(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: properties.pop(USER)}),)
         if to == "channel" and CHANNEL in properties:
             channel = names.to_name(properties.pop(CHANNEL))
-            said = {mapping.KIND: str(kind)} if kind else None
-            return (_with(kinds.PUBLISH, channel, properties, payload, more=said),)
+            declared = {mapping.KIND: str(kind)} if kind else None
+            return (_with(kinds.PUBLISH, channel, properties, payload, more=declared),)
         if to == "all":
             return (_with(kinds.PUSH, NAMES[kind], properties, payload, 0, {kinds.ALL: True}, mapping.TO_ALL),)
         if to == "procedure":
@@ -148,15 +148,15 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         if status == mapping.OK:
             return (_with(kinds.REPLY, "", properties, payload, seq),)
         code = mapping.ERRORS.get(status, errors.APPLICATION_CODE_MIN)
-        sentence = payload.decode(errors="replace") or f"the client answered with the status {status}"
+        error_message = payload.decode(errors="replace") or f"the client answered with the status {status}"
         fields: Fields = {kinds.ERROR_CODE: code, kinds.OUTCOME: "unknown"}
-        return (Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, seq, fields),)
+        return (Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, seq, fields),)
 
     # --- to the client ----------------------------------------------------------------------------------------------
 
-    def _told(self, parcel: EncodedMessage) -> bytes:
+    def _encode_message(self, encoded: EncodedMessage) -> bytes:
         """Encode a push or event as its sender wrote it, adding the destination user or channel."""
-        message, user = parcel.message, self.identity.user
+        message, user = encoded.message, self.identity.user
         properties = properties_of(message)
         for_all = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
         if message.kind == kinds.EVENT:
@@ -166,7 +166,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         body = b"%c%b%b" % (mapping.kind_of(message), packets.properties(properties), message.body)
         found = packet(packets.MESSAGE, body)
         if for_all:
-            parcel.packet = found
+            encoded.packet = found
         return found
 
     def _answered(self, message: Message) -> None:
@@ -174,12 +174,12 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         number = self.answered(message)
         if number is None:
             if message.kind == kinds.ERROR and message.get(kinds.ERROR_CODE) != errors.NoReceiver.code:
-                self.unheard(message, f"a message to {message.name} is refused")
+                self.log_error(message, f"a message to {message.name} is refused")
         elif not message.flags & kinds.MORE:
             status, payload = mapping.OK, message.body
             if message.kind == kinds.ERROR:
                 status = mapping.STATUSES.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
-                payload = sentence_of(message).encode()
+                payload = error_text(message).encode()
             before = b"%b%c%b" % (number, status, packets.properties(properties_of(message)))
             self.line.write(packets.head(packets.RESPONSE, len(before) + len(payload)) + before, payload)
 

@@ -25,9 +25,9 @@ def info_of(connection: Any, channel: Any) -> Any:
 
 def shown(user: str, client: str, info: Any = None) -> Json:
     """Build the client info object that other subscribers see."""
-    said: Json = {"user": user, "client": client}
+    document: Json = {"user": user, "client": client}
     if isinstance(info, dict) and CHANNEL in info and info.keys() <= {CONNECTION, CHANNEL}:
-        return said | info
+        return document | info
     if info is not None:
-        said[CONNECTION] = info
-    return said
+        document[CONNECTION] = info
+    return document

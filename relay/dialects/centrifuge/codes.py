@@ -44,7 +44,7 @@ OF_ERRORS: Final[dict[int, int]] = {
     errors.RateExceeded.code: 111,
     errors.LimitExceeded.code: 106,
 }
-LASTING: Final = (102, DENIED, 104, 106, BAD_REQUEST, 108, TOKEN_EXPIRED)
+PERMANENT: Final = (102, DENIED, 104, 106, BAD_REQUEST, 108, TOKEN_EXPIRED)
 """Errors that are never marked temporary, because the SDK would retry forever."""
 
 INVALID_TOKEN: Final = 3500
@@ -87,10 +87,10 @@ class CentrifugeProtocolError(RemoteProtocolError):
 
 def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
     """Build the error object of a reply."""
-    said: dict[str, Any] = {"code": code, "message": text or TEXTS[code]}
+    document: dict[str, Any] = {"code": code, "message": text or TEXTS[code]}
     if temporary:
-        said["temporary"] = True
-    return said
+        document["temporary"] = True
+    return document
 
 
 def error_of(message: Message) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def error_of(message: Message) -> dict[str, Any]:
     if number >= errors.APPLICATION_CODE_MIN:
         return error(number, text or "error")
     code = OF_ERRORS.get(number, INTERNAL)
-    return error(code, text, code not in LASTING and bool(message.get(kinds.TEMPORARY)))
+    return error(code, text, code not in PERMANENT and bool(message.get(kinds.TEMPORARY)))
 
 
 def text_of(message: Message) -> str:

@@ -54,8 +54,8 @@ def _pieces(old: bytes, new: bytes, text: bool) -> Iterator[Piece]:
     for start, end, at in _found(old, new):
         first = max(start, done)
         if text:
-            first = _letter(new, first, 1)
-            end = _letter(new, end, -1)
+            first = _character_boundary(new, first, 1)
+            end = _character_boundary(new, end, -1)
         if end - first <= 0:
             continue
         if first > done:
@@ -80,20 +80,20 @@ def _found(old: bytes, new: bytes) -> Iterator[Piece]:
 
 def _blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
     """Yield matching ranges of at least one block between ``start`` and ``end``."""
-    place, shift, misses = start, 0, 0
-    while place <= end - BLOCK and misses < MISSES_MAX:
-        expected = place + shift
-        at = old.find(new[place : place + BLOCK], max(0, expected - NEAR), expected + NEAR)
+    position, shift, misses = start, 0, 0
+    while position <= end - BLOCK and misses < MISSES_MAX:
+        expected = position + shift
+        at = old.find(new[position : position + BLOCK], max(0, expected - NEAR), expected + NEAR)
         if at < 0:
-            place += BLOCK
+            position += BLOCK
             misses += 1
             continue
         # Extend the match in both directions.
-        back = _tail(old[:at], new[start:place])
-        size = _head(old[at:], new[place:end])
-        yield place - back, place + size, at - back
-        shift, misses = at - place, 0
-        start = place = place + size
+        back = _tail(old[:at], new[start:position])
+        size = _head(old[at:], new[position:end])
+        yield position - back, position + size, at - back
+        shift, misses = at - position, 0
+        start = position = position + size
 
 
 def _head(one: bytes, other: bytes) -> int:
@@ -120,7 +120,7 @@ def _tail(one: bytes, other: bytes) -> int:
     return least
 
 
-def _letter(data: bytes, at: int, step: int) -> int:
+def _character_boundary(data: bytes, at: int, step: int) -> int:
     """Return the nearest UTF-8 character boundary in the direction of ``step``."""
     while 0 < at < len(data) and data[at] & 0xC0 == 0x80:
         at += step

@@ -38,7 +38,7 @@ class Encoding(Protocol):
     def read(self, data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
         """Yield each command's ID and request (None for a pong). Raises ``CentrifugeProtocolError``."""
 
-    def write(self, said: Json) -> bytes:
+    def write(self, document: Json) -> bytes:
         """Encode a reply or push."""
 
     def data(self, message: Message) -> Raw:
@@ -57,8 +57,8 @@ class JsonEncoding:
     text = True
     read = staticmethod(commands.read)
 
-    def write(self, said: Json) -> bytes:
-        return msgspec.json.encode(said)
+    def write(self, document: Json) -> bytes:
+        return msgspec.json.encode(document)
 
     def data(self, message: Message) -> Raw:
         """Convert a message body to JSON on a single line."""

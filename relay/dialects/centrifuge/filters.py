@@ -48,24 +48,24 @@ _NUMBERS: Final[dict[str, Callable[[Decimal, Decimal], bool]]] = {
     "gt": operator.gt, "gte": operator.ge, "lt": operator.lt, "lte": operator.le,
 }  # fmt: skip
 _TOGETHER: Final = ("and", "or", "not")
-LETTERS_MAX: Final = 4096
+CHARACTERS_MAX: Final = 4096
 """Limits the total length of a filter's strings, because a client may keep one filter per subscription."""
 
 
 def test_of(tree: Filter, nodes_max: int) -> Test:
     """Compile a filter into a predicate. Raises ``BadBody`` if it is invalid, or ``LimitExceeded`` if too large."""
-    count, letters, waiting = 0, 0, [tree]
+    count, characters, waiting = 0, 0, [tree]
     while waiting:
         count += 1
         node = waiting.pop()
         waiting += node.nodes
-        letters += sum(map(len, (node.key, node.val, *node.vals)))
+        characters += sum(map(len, (node.key, node.val, *node.vals)))
     if count > nodes_max:
         raise LimitExceeded(
             f"the filter has {count} nodes; at most {nodes_max} are allowed (centrifuge.filter_nodes_max)"
         )
-    if letters > LETTERS_MAX:
-        raise LimitExceeded(f"the filter's strings have {letters} characters; at most {LETTERS_MAX} are allowed")
+    if characters > CHARACTERS_MAX:
+        raise LimitExceeded(f"the filter's strings have {characters} characters; at most {CHARACTERS_MAX} are allowed")
     return _test(tree)
 
 

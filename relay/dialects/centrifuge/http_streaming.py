@@ -70,8 +70,8 @@ class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
         code = self.close_code(reason)
         if code == codes.CLOSES[kinds.NORMAL]:
             return b""
-        said = {"push": {"disconnect": {"code": code, "reason": text}}}
-        return self.before + self.form.write(said) + self.after
+        document = {"push": {"disconnect": {"code": code, "reason": text}}}
+        return self.before + self.form.write(document) + self.after
 
 
 class JsonLines(HttpStreamCentrifuge, CentrifugeJson):
@@ -101,16 +101,16 @@ class ServerSent(HttpStreamCentrifuge, CentrifugeJson):
 class UnidirectionalPush(JsonPush):
     """A push without its envelope."""
 
-    def wrapped(self, said: Json) -> Json:
-        return bare(said)
+    def wrapped(self, document: Json) -> Json:
+        return bare(document)
 
 
-def bare(said: Json) -> Json:
+def bare(document: Json) -> Json:
     """Strip the envelope from a push, or the ID from a reply, for a unidirectional client."""
-    inner: Json | None = said.get("push")
+    inner: Json | None = document.get("push")
     if inner is not None:
         return inner
-    return {key: value for key, value in said.items() if key != "id"}
+    return {key: value for key, value in document.items() if key != "id"}
 
 
 class Unidirectional(CentrifugeJson):
@@ -135,8 +135,8 @@ class Unidirectional(CentrifugeJson):
         except RemoteProtocolError as error:
             self.failed = error
 
-    def _say(self, said: Json) -> None:
-        super()._say(bare(said))
+    def _write_reply(self, document: Json) -> None:
+        super()._write_reply(bare(document))
 
     def _ping(self, now: float) -> None:
         super()._ping(now)

@@ -139,9 +139,9 @@ def emulation(data: bytes) -> c.Emulation:
     return found
 
 
-def write(said: dict[str, Any]) -> bytes:
+def write(document: dict[str, Any]) -> bytes:
     """Encode a length-prefixed reply."""
-    return sized(_written(said, "reply"))
+    return sized(_written(document, "reply"))
 
 
 def _message(data: bytes, table: str) -> Any:
@@ -189,10 +189,10 @@ def _bytes(value: int | bytes) -> bytes:
     return value
 
 
-def _written(said: dict[str, Any], table: str) -> bytes:
+def _written(document: dict[str, Any], table: str) -> bytes:
     known = SENT[table]
     parts = []
-    for name, value in said.items():
+    for name, value in document.items():
         number, kind = known[name]
         if kind in (NUMBER, FLAG):
             if value:

@@ -43,7 +43,7 @@ FRAME: Final = 0
 """The number of the frame shared by all clients of an encoding (see ``DialectProtocol.ready``)."""
 FOSSIL: Final = "fossil"
 """The delta format that the SDKs support."""
-PLACE: Final = ("recoverable", "positioned", "epoch", "offset", "data")
+PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
 """The fields of a subscribe result that are included in a subscribe push."""
 
 
@@ -61,7 +61,7 @@ class CentrifugeProtocol(DialectProtocol):
         super().__init__(setting)
         self.state = WAITING
         self._options = setting.listener.centrifuge
-        self._requests = CommandHandler(setting, self.form, self._say)
+        self._requests = CommandHandler(setting, self.form, self._write_reply)
         self.ready = self._requests.ready
         self._unwanted: list[str] = []
         """Channels to unsubscribe from, because the core subscribed but the client was sent an error."""
@@ -109,14 +109,14 @@ class CentrifugeProtocol(DialectProtocol):
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
         given = request.data if bytes(request.data) else None
         self._requests.user = claims.sub
-        asked = {channel: wish for channel, wish in request.subs.items() if self._requests.may(channel)}
+        asked = {channel: command for channel, command in request.subs.items() if self._requests.may(channel)}
         wanted = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe()) | asked
         self._missing = len(wanted)
         yield write(kinds.HELLO, Login(token=request.token, client=client, info=given))
-        for channel, wish in wanted.items():
+        for channel, command in wanted.items():
             own = claims.subs.get(channel) or ServerSideSubscription()
             try:
-                message = self._requests.join(0, msgspec.structs.replace(wish, channel=channel, token=""), own)
+                message = self._requests.join(0, msgspec.structs.replace(command, channel=channel, token=""), own)
             except (BadBody, LimitExceeded) as error:
                 raise CentrifugeProtocolError(BAD_COMMAND, f"{channel}: {error}") from None
             yield message
@@ -162,7 +162,7 @@ class CentrifugeProtocol(DialectProtocol):
         elif kind == kinds.PING:
             self._ping(self.setting.wall())
         elif kind == kinds.GOODBYE:
-            self._farewell()
+            self._handle_goodbye()
         elif shared.data:
             if kind == kinds.UNSUBSCRIBE and not self._requests.drop(message.name):
                 return
@@ -184,15 +184,15 @@ class CentrifugeProtocol(DialectProtocol):
                 expired = message.get(kinds.ERROR_CODE) == Expired.code
                 self._end(codes.EXPIRED if expired else INVALID_TOKEN)
             else:
-                self._say({"id": asked.id, "error": codes.error_of(message)})
+                self._write_reply({"id": asked.id, "error": codes.error_of(message)})
         elif type(request) is c.History:
-            self._say({"id": asked.id} | replies.history(message, asked))
+            self._write_reply({"id": asked.id} | replies.history(message, asked))
         else:
             what, result = _RESULTS[type(request)]
             try:
                 self._reply(asked.id, what, result(self, asked, message))
             except BadBody as error:
-                self._say({"id": asked.id, "error": codes.error(codes.INTERNAL, str(error))})
+                self._write_reply({"id": asked.id, "error": codes.error(codes.INTERNAL, str(error))})
 
     def _refreshed(self, asked: PendingCommand, message: Message) -> Json:
         """Apply a refreshed token. If its channels differ, close the connection so that the SDK reconnects."""
@@ -209,36 +209,36 @@ class CentrifugeProtocol(DialectProtocol):
         subscription = joining.subscription
         current = self._requests.channels.get(asked.name) is subscription
         failed = codes.error_of(message) if message.kind == kinds.ERROR else None
-        said = {} if failed is not None else replies.subscribed(message, joining)
-        if joining.wish.flag & 2 and said.get("was_recovering") and not said.get("recovered"):
+        document = {} if failed is not None else replies.subscribed(message, joining)
+        if joining.command.flag & 2 and document.get("was_recovering") and not document.get("recovered"):
             failed = codes.error(codes.UNRECOVERABLE)
             if current:
                 self._unwanted.append(asked.name)
         if failed is None:
             subscription.live = True
             patterns = self._options.delta
-            if joining.wish.delta == FOSSIL and any(names.matches(each, asked.name) for each in patterns):
-                subscription.delta = said["delta"] = True
+            if joining.command.delta == FOSSIL and any(names.matches(each, asked.name) for each in patterns):
+                subscription.delta = document["delta"] = True
         elif current:
             del self._requests.channels[asked.name]
         if joining.server_side:
             self._missing -= 1
             if self.state == OPEN and failed is None:
-                place: Json = {key: said[key] for key in PLACE if key in said}
-                self._say(push(joining.wish.channel, "subscribe", place))
+                place: Json = {key: document[key] for key in PUSH_FIELDS if key in document}
+                self._write_reply(push(joining.command.channel, "subscribe", place))
             elif failed is None:
-                self._own[joining.wish.channel] = said
+                self._own[joining.command.channel] = document
             if not self._missing:
                 self._open()
         elif failed is not None:
-            self._say({"id": asked.id, "error": failed})
+            self._write_reply({"id": asked.id, "error": failed})
         else:
-            self._reply(asked.id, "subscribe", said)
+            self._reply(asked.id, "subscribe", document)
             if current and self.state == OPEN and not subscription.delta and subscription.wants is None:
                 self.ready[asked.name] = FRAME  # Events with a history offset still go through ``send``.
             if subscription.join_leave:
                 me = shown(self._user, self._session, subscription.info)
-                self._say(push(joining.wish.channel, "join", {"info": me}))
+                self._write_reply(push(joining.command.channel, "join", {"info": me}))
 
     def _open(self) -> None:
         """Send the connect reply, followed by the buffered output."""
@@ -253,16 +253,16 @@ class CentrifugeProtocol(DialectProtocol):
                 self._own[channel_of(name)] = {}
         heartbeat_s = welcome.heartbeat_ms / 1000
         left_ms = welcome.expires_in_ms
-        said = self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
-        said |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
+        document = self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
+        document |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
         if self.answers_pings:
-            said["pong"] = True
+            document["pong"] = True
         if self.address:
-            said["session"] = self.address
+            document["session"] = self.address
         if self._own:
-            said["subs"] = self._own
+            document["subs"] = self._own
         self._own = {}
-        self._reply(self._connect_id, "connect", said)
+        self._reply(self._connect_id, "connect", document)
         held, self._held = self._held, []
         for data in held:
             self._write(data)
@@ -270,15 +270,15 @@ class CentrifugeProtocol(DialectProtocol):
     def _client(self) -> Json:
         return {"client": self._session, "version": VERSION}
 
-    def _farewell(self) -> None:
+    def _handle_goodbye(self) -> None:
         """Handle a goodbye. The close code gives the reason.
 
         An expired token is also reported as an error reply, which makes the SDK fetch a new one.
         """
         state, self.state = self.state, CLOSED
         if state == CHECKING and isinstance(self.refused, Expired):
-            said = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
-            self.line.write(self.form.write(said))
+            document = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
+            self.line.write(self.form.write(document))
 
     def _end(self, code: int) -> None:
         """Close the connection."""
@@ -288,12 +288,12 @@ class CentrifugeProtocol(DialectProtocol):
     def joined(self, name: str) -> None:
         if not names.is_pattern(name) and name not in self._requests.channels:
             self._requests.channels[name] = Subscription(live=True)
-            self._say(push(channel_of(name), "subscribe", {}))
+            self._write_reply(push(channel_of(name), "subscribe", {}))
 
     def parted(self, name: str) -> None:
         if self._requests.drop(name):
-            said = {"code": codes.BY_THE_SERVER, "reason": "unsubscribed by the server"}
-            self._say(push(channel_of(name), "unsubscribe", said))
+            document = {"code": codes.BY_THE_SERVER, "reason": "unsubscribed by the server"}
+            self._write_reply(push(channel_of(name), "unsubscribe", document))
 
     def dismiss(self, code: int) -> None:
         self._close = code
@@ -305,13 +305,13 @@ class CentrifugeProtocol(DialectProtocol):
 
     def _ping(self, now: float) -> None:
         self._pinged_at = now
-        self._say(PING)
+        self._write_reply(PING)
 
     def _reply(self, id_: int, what: str, result: Json) -> None:
-        self._say({"id": id_, what: result})
+        self._write_reply({"id": id_, what: result})
 
-    def _say(self, said: Json) -> None:
-        self._write(self.form.write(said))
+    def _write_reply(self, document: Json) -> None:
+        self._write(self.form.write(document))
 
     def _write(self, data: bytes, key: str | None = None, flags: int = 0) -> None:
         if self.state == OPEN:

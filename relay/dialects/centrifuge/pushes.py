@@ -22,26 +22,26 @@ def member_of(member: Member) -> Json:
 
 def publication(message: Message, form: Encoding) -> Json:
     """Convert a live or historical event to a publication. Raises ``BadBody`` if its body is malformed."""
-    said: Json = {"data": form.data(message)}
+    document: Json = {"data": form.data(message)}
     sender = message.sender
     if sender is not None:
-        said["info"] = shown(sender.user, sender.session)
+        document["info"] = shown(sender.user, sender.session)
     elif message.get(kinds.FROM_SESSION):
-        said["info"] = shown(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
+        document["info"] = shown(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
     offset = message.get(kinds.OFFSET)
     if offset:
-        said["offset"] = offset
+        document["offset"] = offset
         if offset == 1:
-            said["epoch"] = message.get(kinds.EPOCH)
+            document["epoch"] = message.get(kinds.EPOCH)
     tags = message.get(kinds.TAGS)
     if tags:
-        said["tags"] = tags
-    return said
+        document["tags"] = tags
+    return document
 
 
-def push(channel: str, what: str, said: Json) -> Json:
+def push(channel: str, what: str, document: Json) -> Json:
     """Wrap a channel notification in a push envelope."""
-    return {"push": {"channel": channel, what: said}}
+    return {"push": {"channel": channel, what: document}}
 
 
 class EncodedPush(SharedEncoding):
@@ -56,8 +56,8 @@ class EncodedPush(SharedEncoding):
         self._after: dict[int, tuple[bytes | None, bytes]] = {}
         if message.kind == kinds.EVENT and not message.get(kinds.OFFSET):
             self.name = message.name
-        said = self._pushed()
-        self.data = b"" if said is None else self.form.write(self.wrapped(said))
+        document = self._pushed()
+        self.data = b"" if document is None else self.form.write(self.wrapped(document))
 
     def frame(self, number: int) -> bytes:
         return self.data
@@ -69,21 +69,21 @@ class EncodedPush(SharedEncoding):
         """
         known = self._after.get(id(base))
         if known is None:
-            said = publication(self.message, self.form)
-            payload = self.payload = self.payload or bytes(said["data"])
+            document = publication(self.message, self.form)
+            payload = self.payload = self.payload or bytes(document["data"])
             changed = payload if base is None else delta(base, payload, self.form.text)
             if len(changed) < len(payload):
-                said["delta"] = True
+                document["delta"] = True
             else:
                 changed = payload
-            said["data"] = self.form.chained(changed)
-            frame = self.form.write(self.wrapped(push(channel_of(self.message.name), "pub", said)))
+            document["data"] = self.form.chained(changed)
+            frame = self.form.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
             known = self._after[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
         return known[1]
 
-    def wrapped(self, said: Json) -> Json:
+    def wrapped(self, document: Json) -> Json:
         """Return the push in the envelope that these clients expect."""
-        return said
+        return document
 
     def _pushed(self) -> Json | None:
         message = self.message

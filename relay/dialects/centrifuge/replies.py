@@ -44,7 +44,7 @@ class PendingSubscription(msgspec.Struct, frozen=True):
         data: Data from the server to include in the result.
     """
 
-    wish: Subscribe
+    command: Subscribe
     subscription: Subscription
     server_side: bool = False
     ttl_s: float | None = None
@@ -64,18 +64,18 @@ def subscribed(message: Message, joining: PendingSubscription) -> Json:
     Missed publications follow as separate pushes, which the SDKs count starting from ``offset``.
     """
     reply = read(message, Subscribed)
-    said = lifetime(joining.ttl_s)
+    document = lifetime(joining.ttl_s)
     if joining.data is not None:
-        said["data"] = joining.data
+        document["data"] = joining.data
     if reply.offset is not None:
-        said |= {"recoverable": True, "positioned": True, "epoch": reply.epoch}
+        document |= {"recoverable": True, "positioned": True, "epoch": reply.epoch}
         if reply.offset:
-            said["offset"] = reply.offset
-    if joining.wish.recover:
-        said["was_recovering"] = True
+            document["offset"] = reply.offset
+    if joining.command.recover:
+        document["was_recovering"] = True
         if reply.recovered:
-            said["recovered"] = True
-    return said
+            document["recovered"] = True
+    return document
 
 
 def presence(message: Message) -> Json:
@@ -96,9 +96,9 @@ def history(message: Message, asked: PendingCommand) -> Json:
     since = asked.request.since
     if since is not None and since.epoch and since.epoch != end.epoch:
         return {"error": codes.error(codes.UNRECOVERABLE)}
-    said: Json = {"epoch": end.epoch}
+    document: Json = {"epoch": end.epoch}
     if end.last:
-        said["offset"] = end.last
+        document["offset"] = end.last
     if asked.found:
-        said["publications"] = asked.found
-    return {"history": said}
+        document["publications"] = asked.found
+    return {"history": document}

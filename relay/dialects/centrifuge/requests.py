@@ -21,7 +21,7 @@ from relay.wire import kinds
 from relay.wire.handshake import HistoryOptions, Position, RefreshOptions, SubscribeOptions, write
 from relay.wire.message import Message
 
-ANEW: Final = c.Subscribe()
+NO_RECOVERY: Final = c.Subscribe()
 BEGINNING_MS: Final = 1
 """The start time for a client that recovers without a position, and so wants the entire history."""
 NONE: Final[tuple[Message, ...]] = ()
@@ -40,10 +40,10 @@ class CommandHandler:
         claims: The claims of the connection token.
     """
 
-    def __init__(self, setting: ListenerSettings, form: Encoding, say: Callable[[Json], None]) -> None:
+    def __init__(self, setting: ListenerSettings, form: Encoding, write_reply: Callable[[Json], None]) -> None:
         self._form = form
         self._setting = setting
-        self._say = say
+        self._write_reply = write_reply
         self._seq = count(1)
         self.asked: dict[int, PendingCommand] = {}
         self.channels: dict[str, Subscription] = {}
@@ -65,7 +65,7 @@ class CommandHandler:
         return _HANDLERS[type(request)](self, id_, request)
 
     def join(
-        self, id_: int, wish: c.Subscribe, own: ServerSideSubscription | None = None, claims: Claims = NOTHING
+        self, id_: int, command: c.Subscribe, own: ServerSideSubscription | None = None, claims: Claims = NOTHING
     ) -> Message:
         """Record a subscription and build its request. Raises ``BadBody`` or ``LimitExceeded`` for a bad filter.
 
@@ -74,13 +74,13 @@ class CommandHandler:
             claims: The claims of the subscription token.
         """
         most = self._setting.listener.centrifuge.filter_nodes_max
-        wants = None if wish.tf is None else test_of(wish.tf, most)
-        name = name_of(wish.channel)
+        wants = None if command.tf is None else test_of(command.tf, most)
+        name = name_of(command.channel)
         info = info_of(self.claims.info, claims.info if own is None else own.info)
-        subscription = self.channels[name] = Subscription(wish.join_leave, info=info)
+        subscription = self.channels[name] = Subscription(command.join_leave, info=info)
         subscription.wants = wants
-        joining = PendingSubscription(wish, subscription, own is not None, self._ttl_s(claims), own and own.data)
-        return self._member(self._ask(id_, wish, name, joining), name, subscription, wish.token, wish)
+        joining = PendingSubscription(command, subscription, own is not None, self._ttl_s(claims), own and own.data)
+        return self._member(self._ask(id_, command, name, joining), name, subscription, command.token, command)
 
     def drop(self, name: str) -> bool:
         """Remove a subscription. Return False if there was none."""
@@ -89,7 +89,7 @@ class CommandHandler:
 
     def refuse(self, id_: int, code: int, text: str = "") -> tuple[Message, ...]:
         """Send an error reply."""
-        self._say({"id": id_, "error": codes.error(code, text)})
+        self._write_reply({"id": id_, "error": codes.error(code, text)})
         return NONE
 
     def _subscribe(self, id_: int, request: c.Subscribe) -> Iterable[Message]:
@@ -121,12 +121,14 @@ class CommandHandler:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""
         return None if claims.ends is None else max(0.0, claims.ends - self._setting.wall())
 
-    def _member(self, seq: int, name: str, subscription: Subscription, token: str, wish: c.Subscribe = ANEW) -> Message:
-        known = wish.offset > 0 or wish.epoch != ""
+    def _member(
+        self, seq: int, name: str, subscription: Subscription, token: str, command: c.Subscribe = NO_RECOVERY
+    ) -> Message:
+        known = command.offset > 0 or command.epoch != ""
         options = SubscribeOptions(
             presence=subscription.join_leave, info=subscription.info, token=token,
-            since=Position(wish.offset, wish.epoch) if wish.recover and known else None,
-            since_time=BEGINNING_MS if wish.recover and not known else 0,
+            since=Position(command.offset, command.epoch) if command.recover and known else None,
+            since_time=BEGINNING_MS if command.recover and not known else 0,
         )  # fmt: skip
         message = write(kinds.SUBSCRIBE, options, seq, name)
         if token:
@@ -136,7 +138,7 @@ class CommandHandler:
     def _unsubscribe(self, id_: int, request: c.Unsubscribe) -> Iterable[Message]:
         name = name_of(request.channel)
         if not self.drop(name):
-            self._say({"id": id_, "unsubscribe": {}})
+            self._write_reply({"id": id_, "unsubscribe": {}})
             return NONE
         return (Message(kinds.UNSUBSCRIBE, name, seq=self._ask(id_, request)),)
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
 from relay.dialects.due.frames import HEARTBEAT, SIZE_BYTES, form_of
-from relay.dialects.length_prefixed import NOTHING, TOLD, LengthPrefixedProtocol, hello
+from relay.dialects.length_prefixed import NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello
 from relay.errors import Unsupported
 from relay.wire import kinds
 from relay.wire.handshake import Login
@@ -73,16 +73,16 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
                 place = form.place_of(message, *place)
             if place is not None:
                 self.line.write(form.head_of(place[0], place[1], len(message.body)), message.body)
-        elif message.kind in TOLD:
+        elif message.kind in ONE_WAY_KINDS:
             place = form.place_of(message)
             if place is None:
-                sentence = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
-                self.setting.warn("due route", sentence)
+                text = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
+                self.setting.warn("due route", text)
             else:
                 self.line.write(form.head_of(*place, len(message.body)), message.body, key, flags)
         elif message.kind == kinds.ERROR:
             place = self.answered(message)
-            self.unheard(message, f"{message.name if place is None else form.meaning(place[0])[1]} is not answered")
+            self.log_error(message, f"{message.name if place is None else form.meaning(place[0])[1]} is not answered")
         elif message.kind == kinds.PULL:
             self.refuse(message, Unsupported("due clients cannot answer calls"))
 

@@ -89,15 +89,15 @@ class JanusProtocol(PackProtocol):
     def _handshake(self, packet: Packet) -> Message:
         if packet.seq != HANDSHAKE:
             raise RemoteProtocolError("a handshake is expected first")
-        said, now_s = FlatMessage(packet.data or b""), self.setting.wall()
-        if abs(said.number(5) - now_s) > self._janus.clock_skew_s_max:
+        request, now_s = FlatMessage(packet.data or b""), self.setting.wall()
+        if abs(request.number(5) - now_s) > self._janus.clock_skew_s_max:
             raise RemoteProtocolError("the client's clock is too far from the node's (janus.clock_skew_s_max)")
         key, signature = bytes(KEY_BYTES), b""
         if self._janus.encrypted:
-            key, signature = self._exchange(said.data(1), said.data(2), now_s)
+            key, signature = self._exchange(request.data(1), request.data(2), now_s)
         answer = flat((1, key), (2, signature), (3, int(now_s)), (5, FIRST_INDEX))
         self._answer = packets.to_protobuf(Packet(packet.mod, packet.seq, data=answer))
-        token = text_of(said.data(3), "the token")
+        token = text_of(request.data(3), "the token")
         return hello(Login(token=token, client=self.name, silence_s=self._janus.idle_timeout_s))
 
     def _exchange(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
@@ -120,7 +120,7 @@ class JanusProtocol(PackProtocol):
             asked.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
             self.write(self._sealed(asked))
         else:
-            self.unheard(error, f"{packets.name_of(self.name, asked.mod, asked.seq)} has failed")
+            self.log_error(error, f"{packets.name_of(self.name, asked.mod, asked.seq)} has failed")
             self.write(self._sealed(Packet(SYSTEM, UNEXPECTED_ERROR, asked.obj, asked.index)))
 
     def _sealed(self, packet: Packet) -> bytes:

@@ -21,7 +21,7 @@ from relay.errors import ConfigError
 
 NONCE_BYTES: Final = 12
 KEYS_KNOWN_MAX: Final = 64
-MISTAKES: Final = (ValueError, TypeError, UnsupportedAlgorithm)
+KEY_ERRORS: Final = (ValueError, TypeError, UnsupportedAlgorithm)
 
 
 class Keys(msgspec.Struct, frozen=True):
@@ -39,13 +39,13 @@ def keys_of(options: Janus) -> Keys:
         raise ConfigError("client_key and server_key are needed, or `encrypted: false`")
     try:
         client, valid = _public(options.client_key.strip())
-    except MISTAKES:
+    except KEY_ERRORS:
         client = None
     if not isinstance(client, Ed25519PublicKey):
         raise ConfigError("client_key: expected a certificate or public key of Ed25519 in PEM, or 64 hex digits")
     try:
         server = _private(options.server_key.strip())
-    except MISTAKES:
+    except KEY_ERRORS:
         server = None
     if not isinstance(server, Ed25519PrivateKey):
         raise ConfigError("server_key: expected a private key of Ed25519 in PEM, without a password, or 64 hex digits")

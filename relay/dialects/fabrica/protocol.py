@@ -18,7 +18,7 @@ from relay.config.fabrica import Janus as JanusOptions
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
 from relay.dialects.fabrica import packets
 from relay.dialects.fabrica.packets import Packet
-from relay.dialects.length_prefixed import TOLD, LengthPrefixedProtocol, hello
+from relay.dialects.length_prefixed import ONE_WAY_KINDS, LengthPrefixedProtocol, hello
 from relay.errors import FrameTooLarge, RemoteProtocolError, Unsupported
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, write
@@ -55,7 +55,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
-        if message.kind in TOLD:
+        if message.kind in ONE_WAY_KINDS:
             self.write(self.pack_of(message, None), key, flags)
         elif message.kind == kinds.REPLY:
             asked = self.answered(message)
@@ -72,8 +72,8 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         """Convert ``message`` to a packet, or log a warning and return None if that is not possible."""
         found = packets.packet_of(self.name, message, asked)
         if found is None:
-            sentence = f"{message.name!r} is not a packet name; use {self.name}.MOD.SEQ, or the metadata mod and seq"
-            self.setting.warn(f"{self.name} name", f"{self.name}: {sentence}")
+            reason = f"{message.name!r} is not a packet name; use {self.name}.MOD.SEQ, or the metadata mod and seq"
+            self.setting.warn(f"{self.name} name", f"{self.name}: {reason}")
         return found
 
     def call(self, packet: Packet) -> Message:
@@ -87,8 +87,8 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
     def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
         """Send a pack, unless it is empty or so large that the client would close the connection."""
         if len(pack) > self.options.pack_bytes_max:
-            sentence = f"a pack of {len(pack)} bytes was dropped; clients accept at most {self.options.pack_bytes_max}"
-            self.setting.warn(f"{self.name} large", f"{self.name}: {sentence} ({self.name}.pack_bytes_max)")
+            reason = f"a pack of {len(pack)} bytes was dropped; clients accept at most {self.options.pack_bytes_max}"
+            self.setting.warn(f"{self.name} large", f"{self.name}: {reason} ({self.name}.pack_bytes_max)")
         elif pack:
             self.line.write(len(pack).to_bytes(LENGTH_BYTES), pack, key, flags)
 
@@ -121,7 +121,7 @@ class FabricaProtocol(PackProtocol):
         message = shared.message
         if message.kind == kinds.ERROR:
             self.answered(message)
-            self.unheard(message, "a pack is not answered" if self._admitted else "a login is refused")
+            self.log_error(message, "a pack is not answered" if self._admitted else "a login is refused")
             if not self._admitted:
                 self.turns.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="as its login was refused")))
             return

@@ -33,13 +33,13 @@ def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> b
         asked = msgspec.json.decode(question, type=_Question)
     except (msgspec.DecodeError, UnicodeError):
         return None
-    said = {
+    content = {
         "success": True, "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "public_port": port,
         "public_ip": host, "node_id": asked.node_id, "local_port": asked.port, "error_message": "",
     }  # fmt: skip
-    while "public_addr" in said:
-        answer = msgspec.json.encode(said)
+    while "public_addr" in content:
+        answer = msgspec.json.encode(content)
         if bytes_max is None or len(answer) <= bytes_max:
             return answer
-        said.popitem()
+        content.popitem()
     return None

@@ -18,7 +18,7 @@ import msgspec
 from relay import errors
 from relay.config.majula import Majula
 from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, hello, sentence_of
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, error_text, hello
 from relay.dialects.majula import names, packages
 from relay.dialects.majula.frames import UNREADABLE
 from relay.dialects.majula.login import Admit
@@ -169,17 +169,17 @@ class MajulaClientProtocol(DialectProtocol):
             if call is not None:
                 self._result(call, packages.value_of(answer))
         elif call is None:
-            self._done(Package(""), errors.Refused(f"{answer.name}: {sentence_of(answer)}"))
+            self._done(Package(""), errors.Refused(f"{answer.name}: {error_text(answer)}"))
         elif answer.get(kinds.ERROR_CODE) != errors.NoProvider.code or not self._built_in(call, False):
-            self._result(call, errors.Refused(sentence_of(answer)))
+            self._result(call, errors.Refused(error_text(answer)))
 
     def _result(self, call: _Call, result: object) -> None:
         why = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result)
         if why is not None:
             result = {"error": packages.failure(call.node, call.provider)}
         asked = call.package
-        said = Package("RPC_RESULT", fun=asked.fun, invokeid=asked.invokeid, result=result, detail=why or "")
-        self.line.write(encoded(said))
+        content = Package("RPC_RESULT", fun=asked.fun, invokeid=asked.invokeid, result=result, detail=why or "")
+        self.line.write(encoded(content))
 
     def _done(self, asked: Package, result: object) -> None:
         method = "RPC_RESULT" if asked.method == "RPC" else RESPONSES.get(asked.method)
@@ -192,8 +192,8 @@ class MajulaClientProtocol(DialectProtocol):
         args = packages.object_in(pull.body or b"{}")
         if args is None:
             fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code, kinds.OUTCOME: "not_done"}
-            sentence = b"a Majula client requires a JSON object as arguments"
-            self._turns.tell(Message(kinds.ERROR, "", sentence, kinds.TEXT, 0, pull.seq, fields))
+            error_message = b"a Majula client requires a JSON object as arguments"
+            self._turns.tell(Message(kinds.ERROR, "", error_message, kinds.TEXT, 0, pull.seq, fields))
             return
         provider, function = names.service_of(pull.name) or ("", "")
         function = function if provider == self._client else to_text(pull.name)

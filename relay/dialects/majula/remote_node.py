@@ -22,7 +22,7 @@ import msgspec
 
 from relay import errors
 from relay.dialects.base import DialectScheduler, SharedEncoding
-from relay.dialects.length_prefixed import ANSWERS, LengthPrefixedProtocol, hello, sentence_of
+from relay.dialects.length_prefixed import ANSWERS, LengthPrefixedProtocol, error_text, hello
 from relay.dialects.majula import frames, names
 from relay.dialects.majula.advertisements import Services, Topics
 from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
@@ -105,16 +105,16 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self.routed = False
         self.ended = False
         self._network = network
-        self._say: Callable[[Message], None]
+        self._to_core: Callable[[Message], None]
         self._channels: set[str] = set()
         self._procedures: set[str] = set()
         self._calls: dict[int, int] = {}
         """Maps the InvokeId of each unanswered call to the core's sequence number. ``_invoked`` is the inverse."""
         self._invoked: dict[int, int] = {}
 
-    def connect(self, identity: Any, say: Callable[[Message], None]) -> None:
-        """Attach to the core. ``say`` passes a message to the core synchronously."""
-        self.identity, self._say = identity, say
+    def connect(self, identity: Any, to_core: Callable[[Message], None]) -> None:
+        """Attach to the core. ``to_core`` passes a message to the core synchronously."""
+        self.identity, self._to_core = identity, to_core
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Start the session without an idle timeout, because ``Network`` tracks whether the node is alive."""
@@ -137,7 +137,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 topic, _, payload = frame.data.partition("|")
                 body = payload.encode()
                 codec = kinds.JSON if is_json(body) else kinds.TEXT
-                self._say(Message(kinds.PUBLISH, names.channel_of(topic), body, codec))
+                self._to_core(Message(kinds.PUBLISH, names.channel_of(topic), body, codec))
             case frames.REQUEST:
                 self._request(frame)
             case frames.RESPONSE:
@@ -145,7 +145,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             case frames.P2P:
                 private = frames.inside(frame, P2PMessage)
                 fields: Fields = {kinds.USER: private.target_client}
-                self._say(Message(kinds.PUSH, names.PRIVATE, bytes(private.payload), kinds.JSON, fields=fields))
+                self._to_core(Message(kinds.PUSH, names.PRIVATE, bytes(private.payload), kinds.JSON, fields=fields))
             case frames.TOPIC_INIT:
                 self._subscribe(self._channels | {names.channel_of(frame.data)})
             case frames.TOPIC_EXIT:
@@ -198,19 +198,19 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     def _change(self, held: set[str], wanted: Collection[str], begin: int, end: int) -> None:
         for name in held.difference(wanted):
             held.remove(name)
-            self._say(Message(end, name))
+            self._to_core(Message(end, name))
         limit = self._network.options.topics_max
         for name in sorted(set(wanted) - held):
             if len(name) > NAME_BYTES_MAX:
-                sentence = f"majula: topics and functions of {self.node!r} with more than {NAME_BYTES_MAX} bytes"
-                self.setting.warn("majula names", f"{sentence} are ignored")
+                error_message = f"majula: topics and functions of {self.node!r} with more than {NAME_BYTES_MAX} bytes"
+                self.setting.warn("majula names", f"{error_message} are ignored")
                 continue
             if len(held) >= limit:
-                sentence = f"majula: topics and functions of {self.node!r} beyond {limit} are ignored"
-                self.setting.warn("majula topics", f"{sentence} (majula.topics_max)")
+                error_message = f"majula: topics and functions of {self.node!r} beyond {limit} are ignored"
+                self.setting.warn("majula topics", f"{error_message} (majula.topics_max)")
                 return
             held.add(name)
-            self._say(Message(begin, name, OFFER if begin == kinds.REGISTER else b"", kinds.JSON))
+            self._to_core(Message(begin, name, OFFER if begin == kinds.REGISTER else b"", kinds.JSON))
 
     def _request(self, frame: Frame) -> None:
         network, request = self._network, frames.inside(frame, Request)
@@ -230,7 +230,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         else:
             fields: Fields = {kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000)}
             name = names.procedure_of(frame.entity, request.fun)
-            self._say(Message(kinds.PULL, name, params, kinds.JSON, 0, self.ask(asked), fields))
+            self._to_core(Message(kinds.PULL, name, params, kinds.JSON, 0, self.ask(asked), fields))
 
     def _response(self, frame: Frame) -> None:
         response = frames.inside(frame, Response)
@@ -246,9 +246,9 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 kinds.ERROR_CODE: NO_PROVIDER if missing else errors.APPLICATION_CODE_MIN,
                 kinds.OUTCOME: "not_done" if missing else "unknown",
             }
-            self._say(Message(kinds.ERROR, "", failure.encode(), kinds.TEXT, 0, seq, fields))
+            self._to_core(Message(kinds.ERROR, "", failure.encode(), kinds.TEXT, 0, seq, fields))
         else:
-            self._say(Message(kinds.REPLY, "", result, kinds.JSON, 0, seq))
+            self._to_core(Message(kinds.REPLY, "", result, kinds.JSON, 0, seq))
 
     # --- to the node ------------------------------------------------------------------------------------------------
 
@@ -257,14 +257,14 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         asked = self.answered(message)
         if asked is None:
             if message.kind == kinds.ERROR:
-                self.unheard(message, f"a message of {self.node!r} is refused")
+                self.log_error(message, f"a message of {self.node!r} is refused")
             return
         try:
             if message.kind == kinds.REPLY:
                 if not message.flags & kinds.MORE:
                     self.respond(asked, json_of(message))
             elif message.get(kinds.ERROR_CODE) != NO_PROVIDER:
-                self.respond(asked, error=sentence_of(message) or "the call has failed")
+                self.respond(asked, error=error_text(message) or "the call has failed")
             elif asked.params is None:
                 self.respond(asked, error=NOT_FOUND)
             else:

@@ -93,19 +93,19 @@ class Routes:
     def find(self, now_s: float) -> None:
         """Recompute ``hops`` with Dijkstra's algorithm."""
         self._known = {key: each for key, each in self._known.items() if now_s - each.seen_s <= self._timeout_s}
-        ways: dict[str, list[Edge]] = {}
+        outgoing: dict[str, list[Edge]] = {}
         for (source, target), known in self._known.items():
             if self._lives(known, now_s) or (
                 not known.withdrawn and self._lives(self._known.get((target, source)), now_s)
             ):
-                ways.setdefault(source, []).append(known.edge)
+                outgoing.setdefault(source, []).append(known.edge)
         hops: dict[str, str] = {}
         nearest = sorted((max(cost, COST_MIN), node, node) for node, cost in self.own.items())
         while nearest:
             cost, node, hop = heappop(nearest)
             if node not in hops and node != self._me:
                 hops[node] = hop
-                for edge in ways.get(node, ()):
+                for edge in outgoing.get(node, ()):
                     heappush(nearest, (cost + max(edge.cost, COST_MIN), edge.target, hop))
         self.hops = hops
 

@@ -22,7 +22,7 @@ from msgspec import Meta
 
 from relay import errors
 from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, hello, sentence_of
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, error_text, hello
 from relay.dialects.majula.frames import UNREADABLE
 from relay.dialects.majula.login import Admit, check_id
 from relay.dialects.registry import SIGNALING
@@ -75,7 +75,7 @@ class _Response(_Info):
 
 
 @attrs.define
-class _Asked:
+class _PendingRequest:
     """A pending connection request. ``call`` and ``accepted_s`` are set when the target accepts it."""
 
     seq: int
@@ -105,7 +105,7 @@ class Signaling(DialectProtocol):
         self._me: _Register | None = None
         self._welcomed = self._watching = False
         self._seq = 0
-        self._asked: dict[Key, _Asked] = {}
+        self._pending: dict[Key, _PendingRequest] = {}
         self._rung: dict[int, tuple[Key, str]] = {}
         """Maps the seq of each invitation to the requester's key and the call ID."""
 
@@ -169,35 +169,35 @@ class Signaling(DialectProtocol):
             return self._respond(msgspec.convert(frame.data, _Response), frame.to)
         return NOTHING
 
-    def _register(self, said: _Register) -> Message:
+    def _register(self, content: _Register) -> Message:
         if self._me is not None:
-            if said.node_id != self._me.node_id:
+            if content.node_id != self._me.node_id:
                 raise errors.Conflict(f"this connection is already registered as node {self._me.node_id}")
             return Message(kinds.PING, seq=REGISTERED)
-        check_id(said.node_id, "node_id")
-        self.identity, token = self._admit(said.node_id)
-        self._me = said
-        return hello(Login(user=said.node_id, device=NAME, token=token, client=said.name))
+        check_id(content.node_id, "node_id")
+        self.identity, token = self._admit(content.node_id)
+        self._me = content
+        return hello(Login(user=content.node_id, device=NAME, token=token, client=content.name))
 
-    def _request(self, said: _Request) -> Iterable[Message]:
-        key = said.to_node_id, said.invoke_id
-        if key in self._asked:
+    def _request(self, content: _Request) -> Iterable[Message]:
+        key = content.to_node_id, content.invoke_id
+        if key in self._pending:
             return NOTHING  # A duplicate: one response answers both requests.
-        body = {"user": said.to_node_id, "device": NAME, "ways": [WAY], "info": _Info(said.invoke_id)}
+        body = {"user": content.to_node_id, "device": NAME, "ways": [WAY], "info": _Info(content.invoke_id)}
         pull = self._pull("$direct.call", msgspec.json.encode(body), kinds.JSON)
-        self._asked[key] = _Asked(pull.seq)
+        self._pending[key] = _PendingRequest(pull.seq)
         return (pull,)
 
-    def _respond(self, said: _Response, to: str) -> Iterable[Message]:
+    def _respond(self, content: _Response, to: str) -> Iterable[Message]:
         """Answer an invitation. The requester's ID is checked only if several share the ``invoke_id``."""
-        found = [(seq, key[0], call) for seq, (key, call) in self._rung.items() if key[1] == said.invoke_id]
+        found = [(seq, key[0], call) for seq, (key, call) in self._rung.items() if key[1] == content.invoke_id]
         if len(found) > 1:
-            found = [each for each in found if each[1] in (said.from_node_id, said.to_node_id, to)]
+            found = [each for each in found if each[1] in (content.from_node_id, content.to_node_id, to)]
         if not found:
             return NOTHING
         seq, _, call = found[0]
         del self._rung[seq]
-        signal = b"%b %b" % (call.encode(), msgspec.json.encode(said))
+        signal = b"%b %b" % (call.encode(), msgspec.json.encode(content))
         return (
             write(kinds.REPLY, CallAccepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
             self._pull("$direct.end", call.encode(), kinds.TEXT),
@@ -213,9 +213,9 @@ class Signaling(DialectProtocol):
         except (errors.BadBody, msgspec.ValidationError):
             info = None
         if info is None:
-            sentence = f"a Majula node accepts only $direct.call with the way {WAY} and an invoke_id"
+            error_message = f"a Majula node accepts only $direct.call with the way {WAY} and an invoke_id"
             fields = {kinds.ERROR_CODE: errors.NoProvider.code, kinds.OUTCOME: "not_done"}
-            self._turns.tell(Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, pull.seq, fields))
+            self._turns.tell(Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, pull.seq, fields))
             return
         caller = ring.user or ring.session
         self._rung[pull.seq] = (caller, info.invoke_id), ring.call
@@ -223,13 +223,13 @@ class Signaling(DialectProtocol):
         self._write(REQUEST, caller, data)
 
     def _answered(self, answer: Message) -> None:
-        key = next((key for key, asked in self._asked.items() if asked.seq == answer.seq), None)
+        key = next((key for key, asked in self._pending.items() if asked.seq == answer.seq), None)
         if answer.kind == kinds.ERROR:
             if key is not None:
                 nobody = answer.get(kinds.ERROR_CODE) == errors.NoReceiver.code
-                self._give_up(key, NOT_FOUND if nobody else sentence_of(answer))
+                self._give_up(key, NOT_FOUND if nobody else error_text(answer))
         elif key is not None:
-            asked = self._asked[key]
+            asked = self._pending[key]
             asked.call, asked.accepted_s = read(answer, CallInvite).call, self.setting.wall()
             self._watch()
         elif answer.body.startswith(b"{"):
@@ -243,36 +243,36 @@ class Signaling(DialectProtocol):
         assert self._me is not None
         call, _, text = push.body.partition(b" ")
         if push.name == "$direct.end":
-            for key in [key for key, asked in self._asked.items() if asked.call.encode() == call]:
+            for key in [key for key, asked in self._pending.items() if asked.call.encode() == call]:
                 self._give_up(key, "the target node has left")
         elif push.name == "$direct.signal" and push.sender is not None:
             try:
-                said = msgspec.json.decode(text, type=_Response)
+                content = msgspec.json.decode(text, type=_Response)
             except UNREADABLE:
                 return  # The signal is for a different transport.
-            said.from_node_id, said.to_node_id = self._me.node_id, push.sender.user
-            asked = self._asked.pop((push.sender.user, said.invoke_id), None)
+            content.from_node_id, content.to_node_id = self._me.node_id, push.sender.user
+            asked = self._pending.pop((push.sender.user, content.invoke_id), None)
             if asked is not None:
-                self._write(RESPONSE, push.sender.user, said)
+                self._write(RESPONSE, push.sender.user, content)
                 self._end(asked.call)
 
     def _watch(self) -> None:
         """Time out accepted requests, because a relay client may accept a call and then never respond."""
         wait_s = self.setting.timing.handshake_timeout_s
 
-        def look() -> None:
+        def check() -> None:
             self._watching = False
-            for key, asked in list(self._asked.items()):
+            for key, asked in list(self._pending.items()):
                 if asked.call and not 0 <= self.setting.wall() - asked.accepted_s < wait_s:
                     self._give_up(key, "the target node did not send an address in time (timing.handshake_timeout_s)")
             self._watch()
 
-        if not self._watching and any(each.call for each in self._asked.values()):
+        if not self._watching and any(each.call for each in self._pending.values()):
             self._watching = True
-            self._turns.after(wait_s, look)
+            self._turns.after(wait_s, check)
 
     def _give_up(self, key: Key, why: str) -> None:
-        self._end(self._asked.pop(key).call)
+        self._end(self._pending.pop(key).call)
         self._write(RESPONSE, SERVER, {"error": why, "invoke_id": key[1]})
 
     def _end(self, call: str) -> None:

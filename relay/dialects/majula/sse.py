@@ -8,7 +8,7 @@ from typing import Final
 from relay import errors
 from relay.dialects.base import ListenerSettings, SharedEncoding
 from relay.dialects.http_streaming import HttpStreamProtocol
-from relay.dialects.length_prefixed import hello, sentence_of
+from relay.dialects.length_prefixed import error_text, hello
 from relay.dialects.majula import names, packages
 from relay.dialects.majula.client import DEVICE
 from relay.dialects.majula.login import Admit
@@ -69,7 +69,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
         elif message.kind == (kinds.REPLY if self._topic else kinds.WELCOME):
             self._begin()
         elif message.kind in (kinds.ERROR, kinds.UNSUBSCRIBE):
-            self._error = errors.BY_CODE.get(message.get(kinds.ERROR_CODE), errors.Refused)(sentence_of(message))
+            self._error = errors.BY_CODE.get(message.get(kinds.ERROR_CODE), errors.Refused)(error_text(message))
             self.line.leave()
 
     def last(self, reason: int, text: str) -> bytes:

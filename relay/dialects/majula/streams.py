@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 CHUNK_BYTES: Final = 32_768
 AHEAD_MAX: Final = 7024
 """Majula's window, in messages."""
-ASKED_MAX: Final = 100
+RESEND_REQUESTS_MAX: Final = 100
 """The maximum number of missing messages to request at a time, as in Majula."""
-KEPT_BYTES: Final = 128
+OVERHEAD_BYTES: Final = 128
 """The memory overhead of a buffered message, in addition to its data."""
 
 StubId = Annotated[str, msgspec.Meta(max_length=255)]
@@ -88,7 +88,7 @@ class Stub:
         self._network = network
         self._window = network.options.stream_window_bytes
         self._end: StreamEndpoint | None = end
-        self._over = False
+        self._closed = False
         self._waiting: deque[bytes] = deque()
         self._unacked: dict[int, bytes] = {}
         self._unacked_bytes = 0
@@ -106,21 +106,21 @@ class Stub:
 
     def write(self, data: bytes) -> None:
         """Queue ``data`` for sending."""
-        if not self._over and not self._peer_closed:
+        if not self._closed and not self._peer_closed:
             self._waiting += (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
             self.pump()
 
     def close(self) -> None:
         """Close the stream once all sent data is acknowledged. Further incoming data is discarded."""
         self._end, self._paused = None, False
-        self._hand_over()
+        self._deliver()
         self.pump()
 
     def reset(self, why: str, tell: bool = True) -> None:
         """Close the stream immediately, and notify the remote node if ``tell`` is set."""
-        if self._over:
+        if self._closed:
             return
-        self._over = True
+        self._closed = True
         self._network.streams.forget(self)
         if tell and self.peer:
             self._network.send(self.node, Frame(frames.CLOSE, self.peer))
@@ -135,7 +135,7 @@ class Stub:
     def resume(self) -> None:
         """Resume delivering data to the endpoint."""
         self._paused = False
-        self._hand_over()
+        self._deliver()
 
     # --- for Streams ------------------------------------------------------------------------------------------------
 
@@ -144,31 +144,31 @@ class Stub:
         self.quiet_s = 0
         if type_ == frames.DATA:
             self._keep(piece.seq, piece.data or b"")
-            self._hand_over(again=True)
+            self._deliver(again=True)
         elif type_ == frames.RESEND:
             self._again(piece.seq)
         else:
             while self._unacked and (seq := next(iter(self._unacked))) <= piece.ack:
-                self._unacked_bytes -= len(self._unacked.pop(seq)) + KEPT_BYTES
+                self._unacked_bytes -= len(self._unacked.pop(seq)) + OVERHEAD_BYTES
                 self._stuck = False
 
     def peer_closed(self) -> None:
         """Handle a close from the remote stub, after delivering the data that it sent."""
         self._peer_closed = True
         self._waiting.clear()
-        self._hand_over()
+        self._deliver()
 
     def pump(self) -> None:
         """Send as much queued data as the window and the link allow."""
-        if self._over:
+        if self._closed:
             return
         while self._waiting and self.peer and self._unacked_bytes < self._window and self._network.has_room(self.node):
             if not self._unacked:
                 self.quiet_s = 0
             self._sent += 1
             chunk = self._unacked[self._sent] = self._waiting.popleft()
-            self._unacked_bytes += len(chunk) + KEPT_BYTES
-            self._say(frames.DATA, seq=self._sent, data=chunk)
+            self._unacked_bytes += len(chunk) + OVERHEAD_BYTES
+            self._send(frames.DATA, seq=self._sent, data=chunk)
         if self._end is None:
             if not self._waiting and not self._unacked and self.peer:
                 self.reset("")
@@ -192,7 +192,7 @@ class Stub:
                 for seq in sorted({next(iter(self._unacked)), self._sent}):
                     self._again(seq)
             self._stuck = bool(self._unacked)
-            self._hand_over()
+            self._deliver()
             self.pump()
 
     # --- inside -----------------------------------------------------------------------------------------------------
@@ -206,40 +206,40 @@ class Stub:
             return
         self._highest = max(self._highest, seq)
         self._asked.discard(seq)
-        self._fitting = min(max(self._window // (len(data) + KEPT_BYTES), 1), ASKED_MAX)
+        self._fitting = min(max(self._window // (len(data) + OVERHEAD_BYTES), 1), RESEND_REQUESTS_MAX)
         self._ahead[seq] = data
-        self._ahead_bytes += len(data) + KEPT_BYTES
+        self._ahead_bytes += len(data) + OVERHEAD_BYTES
         while self._ahead_bytes > self._window and len(self._ahead) > 1:
-            self._ahead_bytes -= len(self._ahead.pop(max(self._ahead))) + KEPT_BYTES
+            self._ahead_bytes -= len(self._ahead.pop(max(self._ahead))) + OVERHEAD_BYTES
 
-    def _hand_over(self, again: bool = False) -> None:
+    def _deliver(self, again: bool = False) -> None:
         """Deliver in-order data to the endpoint. With ``again``, acknowledge even without progress."""
         before = self._received
-        while not self._paused and not self._over and self._received + 1 in self._ahead:
+        while not self._paused and not self._closed and self._received + 1 in self._ahead:
             self._received += 1
             data = self._ahead.pop(self._received)
-            self._ahead_bytes -= len(data) + KEPT_BYTES
+            self._ahead_bytes -= len(data) + OVERHEAD_BYTES
             if self._end is not None and data:
                 self._end.data(data)
-        if self._over:
+        if self._closed:
             return
         if self._received > before:
             self.quiet_s = 0
         if again or self._received > before:
-            self._say(frames.ACK, ack=self._received)
+            self._send(frames.ACK, ack=self._received)
         if self._peer_closed and self._received >= self._highest:
             self.reset("", tell=False)
         elif not self._paused:
             for seq in range(self._received + 1, min(self._received + self._fitting, self._highest) + 1):
                 if seq not in self._ahead and seq not in self._asked:
                     self._asked.add(seq)
-                    self._say(frames.RESEND, seq=seq)
+                    self._send(frames.RESEND, seq=seq)
 
     def _again(self, seq: int) -> None:
         if seq in self._unacked and self._network.has_room(self.node):
-            self._say(frames.DATA, seq=seq, data=self._unacked[seq])
+            self._send(frames.DATA, seq=seq, data=self._unacked[seq])
 
-    def _say(self, type_: int, **fields: object) -> None:
+    def _send(self, type_: int, **fields: object) -> None:
         if self.peer:
             self._network.send(self.node, frames.carrying(type_, {"stub_id": self.peer, **fields}))
 

@@ -29,15 +29,15 @@ ERROR: Final = "error"
 class RequestResponse:
     """Tracks one connection's calls. ``patterns`` selects the names that are treated as procedures."""
 
-    __slots__ = ("_patterns", "_under_way")
+    __slots__ = ("_in_flight", "_patterns")
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self._patterns = tuple(patterns)
-        self._under_way: dict[int, tuple[str, str]] = {}
+        self._in_flight: dict[int, tuple[str, str]] = {}
         """The response channel and correlation data of each call, by sequence number. The core limits their number."""
 
     def __bool__(self) -> bool:
-        return bool(self._under_way)
+        return bool(self._in_flight)
 
     def wanted(self, name: str, properties: Properties) -> bool:
         """Return whether a publication to ``name`` is a call."""
@@ -47,18 +47,18 @@ class RequestResponse:
         """Record a call and build its message. Raises ``BadName`` or ``Denied`` for an invalid response topic."""
         fields = fields_of(properties) or {}
         answers = name_of(properties[wire.RESPONSE_TOPIC])
-        self._under_way[seq] = answers, fields[kinds.METADATA].get(CORRELATION, "")
+        self._in_flight[seq] = answers, fields[kinds.METADATA].get(CORRELATION, "")
         if kinds.TTL_MS in fields:
             fields[kinds.DEADLINE_MS] = fields.pop(kinds.TTL_MS)
         return Message(kinds.PULL, name, payload, codec, 0, seq, fields)
 
     def answered(self, reply: Message) -> Message | None:
         """Convert ``reply`` to a publication on the response topic. Return None if it matches no call."""
-        asked = self._under_way.get(reply.seq)
+        asked = self._in_flight.get(reply.seq)
         if asked is None:
             return None
         if not reply.flags & kinds.MORE:
-            del self._under_way[reply.seq]
+            del self._in_flight[reply.seq]
         name, correlation = asked
         metadata = dict(reply.get(kinds.METADATA) or ())
         if correlation:

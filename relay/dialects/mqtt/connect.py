@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
 
 ID_BYTES: Final = 12
-PATIENCE: Final = 1.5
+KEEP_ALIVE_FACTOR: Final = 1.5
 """A client times out after this many keep-alive intervals without a packet (MQTT 5 section 3.1.2.10)."""
 FOR_EVER: Final = 0xFFFF_FFFF
 TOKEN: Final = "relay-token"
@@ -92,7 +92,7 @@ class ConnectResult:
             info=info,
             device=self.assigned or connect.client,
             go_on=not connect.clean,
-            silence_s=self.keep_alive_s * PATIENCE,
+            silence_s=self.keep_alive_s * KEEP_ALIVE_FACTOR,
             client="MQTT 5" if connect.level == V5 else "MQTT 3.1.1",
         )
 
@@ -106,23 +106,23 @@ class ConnectResult:
         if self.connect.level != V5:
             return bytes((CONNACK, 2, present, 0))
         options = self._options
-        said: Properties = {wire.RECEIVE_MAX: options.receive_max, wire.PACKET_MAX: packet_bytes_max}
+        outgoing: Properties = {wire.RECEIVE_MAX: options.receive_max, wire.PACKET_MAX: packet_bytes_max}
         if options.topic_aliases_max:
-            said[wire.ALIAS_MAX] = options.topic_aliases_max
+            outgoing[wire.ALIAS_MAX] = options.topic_aliases_max
         wanted = self.connect.properties.get(wire.SESSION_EXPIRY, 0)
         if wanted and self.session_s != wanted:
-            said[wire.SESSION_EXPIRY] = int(self.session_s)
+            outgoing[wire.SESSION_EXPIRY] = int(self.session_s)
         if self.keep_alive_s != self.connect.keep_alive_s:
-            said[wire.KEEP_ALIVE] = self.keep_alive_s
+            outgoing[wire.KEEP_ALIVE] = self.keep_alive_s
         if self.assigned:
-            said[wire.ASSIGNED_ID] = self.assigned
+            outgoing[wire.ASSIGNED_ID] = self.assigned
         if answers and self.connect.properties.get(wire.WANTS_RESPONSES):
-            said[wire.RESPONSES] = answers
+            outgoing[wire.RESPONSES] = answers
         if self.method:
-            said[wire.METHOD] = self.method
+            outgoing[wire.METHOD] = self.method
         if self.question is not None:
-            said[wire.DATA] = self.question.welcome["data"].encode()
-        return wire.packet(CONNACK, bytes((present, 0)), wire.properties(said))
+            outgoing[wire.DATA] = self.question.welcome["data"].encode()
+        return wire.packet(CONNACK, bytes((present, 0)), wire.properties(outgoing))
 
 
 class PreConnackBuffer:

@@ -40,10 +40,12 @@ _NAMES: Final[dict[bytes, str]] = {}
 class InboundPublishes:
     """Processes one client's publications. ``reasons`` is True if rejections should include a reason string."""
 
-    __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "kept", "level", "line")
+    __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "level", "line", "session_state")
 
-    def __init__(self, kept: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, reasons: bool) -> None:
-        self.kept = kept
+    def __init__(
+        self, session_state: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, reasons: bool
+    ) -> None:
+        self.session_state = session_state
         self.line = line
         self.level = level
         self._reasons = reasons
@@ -92,7 +94,7 @@ class InboundPublishes:
         properties = packet.properties
         topic = self._topic(packet) if wire.ALIAS in properties else packet.topic
         qos = packet.qos
-        if qos == 2 and packet.id in self.kept.taken:
+        if qos == 2 and packet.id in self.session_state.taken:
             self._again(packet.id)
             return None
         try:
@@ -123,8 +125,8 @@ class InboundPublishes:
     def _call(self, name: str, packet: Publish) -> Message:
         """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""
         codec = codec_of(packet.payload, packet.properties, self._options.guess_payload)
-        asked = self.calls.ask(self.kept.asked + 1, name, packet.payload, codec, packet.properties)
-        self.kept.asked += 1
+        asked = self.calls.ask(self.session_state.asked + 1, name, packet.payload, codec, packet.properties)
+        self.session_state.asked += 1
         if packet.qos:
             self._settle(self._ask(packet.qos, packet.id), GOOD)
         return asked
@@ -134,14 +136,14 @@ class InboundPublishes:
         seq = reply.seq
         if seq not in self._asked:
             # Sent on an earlier connection. The client will resend it, and is acknowledged then.
-            for id_, asked in self.kept.taken.items():
+            for id_, asked in self.session_state.taken.items():
                 if asked == seq:
                     self._took(id_, reply.kind != kinds.ERROR)
                     return True
             return False
         if reply.kind == kinds.ERROR:
             if self.level != V5 and reply.get(kinds.ERROR_CODE) == RateExceeded.code:
-                self._later(seq)
+                self._force_resend(seq)
                 return True
             code = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
             self._settle(seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else "")
@@ -151,7 +153,7 @@ class InboundPublishes:
 
     def release(self, id_: int) -> None:
         """Handle PUBREL, after which the client will not resend the message."""
-        known = self.kept.taken.pop(id_, None) is not None
+        known = self.session_state.taken.pop(id_, None) is not None
         self.line.changed()
         self.line.write(_ack(PUBCOMP, id_, GOOD if known or self.level != V5 else NO_SUCH_ID))
 
@@ -170,22 +172,22 @@ class InboundPublishes:
         return self._aliases[alias]
 
     def _ask(self, qos: int, id_: int) -> int:
-        self.kept.asked += 1
-        seq = self.kept.asked
+        self.session_state.asked += 1
+        seq = self.session_state.asked
         self._asked[seq] = (qos, id_, None)
         if qos == 2:
-            self.kept.taken[id_] = seq
+            self.session_state.taken[id_] = seq
         return seq
 
     def _again(self, id_: int) -> None:
         """Handle a duplicate of a QoS 2 message."""
-        seq = self.kept.taken[id_]
+        seq = self.session_state.taken[id_]
         if not seq:
             self.line.write(_ack(PUBREC, id_, GOOD))
         elif seq not in self._asked:
             self._asked[seq] = (2, id_, None)  # Sent on an earlier connection, and still pending in the core.
 
-    def _later(self, seq: int) -> None:
+    def _force_resend(self, seq: int) -> None:
         """Disconnect a rate-limited MQTT 3.1.1 client, so that it resends the message after reconnecting.
 
         MQTT 3.1.1 cannot signal a rejection, and acknowledging the message would lose it.
@@ -198,9 +200,9 @@ class InboundPublishes:
     def _took(self, id_: int, accepted: bool) -> None:
         self.line.changed()
         if accepted:
-            self.kept.taken[id_] = 0
+            self.session_state.taken[id_] = 0
         else:
-            del self.kept.taken[id_]
+            del self.session_state.taken[id_]
 
     def _settle(self, seq: int, code: int, text: str = "") -> None:
         """Acknowledge request ``seq`` as soon as all earlier requests have been acknowledged."""

@@ -43,59 +43,64 @@ class OutboundPublishes:
         welcome: The welcome from the core.
     """
 
-    __slots__ = ("_wall", "bytes_max", "counts", "kept", "level", "line", "welcome")
+    __slots__ = ("_wall", "bytes_max", "counts", "level", "line", "session_state", "welcome")
 
     def __init__(
-        self, kept: MqttSessionState, line: DialectOutput, level: int, bytes_max: int, wall: Callable[[], float]
+        self,
+        session_state: MqttSessionState,
+        line: DialectOutput,
+        level: int,
+        bytes_max: int,
+        wall: Callable[[], float],
     ) -> None:
         self._wall = wall
-        self.kept = kept
+        self.session_state = session_state
         self.line = line
         self.level = level
         self.bytes_max = bytes_max
         self.counts = False
         self.welcome = Welcome("")
 
-    def event(self, parcel: EncodedPublish, key: str | None, flags: int) -> None:
+    def event(self, encoded: EncodedPublish, key: str | None, flags: int) -> None:
         """Deliver a publication according to the subscriptions that match it."""
-        kept = self.kept
-        message = parcel.message
+        session_state = self.session_state
+        message = encoded.message
         retain = 0
         if message.flags & kinds.RETAINED:
             retain = RETAIN
-            grant = kept.subscriptions.grant_for(message.get(kinds.ASKED_BY, message.name), message.name)
+            grant = session_state.subscriptions.grant_for(message.get(kinds.ASKED_BY, message.name), message.name)
         elif message.fields is not None and kinds.GROUP in message.fields:
-            grant = kept.subscriptions.grant_for(message.fields[kinds.GROUP], message.name)
+            grant = session_state.subscriptions.grant_for(message.fields[kinds.GROUP], message.name)
         else:
-            grant = kept.subscriptions.grant(message.name)
+            grant = session_state.subscriptions.grant(message.name)
             if grant is not None:
                 if grant.others and message.sender is not None and self._is_own(message.sender):
                     grant = grant.own
                 if grant is not None and grant.as_published and message.get(kinds.KEPT):
                     retain = RETAIN
-        qos, numbers = (0, b"") if grant is None else (min(grant.qos, parcel.qos), grant.numbers)
-        if not qos and self.counts and kept.window.expected:
+        qos, numbers = (0, b"") if grant is None else (min(grant.qos, encoded.qos), grant.numbers)
+        if not qos and self.counts and session_state.window.expected:
             qos = 1  # It was in flight when the client unsubscribed or switched to QoS 0.
         elif grant is None:
-            kept.window.unnumbered()
+            session_state.window.unnumbered()
             return
         if qos:
-            waiting = (parcel, PUBLISH | qos << 1 | retain, numbers)
-            number, again = kept.window.number(waiting, len(message.body))
+            waiting = (encoded, PUBLISH | qos << 1 | retain, numbers)
+            number, again = session_state.window.number(waiting, len(message.body))
             if number:
                 self._numbered(number, again, waiting)
-            elif kept.window.full:
+            elif session_state.window.full:
                 self.line.overflow()
-        elif not self.counts or kept.window.unnumbered():
-            if parcel.name and grant is not None and not grant.qos and self._as_others(grant):
-                kept.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
-            self._plain(parcel, retain, numbers, key, flags)
+        elif not self.counts or session_state.window.unnumbered():
+            if encoded.name and grant is not None and not grant.qos and self._as_others(grant):
+                session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
+            self._plain(encoded, retain, numbers, key, flags)
 
-    def result(self, parcel: EncodedPublish) -> None:
+    def result(self, encoded: EncodedPublish) -> None:
         """Deliver the result of a call, if the client subscribes to its response topic."""
-        grant = self.kept.subscriptions.grant(parcel.message.name)
+        grant = self.session_state.subscriptions.grant(encoded.message.name)
         if grant is not None:
-            self._plain(parcel, 0, grant.numbers, None, 0)
+            self._plain(encoded, 0, grant.numbers, None, 0)
 
     def _is_own(self, sender: Sender) -> bool:
         """Return whether this client is the sender, possibly in an earlier session."""
@@ -107,23 +112,23 @@ class OutboundPublishes:
         """Return whether messages sent with ``grant`` need no per-client encoding or bookkeeping."""
         return not (self.counts or grant.numbers or grant.others) and self.bytes_max == PACKET_BYTES_MAX
 
-    def _plain(self, parcel: EncodedPublish, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
+    def _plain(self, encoded: EncodedPublish, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
         """Send with QoS 0."""
-        if retain or numbers or parcel.ends_ms:
-            left_s = self._left_s(parcel)
+        if retain or numbers or encoded.ends_ms:
+            left_s = self._left_s(encoded)
             if left_s == 0:
                 return
-            frame = codec.packet(PUBLISH | retain, parcel.topic, parcel.tail(self.level, numbers, left_s))
+            frame = codec.packet(PUBLISH | retain, encoded.topic, encoded.tail(self.level, numbers, left_s))
         else:
-            frame = parcel.frame(self.level)
+            frame = encoded.frame(self.level)
         if len(frame) <= self.bytes_max:
             self.line.write(frame, b"", key, flags)
 
     def _numbered(self, number: int, again: bool, waiting: Waiting) -> None:
         """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
-        parcel, first, numbers = waiting
-        exact = self.kept.exact
-        left_s = self._left_s(parcel) if parcel.ends_ms else None
+        encoded, first, numbers = waiting
+        exact = self.session_state.exact
+        left_s = self._left_s(encoded) if encoded.ends_ms else None
         if again:
             if exact.get(number):
                 self.line.write(b"\x62\x02" + number.to_bytes(2))
@@ -132,27 +137,27 @@ class OutboundPublishes:
             first = first & ~QOS | (0x04 if number in exact else 0x02) | DUP
         elif first & 0x04:
             exact[number] = False
-        tail = parcel.tail(self.level, numbers, left_s)
-        size = len(parcel.topic) + 2 + len(tail)
+        tail = encoded.tail(self.level, numbers, left_s)
+        size = len(encoded.topic) + 2 + len(tail)
         if size + HEAD_BYTES_MAX > self.bytes_max or (left_s == 0 and not again):
             self._done(number)
             return
-        message = parcel.message
+        message = encoded.message
         if message.fields is not None and kinds.GROUP in message.fields and not first & 0x04:
-            self.kept.shared[number] = message
-        head = bytes((first,)) + codec.length(size) + parcel.topic + number.to_bytes(2)
+            self.session_state.shared[number] = message
+        head = bytes((first,)) + codec.length(size) + encoded.topic + number.to_bytes(2)
         self.line.write(head, tail)
 
-    def _left_s(self, parcel: EncodedPublish) -> int | None:
+    def _left_s(self, encoded: EncodedPublish) -> int | None:
         """Return the whole seconds until the message expires: 0 if it has expired, or None if it never does."""
-        return max(0, math.ceil(parcel.ends_ms / 1000 - self._wall())) if parcel.ends_ms else None
+        return max(0, math.ceil(encoded.ends_ms / 1000 - self._wall())) if encoded.ends_ms else None
 
     def acknowledged(self, kind: int, number: int, code: int = 0) -> None:
         """Handle PUBACK, PUBREC or PUBCOMP."""
         self.line.changed()
         if kind == PUBREC and code < FAILURES_FROM:
-            if number in self.kept.exact:
-                self.kept.exact[number] = True
+            if number in self.session_state.exact:
+                self.session_state.exact[number] = True
                 self.line.write(b"\x62\x02" + number.to_bytes(2))
             elif self.level == V5:
                 self.line.write(b"\x62\x03" + number.to_bytes(2) + bytes((NO_SUCH_ID,)))
@@ -160,17 +165,17 @@ class OutboundPublishes:
                 self.line.write(b"\x62\x02" + number.to_bytes(2))
             return
         self._done(number)
-        for next_number, again, waiting in self.kept.window.released():
+        for next_number, again, waiting in self.session_state.window.released():
             self._numbered(next_number, again, waiting)
 
     def unfinished(self) -> Iterator[Message]:
         """Yield undelivered shared-subscription messages. A QoS 2 delivery that has begun stays with this client."""
-        yield from self.kept.shared.values()
-        for parcel, _, _ in self.kept.window.waiting():
-            if parcel.message.get(kinds.GROUP) is not None:
-                yield parcel.message
+        yield from self.session_state.shared.values()
+        for encoded, _, _ in self.session_state.window.waiting():
+            if encoded.message.get(kinds.GROUP) is not None:
+                yield encoded.message
 
     def _done(self, number: int) -> None:
-        self.kept.shared.pop(number, None)
-        self.kept.exact.pop(number, None)
-        self.kept.window.acknowledge(number)
+        self.session_state.shared.pop(number, None)
+        self.session_state.exact.pop(number, None)
+        self.session_state.window.acknowledge(number)

@@ -101,7 +101,7 @@ class Subscribe(msgspec.Struct, frozen=True):
     """A SUBSCRIBE packet. ``number`` is the subscription identifier, or 0 if there is none."""
 
     id: int
-    wishes: list[SubscriptionRequest]
+    requests: list[SubscriptionRequest]
     number: int
 
 
@@ -214,16 +214,16 @@ def _ack(first: int, body: Reader, level: int) -> Ack:
 def _subscribe(first: int, body: Reader, level: int) -> Subscribe:
     id_ = _id(body)
     properties = body.properties("S") if level == V5 else NONE
-    wishes = []
+    requests = []
     while body.at < body.end:
         text, options = body.text(), body.number(1)
         handling = options >> 4 & 3
         if options & 3 == 3 or handling == 3 or options & (0xC0 if level == V5 else 0xFC):
             raise MqttProtocolError(MALFORMED, f"SUBSCRIBE with the options {options:#04x}")
-        wishes.append(SubscriptionRequest(text, options & 3, bool(options & 0x04), bool(options & 0x08), handling))
-    if not wishes:
+        requests.append(SubscriptionRequest(text, options & 3, bool(options & 0x04), bool(options & 0x08), handling))
+    if not requests:
         raise MqttProtocolError(PROTOCOL, "SUBSCRIBE without a filter")
-    return Subscribe(id_, wishes, properties.get(codec.SUBSCRIPTION, 0))
+    return Subscribe(id_, requests, properties.get(codec.SUBSCRIPTION, 0))
 
 
 def _unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:

@@ -7,7 +7,7 @@
     QoS 2             the ``level`` field, set to 2
     message expiry    ``ttl_ms``
     user properties   metadata
-    other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.content_type``,
+    other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.declared``,
                       ``mqtt.response_topic`` and ``mqtt.correlation`` (base64)
 
 If user property names repeat or are reserved, ``mqtt.user_properties`` holds the complete list as JSON. The user
@@ -58,8 +58,8 @@ def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
     """
     if not payload:
         return kinds.RAW
-    said = properties.get(codec.CONTENT_TYPE)
-    if guess and payload[0] in b"{[" if said is None else said.partition(";")[0].strip().lower() == JSON_TYPE:
+    declared = properties.get(codec.CONTENT_TYPE)
+    if guess and payload[0] in b"{[" if declared is None else declared.partition(";")[0].strip().lower() == JSON_TYPE:
         if is_json(payload):
             return kinds.JSON
     return text_or_raw(payload) if guess or properties.get(codec.PAYLOAD_FORMAT) else kinds.RAW

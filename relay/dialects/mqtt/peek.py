@@ -10,7 +10,7 @@ from relay.dialects.mqtt.codes import MqttProtocolError
 from relay.dialects.mqtt.framing import PacketFramer
 from relay.dialects.mqtt.packets import Connect, read
 
-LOOKED_AT_MAX: Final = 65_536
+PEEK_BYTES_MAX: Final = 65_536
 """A CONNECT that is longer than this is assumed to need a persistent session."""
 
 
@@ -21,7 +21,7 @@ def outlives(data: bytes) -> bool | None:
     try:
         found = frames.next(codec.LENGTH_MAX)
         if found is None:
-            return True if len(data) > LOOKED_AT_MAX else None
+            return True if len(data) > PEEK_BYTES_MAX else None
         first, start, end = found
         connect = read(first, Reader(data, start, end), 0)
     except MqttProtocolError:

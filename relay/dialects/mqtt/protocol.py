@@ -74,14 +74,14 @@ class MqttProtocol(DialectProtocol):
         self.level = 0
         self._options = setting.listener.mqtt
         self._frames = PacketFramer()
-        self._kept = MqttSessionState()
-        self.ready = self._kept.subscriptions.ready
+        self._session_state = MqttSessionState()
+        self.ready = self._session_state.subscriptions.ready
         self._will: tuple[float, Message] | None = None
         self._has_proof = False
         self._reasons = False
         """Whether rejections include a reason string."""
         # Set when CONNECT arrives.
-        self._greeting: ConnectResult
+        self._negotiated: ConnectResult
         self._inbound: InboundPublishes
         self._outbound: OutboundPublishes
         self._requests: SubscribeHandler
@@ -125,7 +125,7 @@ class MqttProtocol(DialectProtocol):
                     yield self._connect(read(first, body, 0))
                     continue
                 packet = read(first, body, self.level)
-                if self.state == CHECKING and self._greeting.method and type(packet) not in (Auth, Disconnect):
+                if self.state == CHECKING and self._negotiated.method and type(packet) not in (Auth, Disconnect):
                     raise MqttProtocolError(PROTOCOL, "only AUTH and DISCONNECT are allowed during authentication")
                 if type(packet) is Publish:
                     message = self._inbound.publish(packet)
@@ -146,26 +146,26 @@ class MqttProtocol(DialectProtocol):
         self._has_proof = packet.password is not None or codec.METHOD in properties
         self._reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
         unique = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
-        greeting = self._greeting = ConnectResult(packet, self._options, unique)
+        negotiated = self._negotiated = ConnectResult(packet, self._options, unique)
         if packet.will is not None:
             try:
                 self._will = will_of(packet.will, self._options.guess_payload)
             except RelayError as error:
                 raise MqttProtocolError(codes.OF_ERRORS[error.code], f"the will: {error}") from None
         self.state = CHECKING
-        self.window_s = greeting.session_s
+        self.window_s = negotiated.session_s
         in_flight_max = min(properties.get(codec.RECEIVE_MAX, self._options.in_flight_max), self._options.in_flight_max)
-        window = self._kept.window
+        window = self._session_state.window
         window.under_way_max, window.waiting_max = in_flight_max, self._options.waiting_max
         window.waiting_bytes_max = self._options.waiting_bytes_max
         if properties.get(codec.WANTS_RESPONSES):
-            self._kept.answers = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
+            self._session_state.answers = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
         early = PreConnackBuffer()
-        self._inbound = InboundPublishes(self._kept, early, self.level, self._options, self._reasons)
-        self._outbound = OutboundPublishes(self._kept, early, self.level, bytes_max, self.setting.wall)
+        self._inbound = InboundPublishes(self._session_state, early, self.level, self._options, self._reasons)
+        self._outbound = OutboundPublishes(self._session_state, early, self.level, bytes_max, self.setting.wall)
         subscriptions_max = self.setting.limits.subscriptions_max
-        self._requests = SubscribeHandler(self._kept, early, self.level, self._options, subscriptions_max)
-        return write(kinds.HELLO, greeting.login())
+        self._requests = SubscribeHandler(self._session_state, early, self.level, self._options, subscriptions_max)
+        return write(kinds.HELLO, negotiated.login())
 
     def _ack(self, packet: Ack) -> Iterable[Message]:
         if packet.kind == PUBREL:
@@ -183,7 +183,7 @@ class MqttProtocol(DialectProtocol):
         if wanted is not None:
             if wanted and not self.window_s:
                 raise MqttProtocolError(PROTOCOL, "DISCONNECT cannot prolong a session that ends with its connection")
-            self.window_s = self._greeting.capped(wanted)
+            self.window_s = self._negotiated.capped(wanted)
         if packet.code != WITH_WILL:
             self._will = None
         self.state = CLOSED
@@ -194,7 +194,7 @@ class MqttProtocol(DialectProtocol):
 
     def _auth(self, packet: Auth) -> Iterable[Message]:
         """Continue the authentication exchange, or refresh the token."""
-        method = self._greeting.method
+        method = self._negotiated.method
         if not method or packet.properties.get(codec.METHOD) != method:
             raise MqttProtocolError(PROTOCOL, "AUTH must name the method that CONNECT named")
         data = text_or_none(packet.properties.get(codec.DATA, b""))
@@ -215,7 +215,7 @@ class MqttProtocol(DialectProtocol):
         if kind == kinds.EVENT:
             self._outbound.event(shared, key, flags)
         elif kind >= kinds.SESSION_KIND_MIN:
-            if self._kept.window.unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
+            if self._session_state.window.unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
                 calls = self._inbound.calls
                 if calls and (result := calls.answered(message)) is not None:
                     self._outbound.result(EncodedPublish(result))
@@ -224,17 +224,17 @@ class MqttProtocol(DialectProtocol):
         elif kind == kinds.WELCOME:
             self._welcome(read_body(message, Welcome))
         elif kind == kinds.GOODBYE:
-            self._farewell(read_body(message, Goodbye))
+            self._send_close(read_body(message, Goodbye))
 
     def challenge(self, question: AuthChallenge) -> None:
-        self._greeting.question = question
-        said = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
-        self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(said)))
+        self._negotiated.question = question
+        outgoing = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
+        self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(outgoing)))
 
     def _welcome(self, welcome: Welcome) -> None:
         self.state = OPEN
         self._outbound.welcome = welcome
-        self.line.write(self._greeting.accepted(welcome.resumed, self.frame_bytes_max, self._kept.answers))
+        self.line.write(self._negotiated.accepted(welcome.resumed, self.frame_bytes_max, self._session_state.answers))
         early = self._inbound.line
         assert isinstance(early, PreConnackBuffer)
         for part in (self._inbound, self._outbound, self._requests):
@@ -242,7 +242,7 @@ class MqttProtocol(DialectProtocol):
         for frame in early.frames:
             self.line.write(frame)
 
-    def _farewell(self, goodbye: Goodbye) -> None:
+    def _send_close(self, goodbye: Goodbye) -> None:
         """Report the close reason in CONNACK or, for an open MQTT 5 connection, in DISCONNECT."""
         state, self.state = self.state, CLOSED
         reason = codes.OF_CLOSES.get(goodbye.reason, codes.UNSPECIFIED)
@@ -272,27 +272,27 @@ class MqttProtocol(DialectProtocol):
 
     def _reason(self, goodbye: Goodbye) -> bytes:
         text = goodbye.text or goodbye.name
-        said: Properties = {codec.REASON: text} if text and self._reasons else {}
+        outgoing: Properties = {codec.REASON: text} if text and self._reasons else {}
         if goodbye.reconnect_to:
-            said[codec.OTHER_SERVER] = goodbye.reconnect_to
-        return codec.properties(said)
+            outgoing[codec.OTHER_SERVER] = goodbye.reconnect_to
+        return codec.properties(outgoing)
 
     # --- the session ----------------------------------------------------------------------------------------------
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, MqttSessionState):
-            now, self._kept = self._kept, memory
+            now, self._session_state = self._session_state, memory
             memory.join(now)
             memory.window.under_way_max = now.window.under_way_max
             memory.window.waiting_max = now.window.waiting_max
             memory.window.waiting_bytes_max = now.window.waiting_bytes_max
             memory.window.resumed()
             for part in (self._inbound, self._outbound, self._requests):
-                part.kept = memory
+                part.session_state = memory
         elif not self.window_s:
             return None
         self._outbound.counts = True
-        return self._kept
+        return self._session_state
 
     def knows(self, memory: SessionState) -> bool:
         return isinstance(memory, MqttSessionState)
@@ -306,7 +306,7 @@ class MqttProtocol(DialectProtocol):
 
     @property
     def busy(self) -> bool:  # type: ignore[override]  # a plain attribute in the base class
-        return next(self._kept.window.waiting(), None) is not None
+        return next(self._session_state.window.waiting(), None) is not None
 
     def close_code(self, reason: int) -> int:
         """Always close the WebSocket normally, because MQTT reports the reason itself."""

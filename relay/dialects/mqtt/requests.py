@@ -70,14 +70,21 @@ class SubscribeHandler:
     """
 
     __slots__ = (
-        "_asked", "_options", "_refreshing", "_subscriptions_max", "kept", "level", "line", "refusal",
+        "_asked",
+        "_options",
+        "_refreshing",
+        "_subscriptions_max",
+        "level",
+        "line",
+        "refusal",
+        "session_state",
     )  # fmt: skip
 
     def __init__(
-        self, kept: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, subscriptions_max: int
+        self, session_state: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, subscriptions_max: int
     ) -> None:
         self._subscriptions_max = subscriptions_max
-        self.kept = kept
+        self.session_state = session_state
         self.line = line
         self.level = level
         self._options = options
@@ -93,7 +100,7 @@ class SubscribeHandler:
         wanted = list(self._wanted(packet, answer))
         answer.missing = sum(bool(each.filter) for each in wanted)
         if not answer.missing:
-            self._say(answer)
+            self._send_ack(answer)
         for each in wanted:
             if each.filter or answer.codes[each.place] < REFUSED:
                 yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), WITH_LAST if each.last else b"")
@@ -103,20 +110,20 @@ class SubscribeHandler:
 
         Only a filter's first pattern decides its outcome: ``a/#`` succeeds even if the parent ``a`` is denied.
         """
-        for place, wish in enumerate(packet.wishes):
+        for place, request in enumerate(packet.requests):
             try:
-                found = self._filter(wish.filter)
+                found = self._filter(request.filter)
             except RelayError as error:
                 bad = isinstance(error, BadName)
                 answer.codes.append(codes.BAD_FILTER if bad else codes.OF_ERRORS.get(error.code, codes.UNSPECIFIED))
                 continue
-            if found.shared and wish.no_local:
+            if found.shared and request.no_local:
                 raise MqttProtocolError(codes.PROTOCOL, "a shared subscription must not set No Local")
-            answer.codes.append(wish.qos)
-            last = self._wants_last(wish, found)
-            self.kept.subscriptions.add(MqttSubscription(found, wish, packet.number))
+            answer.codes.append(request.qos)
+            last = self._wants_last(request, found)
+            self.session_state.subscriptions.add(MqttSubscription(found, request, packet.number))
             for name in found.asks:
-                yield PendingRequest(name, answer, place, wish.filter if name is found.asks[0] else "", last)
+                yield PendingRequest(name, answer, place, request.filter if name is found.asks[0] else "", last)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
@@ -124,19 +131,19 @@ class SubscribeHandler:
         answer = PendingAck(UNSUBACK, packet.id)
         unwanted: list[str] = []
         for text in packet.filters:
-            names = self.kept.subscriptions.remove(text)
+            names = self.session_state.subscriptions.remove(text)
             answer.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.GOOD)
             unwanted += names or ()
         answer.missing = len(unwanted)
         if not unwanted:
-            self._say(answer)
+            self._send_ack(answer)
         for name in unwanted:
             yield self._request(kinds.UNSUBSCRIBE, PendingRequest(name, answer), True)
 
     def refresh(self, token: str) -> Iterator[Message]:
         """Yield the request to continue the session with a new token."""
-        self.kept.asked += 1
-        self._refreshing = self.kept.asked
+        self.session_state.asked += 1
+        self._refreshing = self.session_state.asked
         yield write(kinds.REFRESH, RefreshOptions(token), self._refreshing)
 
     def answered(self, reply: Message) -> None:
@@ -150,10 +157,10 @@ class SubscribeHandler:
         answer = asked.answer
         if reply.kind == kinds.ERROR and asked.filter:
             answer.codes[asked.place] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-            self.kept.subscriptions.remove(asked.filter)
+            self.session_state.subscriptions.remove(asked.filter)
         answer.missing -= 1
         if not answer.missing:
-            self._say(answer)
+            self._send_ack(answer)
 
     def _refreshed(self, reply: Message) -> None:
         if reply.kind != kinds.ERROR:
@@ -166,29 +173,30 @@ class SubscribeHandler:
         """Parse and check a topic filter. Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
         if text.count("/") >= self._options.levels_max:
             raise BadName(f"the filter has more than {self._options.levels_max} levels (mqtt.levels_max)")
+        subscriptions, answers = self.session_state.subscriptions, self.session_state.answers
         # The core enforces this limit too, but it counts all $SYS filters as one subscription.
-        if len(self.kept.subscriptions) >= self._subscriptions_max and text not in self.kept.subscriptions:
+        if len(subscriptions) >= self._subscriptions_max and text not in subscriptions:
             raise LimitExceeded(f"at most {self._subscriptions_max} subscriptions (limits.subscriptions_max)")
-        if text.startswith(ANSWERS) and not (self.kept.answers and text.startswith(self.kept.answers)):
+        if text.startswith(ANSWERS) and not (answers and text.startswith(answers)):
             raise Denied("this response topic belongs to another client")
         return filter_of(text)
 
-    def _wants_last(self, wish: SubscriptionRequest, wanted: TopicFilter) -> bool:
+    def _wants_last(self, request: SubscriptionRequest, wanted: TopicFilter) -> bool:
         """Return whether retained messages should be sent for this subscription."""
-        if wanted.shared or wish.handling == 2:
+        if wanted.shared or request.handling == 2:
             return False
-        return not wish.handling or wish.filter not in self.kept.subscriptions
+        return not request.handling or request.filter not in self.session_state.subscriptions
 
     def _request(self, kind: int, about: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
-        self.kept.asked += 1
+        self.session_state.asked += 1
         if awaited:
-            self._asked[self.kept.asked] = about
-        return Message(kind, about.name, body, kinds.JSON if body else kinds.RAW, 0, self.kept.asked)
+            self._asked[self.session_state.asked] = about
+        return Message(kind, about.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.asked)
 
-    def _say(self, answer: PendingAck) -> None:
-        said = bytes(answer.codes)
+    def _send_ack(self, answer: PendingAck) -> None:
+        reason_codes = bytes(answer.codes)
         if self.level == V5:
-            said = b"\0" + said
+            reason_codes = b"\0" + reason_codes
         else:
-            said = b"" if answer.first == UNSUBACK else bytes(min(code, REFUSED) for code in said)
-        self.line.write(codec.packet(answer.first, answer.id.to_bytes(2), said))
+            reason_codes = b"" if answer.first == UNSUBACK else bytes(min(code, REFUSED) for code in reason_codes)
+        self.line.write(codec.packet(answer.first, answer.id.to_bytes(2), reason_codes))

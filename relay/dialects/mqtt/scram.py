@@ -52,9 +52,9 @@ class ScramExchange:
     def answer(self, final: str) -> str | None:
         """Verify the client-final message. Return the server-final message, or None if the proof is wrong."""
         without, _, proof = final.rpartition(",p=")
-        said = fields_of(without)
+        fields = fields_of(without)
         header = base64.b64encode(self._header.encode()).decode()
-        if (said.get("c"), said.get("r")) != (header, self._nonce):
+        if (fields.get("c"), fields.get("r")) != (header, self._nonce):
             return None
         stored, server = scram_keys(base64.b64decode(self._known.key))
         text = f"{self._bare},{self.question},{without}".encode()

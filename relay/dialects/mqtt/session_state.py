@@ -17,13 +17,13 @@ from relay.wire.message import Message
 Waiting = tuple[EncodedPublish, int, bytes]
 """A queued message, the first byte of its packet, and its encoded subscription identifiers."""
 
-WISHES: Final = "subscriptions"
+SUBSCRIPTIONS: Final = "subscriptions"
 PACKETS: Final = "packets"
 """The names of the stored parts, in addition to the window's."""
 ASKED: Final = "asked"
 """An extra part that is included only when the session migrates to another node."""
 
-_wishes: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
+_decode_subscriptions: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
 _asked: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
 _packets: Final = msgspec.msgpack.Decoder(tuple[dict[int, bool], list[int]]).decode
 
@@ -72,9 +72,9 @@ class MqttSessionState:
         """Allow a backlog of ``frames`` frames to be queued."""
         self.window.expect(frames)
 
-    def skip(self, place: int) -> None:
-        """Abandon the session frames up to position ``place``."""
-        self.window.skip(place)
+    def skip(self, position: int) -> None:
+        """Abandon the session frames up to position ``position``."""
+        self.window.skip(position)
         knows = self.window.knows
         self.exact = {number: released for number, released in self.exact.items() if knows(number)}
 
@@ -84,10 +84,10 @@ class MqttSessionState:
         Publications that the core has not answered are omitted. They were not acknowledged, so the client resends them.
         """
         taken = [id_ for id_, asked in self.taken.items() if not asked]
-        wishes = [(each.wish, each.number) for each in self.subscriptions]
+        requests = [(each.request, each.number) for each in self.subscriptions]
         return {
             **self.window.dump(),
-            WISHES: msgspec.msgpack.encode(wishes),
+            SUBSCRIPTIONS: msgspec.msgpack.encode(requests),
             PACKETS: msgspec.msgpack.encode((self.exact, taken)),
         }
 
@@ -98,12 +98,12 @@ class MqttSessionState:
 
 def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
     """Load the state from the result of ``MqttSessionState.dump`` or ``hand_over``."""
-    kept = MqttSessionState()
-    kept.window.restored(parts)
-    for wish, number in _wishes(parts[WISHES]):
-        kept.subscriptions.add(MqttSubscription(filter_of(wish.filter), wish, number))
-    kept.exact, taken = _packets(parts[PACKETS])
-    kept.taken = dict.fromkeys(taken, 0)
+    session_state = MqttSessionState()
+    session_state.window.restored(parts)
+    for request, number in _decode_subscriptions(parts[SUBSCRIPTIONS]):
+        session_state.subscriptions.add(MqttSubscription(filter_of(request.filter), request, number))
+    session_state.exact, taken = _packets(parts[PACKETS])
+    session_state.taken = dict.fromkeys(taken, 0)
     if ASKED in parts:
-        kept.asked, kept.taken = _asked(parts[ASKED])
-    return kept
+        session_state.asked, session_state.taken = _asked(parts[ASKED])
+    return session_state

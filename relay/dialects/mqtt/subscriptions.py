@@ -27,7 +27,7 @@ class MqttSubscription(msgspec.Struct, frozen=True):
     """A subscription. ``number`` is its subscription identifier, or 0 if it has none."""
 
     filter: TopicFilter
-    wish: SubscriptionRequest
+    request: SubscriptionRequest
     number: int = 0
 
 
@@ -59,12 +59,12 @@ def grant_of(found: list[MqttSubscription]) -> DeliveryOptions | None:
     """Combine the options of matching subscriptions. Return None if there are none."""
     if not found:
         return None
-    for_own = [each for each in found if not each.wish.no_local]
+    for_own = [each for each in found if not each.request.no_local]
     others = len(for_own) < len(found)
     return _grant(
-        max(each.wish.qos for each in found),
+        max(each.request.qos for each in found),
         tuple(sorted({each.number for each in found if each.number})),
-        any(each.wish.as_published for each in found),
+        any(each.request.as_published for each in found),
         others,
         grant_of(for_own) if others else None,
     )
@@ -114,7 +114,7 @@ class Subscriptions:
                 self._patterns = PatternTable(0)  # No cache: results are cached in ``_grants``.
             for name in entry.filter.names:
                 self._patterns.add(name, entry)
-        self._forget()
+        self._clear_cache()
 
     def remove(self, text: str) -> list[str] | None:
         """Remove a subscription. Return the names that are no longer needed, or None if it did not exist."""
@@ -139,7 +139,7 @@ class Subscriptions:
         if exact is not None:
             found.append(exact)
         if len(self._grants) >= GRANTS_KNOWN_MAX:
-            self._forget()
+            self._clear_cache()
         grant = self._grants[name] = grant_of(found)
         return grant
 
@@ -155,7 +155,7 @@ class Subscriptions:
         entry = self._asked.get(asked_by)
         return None if entry is None else grant_of([entry])
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         self._grants.clear()
         self.ready.clear()
 
@@ -174,5 +174,5 @@ class Subscriptions:
                 del self._exact[name]
             elif self._patterns is not None:
                 self._patterns.remove(name, old)
-        self._forget()
+        self._clear_cache()
         return old

@@ -137,9 +137,9 @@ def read(version: Version, data: bytes, bytes_max: int) -> Frame:
     route, at = _sized(data, start + 1, version.route)
     status = None
     if not version.cause:
-        said, at = _sized(data, at, 2)
-        if said != OK:
-            status = _status_of(pairs_of(said))
+        status_field, at = _sized(data, at, 2)
+        if status_field != OK:
+            status = _status_of(pairs_of(status_field))
     query, at = _sized(data, at, version.meta)
     if at >= len(data):
         raise RemoteProtocolError("a frame ends before its codec")
@@ -170,17 +170,17 @@ def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
 def write(version: Version, frame: Frame) -> bytes:
     """Encode a frame. Raises ``LimitExceeded`` if a field is too long for its length prefix."""
     meta, status = frame.meta, frame.status
-    said = b""
+    status_field = b""
     if not version.cause:
         parts = status and {"code": str(status.code), "msg": status.message, "cause": status.cause}
-        said = _behind_length(_query(parts) if parts else OK, 2, "status")
+        status_field = _length_prefixed(_query(parts) if parts else OK, 2, "status")
     elif status is not None:
         error = {"code": status.code, "message": status.message, version.cause: status.cause}
         meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode({k: v for k, v in error.items() if v}).decode()}
     data = b"%b%c%b%b%b%c%b" % (
-        _behind_length(frame.seq, version.seq, "seq") if version.seq else frame.seq, frame.type,
-        _behind_length(frame.route.encode(), version.route, "route"), said,
-        _behind_length(_query(meta) if meta else b"", version.meta, "metadata"), frame.codec, frame.body,
+        _length_prefixed(frame.seq, version.seq, "seq") if version.seq else frame.seq, frame.type,
+        _length_prefixed(frame.route.encode(), version.route, "route"), status_field,
+        _length_prefixed(_query(meta) if meta else b"", version.meta, "metadata"), frame.codec, frame.body,
     )  # fmt: skip
     for each in reversed(frame.pipe):
         data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS) if each == GZIP else data + _md5(data)
@@ -225,7 +225,7 @@ def _sized(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:
     return data[start:end], end
 
 
-def _behind_length(data: bytes, length_bytes: int, what: str) -> bytes:
+def _length_prefixed(data: bytes, length_bytes: int, what: str) -> bytes:
     if len(data) >> 8 * length_bytes:
         raise LimitExceeded(f"the {what} has {len(data)} bytes, more than a frame of Teleport can hold")
     return len(data).to_bytes(length_bytes) + data

@@ -7,7 +7,7 @@ from typing import Final
 
 from relay import errors
 from relay.config.teleport import Naming
-from relay.dialects.length_prefixed import sentence_of
+from relay.dialects.length_prefixed import error_text
 from relay.dialects.teleport.frames import Frame, Status
 from relay.wire import kinds, names
 from relay.wire.bodies import decode_body, encode_body
@@ -38,10 +38,10 @@ STATUSES: Final = {
 }
 ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items())}
 """Maps each status code back to the first error that ``STATUSES`` lists for it."""
-CAUSE_LETTERS_MAX: Final = 1000
+CAUSE_CHARACTERS_MAX: Final = 1000
 APPLICATION_CODE_MAX: Final = 2**31 - 1
 ROUTES_KNOWN_MAX: Final = 4096
-ROUTE_LETTERS_MAX: Final = 256
+ROUTE_CHARACTERS_MAX: Final = 256
 
 
 def name_of(route: str) -> str:
@@ -49,7 +49,7 @@ def name_of(route: str) -> str:
 
     An overlong route is truncated, but remains too long to be a valid name.
     """
-    return _name_of(route[: ROUTE_LETTERS_MAX + 1])
+    return _name_of(route[: ROUTE_CHARACTERS_MAX + 1])
 
 
 def route_of(name: str, naming: Naming) -> str:
@@ -66,11 +66,11 @@ def body_of(message: Message, letter: int = PLAIN) -> tuple[int, bytes]:
 
 def status_of(error: Message) -> Status:
     """Convert a relay error to a status. Application errors keep their codes."""
-    code, sentence = error.get(kinds.ERROR_CODE, 1), sentence_of(error)[:CAUSE_LETTERS_MAX]
+    code, error_message = error.get(kinds.ERROR_CODE, 1), error_text(error)[:CAUSE_CHARACTERS_MAX]
     if errors.APPLICATION_CODE_MIN <= code <= APPLICATION_CODE_MAX:
-        return Status(code, sentence)
+        return Status(code, error_message)
     known = STATUSES.get(code, INTERNAL)
-    return Status(known.code, known.message, sentence)
+    return Status(known.code, known.message, error_message)
 
 
 def answer_of(frame: Frame, seq: int) -> Message:
@@ -82,8 +82,8 @@ def answer_of(frame: Frame, seq: int) -> Message:
     own = errors.APPLICATION_CODE_MIN <= status.code <= APPLICATION_CODE_MAX
     fields[kinds.ERROR_CODE] = status.code if own else ERRORS.get(status.code, errors.APPLICATION_CODE_MIN)
     fields[kinds.OUTCOME] = "unknown"
-    sentence = ": ".join(filter(None, (status.message, status.cause)))
-    return Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, seq, fields)
+    error_message = ": ".join(filter(None, (status.message, status.cause)))
+    return Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, seq, fields)
 
 
 @lru_cache(ROUTES_KNOWN_MAX)

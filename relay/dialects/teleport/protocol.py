@@ -19,7 +19,7 @@ from typing import Final
 
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
 from relay.dialects.challenge_auth import is_token
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, TOLD, LengthPrefixedProtocol, hello, text_of
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello, text_of
 from relay.dialects.teleport import frames, mapping
 from relay.dialects.teleport.frames import AUTH_CALL, AUTH_REPLY, CALL, PUSH, REPLY, SIZE_BYTES, Frame, Status
 from relay.dialects.teleport.mapping import CODECS, JSON, PLAIN, UNAUTHORIZED
@@ -48,7 +48,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         super().__init__(setting)
         self._options = setting.listener.teleport
         self._version = frames.VERSIONS.get(self._options.version)
-        self._greeted = False
+        self._hello_sent = False
         self._login: Frame | None = None
         """The pending AUTH_CALL."""
         self._calls: dict[bytes, int] = {}
@@ -58,7 +58,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Start the session, unless the peer must authenticate first."""
         super().opened(turns)
-        return NOTHING if self._options.auth else self._greet(Login(client=self.name, silence_s=0))
+        return NOTHING if self._options.auth else self._start_session(Login(client=self.name, silence_s=0))
 
     def size_of(self, data: bytes, at: int) -> int:
         if len(data) < at + SIZE_BYTES:
@@ -74,7 +74,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         frame = frames.read_plain(data) if self._version is frames.V6 else None
         if frame is None:
             frame = frames.read(self._version, data, self.unpacked_max(data))
-        if not self._greeted:
+        if not self._hello_sent:
             return self._log_in(frame)
         if frame.type in (CALL, PUSH):
             return self._request(frame)
@@ -90,8 +90,8 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         message = shared.message
         if message.kind in ANSWERS:
             self._answered(message)
-        elif message.kind in TOLD or message.kind == kinds.PULL:
-            self._tell(message, key, flags)
+        elif message.kind in ONE_WAY_KINDS or message.kind == kinds.PULL:
+            self._send_request(message, key, flags)
         elif message.kind == kinds.CANCEL:
             self._calls.pop(self._own_seq(message.seq), None)
         elif message.kind in (kinds.WELCOME, kinds.GOODBYE) and self._login is not None:
@@ -103,8 +103,8 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
 
     # --- from the peer ----------------------------------------------------------------------------------------------
 
-    def _greet(self, login: Login) -> list[Message]:
-        self._greeted = True
+    def _start_session(self, login: Login) -> list[Message]:
+        self._hello_sent = True
         offer = write(kinds.REGISTER, RegisterOptions(policy="round_robin"))
         return [hello(login), *(Message(offer.kind, name, offer.body, offer.codec) for name in self._options.provides)]
 
@@ -118,8 +118,8 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             proof = proof.strip().strip('"')
         user, colon, password = proof.partition(":")
         if is_token(proof) or not colon:
-            return self._greet(Login(token=proof, client=self.name, silence_s=0))
-        return self._greet(Login(user=user, password=password, client=self.name, silence_s=0))
+            return self._start_session(Login(token=proof, client=self.name, silence_s=0))
+        return self._start_session(Login(user=user, password=password, client=self.name, silence_s=0))
 
     def _request(self, frame: Frame) -> Iterable[Message]:
         route, meta, body = frame.route, frame.meta, frame.body
@@ -153,7 +153,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         asked = self.answered(message)
         if asked is None:
             if message.kind == kinds.ERROR:
-                self.unheard(message, f"{message.name} is refused")
+                self.log_error(message, f"{message.name} is refused")
         elif message.kind == kinds.ERROR:
             self._answer(asked, status=mapping.status_of(message))
         elif message.flags & kinds.MORE:
@@ -174,14 +174,14 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
     ) -> None:  # fmt: skip
         version = self._version
         assert version is not None
-        type_ = REPLY if self._greeted and asked.type != AUTH_CALL else AUTH_REPLY
+        type_ = REPLY if self._hello_sent and asked.type != AUTH_CALL else AUTH_REPLY
         if version.cause:
             reply = Frame(type_, asked.seq, asked.route, codec or asked.codec, body, meta, status, asked.pipe)
         else:
             reply = Frame(type_, asked.seq, "", codec, body, meta, status, asked.pipe)
         self.line.write(frames.write(version, reply))
 
-    def _tell(self, message: Message, key: str | None, flags: int) -> None:
+    def _send_request(self, message: Message, key: str | None, flags: int) -> None:
         calls = message.kind == kinds.PULL
         self._sent += 1
         seq = self._own_seq(message.seq if calls else self._sent)

@@ -47,14 +47,14 @@ class Broker:
         _retained: The newest subscription that requested retained events, by core name. Several may share a name.
     """
 
-    __slots__ = ("_retained", "_slowly", "_unanswered", "revocable", "topics", "wamp")
+    __slots__ = ("_retained", "_unanswered", "_unshared", "revocable", "topics", "wamp")
 
     def __init__(self, wamp: WampProtocol) -> None:
         self.wamp = wamp
         self.topics = MatchTable()
         self.revocable = False
         self._unanswered: dict[int, int] = {}
-        self._slowly: set[str] = set()
+        self._unshared: set[str] = set()
         self._retained: dict[str, MatchEntry] = {}
 
     # --- from the client ------------------------------------------------------------------------------------------
@@ -77,7 +77,7 @@ class Broker:
             made.seq = wamp.requests.ask(Publish, message.request, publication)
             if options.exclude_me is False and self.topics.all_for(name):
                 self._unanswered[publication] = made.seq
-                self._slowly.add(name)
+                self._unshared.add(name)
                 wamp.ready.pop(name, None)
         return (made,)
 
@@ -150,39 +150,39 @@ class Broker:
     def published(self, request: int, publication: int, reply: Message) -> None:
         """Send PUBLISHED. If the channel has history, the publication ID is derived from its position there."""
         self._unanswered.pop(publication, None)
-        if self._slowly and not self._unanswered:
+        if self._unshared and not self._unanswered:
             self._share_all()
-        self.wamp.say(17, request, place_of(reply) or publication)
+        self.wamp.say(17, request, history_id_of(reply) or publication)
 
-    def event(self, parcel: EncodedMessage, key: str | None, flags: int) -> None:
+    def event(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send an EVENT for each subscription that matches."""
         wamp = self.wamp
-        if parcel.sealed and not wamp.takes(parcel.sealed):
+        if encoded.sealed and not wamp.takes(encoded.sealed):
             return
-        if parcel.message.flags & kinds.RETAINED:
-            self._last_value(parcel, key, flags)
+        if encoded.message.flags & kinds.RETAINED:
+            self._last_value(encoded, key, flags)
             return
         if self._unanswered:
-            seq = self._unanswered.pop(int.from_bytes(parcel.message.get(kinds.MESSAGE_ID, b"")), 0)
+            seq = self._unanswered.pop(int.from_bytes(encoded.message.get(kinds.MESSAGE_ID, b"")), 0)
             asked = wamp.requests.end(seq)
             if asked is not None:
-                wamp.say(17, asked[1], parcel.publication)
+                wamp.say(17, asked[1], encoded.publication)
             if not self._unanswered:
                 self._share_all()
-        for each in self.topics.all_for(parcel.message.name):
-            details = parcel.details("publisher")
+        for each in self.topics.all_for(encoded.message.name):
+            details = encoded.details("publisher")
             if each.match != EXACT:
-                details["topic"] = parcel.uri
-            wamp.put((36, each.id, parcel.publication, details), parcel, key, flags)
+                details["topic"] = encoded.uri
+            wamp.put((36, each.id, encoded.publication, details), encoded, key, flags)
 
     def _share(self, name: str) -> None:
         """Switch the topic ``name`` to shared, pre-encoded events if possible."""
         wamp = self.wamp
-        if wamp.common and wamp.kept is None and name not in self._slowly and not name.startswith("$"):
+        if wamp.common and wamp.session_state is None and name not in self._unshared and not name.startswith("$"):
             wamp.ready[name] = wamp.common
 
     def _share_all(self) -> None:
-        self._slowly.clear()
+        self._unshared.clear()
         if not self.topics.patterns:
             for name in self.topics.exact:
                 self._share(name)
@@ -192,22 +192,22 @@ class Broker:
         self.wamp.ready.pop(old.name, None)
         if old.match != EXACT and not self.topics.patterns:
             if self._unanswered:
-                self._slowly.add(old.name)  # Retry once the pending publications are acknowledged.
+                self._unshared.add(old.name)  # Retry once the pending publications are acknowledged.
             else:
                 self._share_all()
 
-    def _last_value(self, parcel: EncodedMessage, key: str | None, flags: int) -> None:
+    def _last_value(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send a retained event to the one subscription that requested it."""
-        wanted = self._retained.get(parcel.message.get(kinds.ASKED_BY, ""))
-        if wanted is None or not wanted.takes(parcel.message.name):
+        wanted = self._retained.get(encoded.message.get(kinds.ASKED_BY, ""))
+        if wanted is None or not wanted.takes(encoded.message.name):
             return
-        details = parcel.details("publisher") | {"retained": True}
+        details = encoded.details("publisher") | {"retained": True}
         if wanted.match != EXACT:
-            details["topic"] = parcel.uri
-        self.wamp.put((36, wanted.id, parcel.publication, details), parcel, key, flags)
+            details["topic"] = encoded.uri
+        self.wamp.put((36, wanted.id, encoded.publication, details), encoded, key, flags)
 
 
-def place_of(message: Message) -> int:
+def history_id_of(message: Message) -> int:
     """Derive a publication ID from the history offset and as much of the epoch as fits. Return 0 without history."""
     offset = message.get(kinds.OFFSET, 0)
     return (number(message.get(kinds.EPOCH, "")) % EPOCHS * OFFSETS + offset % OFFSETS) if offset else 0

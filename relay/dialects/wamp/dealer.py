@@ -55,7 +55,7 @@ class Dealer:
     __slots__ = (
         "_parts",
         "calls",
-        "forgetful",
+        "discards_cancelled",
         "interruptible",
         "procedures",
         "revocable",
@@ -70,7 +70,7 @@ class Dealer:
         self.interruptible = False
         self.takes_parts = False
         self._parts: dict[int, tuple[int, str]] = {}
-        self.forgetful = False
+        self.discards_cancelled = False
         self.revocable = False
 
     # --- from the caller ------------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class Dealer:
             return NOTHING
         if mode not in MODES:
             raise errors.RemoteProtocolError(f"mode: one of {', '.join(MODES)}, not {mode!r}")
-        if self.forgetful and mode != KILL:
+        if self.discards_cancelled and mode != KILL:
             del self.calls[message.request]
             wamp.requests.end(seq)
         return (Message(kinds.CANCEL, seq=seq, fields=None if mode == KILL_NO_WAIT else {kinds.BEYOND: mode}),)
@@ -221,35 +221,35 @@ class Dealer:
         if old is not None and self.revocable:
             self.wamp.say(67, 0, {"registration": old.id, "reason": failures.reason(message, "registration")})
 
-    def answered(self, request: int, parcel: EncodedMessage, takes_progress: bool | None) -> None:
+    def answered(self, request: int, encoded: EncodedMessage, takes_progress: bool | None) -> None:
         """Send a final or progressive RESULT."""
-        if not parcel.message.flags & kinds.MORE:
+        if not encoded.message.flags & kinds.MORE:
             self.calls.pop(request, None)
-            if parcel.sealed and not self.wamp.takes(parcel.sealed):
+            if encoded.sealed and not self.wamp.takes(encoded.sealed):
                 text = "the result uses a payload passthru mode that the client does not support"
                 self.wamp.refuse(Call, request, failures.URIS[errors.Unsupported.code], text)
-            elif not self.wamp.put((50, request, dict(parcel.sealed)), parcel):
+            elif not self.wamp.put((50, request, dict(encoded.sealed)), encoded):
                 text = "the result exceeds the client's maximum message size"
                 self.wamp.refuse(Call, request, failures.PAYLOAD_SIZE_EXCEEDED, text)
         elif takes_progress:
-            self.wamp.put((50, request, {"progress": True, **parcel.sealed}), parcel)
+            self.wamp.put((50, request, {"progress": True, **encoded.sealed}), encoded)
 
-    def invocation(self, parcel: EncodedMessage) -> None:
+    def invocation(self, encoded: EncodedMessage) -> None:
         """Send an INVOCATION for a call to one of this client's procedures."""
-        message = parcel.message
+        message = encoded.message
         found = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)
         if found is None:
             return  # A direct push to the client, which WAMP cannot express.
         details: dict[str, Any] = {}
         if message.fields is not None and kinds.METADATA in message.fields:
-            details = parcel.details("caller")
+            details = encoded.details("caller")
             if PROGRESS in message.fields[kinds.METADATA]:
                 details["receive_progress"] = True
         if found.match != EXACT:
-            details["procedure"] = parcel.uri
+            details["procedure"] = encoded.uri
         if message.flags & kinds.MORE:
             details["progress"] = True
-        self.wamp.put((INVOCATION, message.seq, found.id, details), parcel)
+        self.wamp.put((INVOCATION, message.seq, found.id, details), encoded)
 
     def interrupt(self, seq: int) -> None:
         """Send INTERRUPT for a cancelled invocation, if the client supports it."""

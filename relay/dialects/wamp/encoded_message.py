@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 from relay.dialects.base import SharedEncoding
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp import serializers
-from relay.dialects.wamp.broker import place_of
+from relay.dialects.wamp.broker import history_id_of
 from relay.dialects.wamp.passthru import BARE, NOT_SEALED, seal_of
 from relay.dialects.wamp.uris import EXACT, number, uri_of
 from relay.wire import kinds
@@ -31,7 +31,7 @@ class PublicationIds:
 
     def of(self, message: Message) -> int:
         """Return an event's ID, from its history position or message ID, or else newly generated."""
-        place = place_of(message)
+        place = history_id_of(message)
         if place:
             return place
         given = message.get(kinds.MESSAGE_ID)
@@ -76,7 +76,7 @@ class EncodedMessage(SharedEncoding):
         """The publication ID."""
         if not self._publication:
             message = self.message
-            self._publication = PUBLICATIONS.of(message) if message.kind == kinds.EVENT else place_of(message)
+            self._publication = PUBLICATIONS.of(message) if message.kind == kinds.EVENT else history_id_of(message)
         return self._publication
 
     def frame(self, number: int) -> bytes:

@@ -72,7 +72,7 @@ class WampProtocol(DialectProtocol):
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
-        self.kept: WampSessionState | None = None
+        self.session_state: WampSessionState | None = None
         self.opens: frozenset[str] = frozenset()
         """The features that the client announced, which determine the opaque payloads that it accepts."""
         self.state = WAITING
@@ -99,12 +99,12 @@ class WampProtocol(DialectProtocol):
                 if handle is None:
                     raise RemoteProtocolError(f"{type(message).__name__.upper()} is not expected in a session")
                 return handle(self, message)
-            return self._greet(message)
+            return self._handle_handshake(message)
         except RemoteProtocolError as error:
             self.failed = error
             return NOTHING
 
-    def _greet(self, message: object) -> Requested:
+    def _handle_handshake(self, message: object) -> Requested:
         """Handle a message that arrives while no session is open."""
         if self.state == CLOSED:
             return NOTHING
@@ -137,7 +137,7 @@ class WampProtocol(DialectProtocol):
         self.dealer.takes_parts = client.takes_parts
         self.opens = client.opens
         answer = self.setting.listener.wamp.cancel_error
-        self.dealer.forgetful = answer == "never" or (answer == "auto" and client.autobahn_js)
+        self.dealer.discards_cancelled = answer == "never" or (answer == "auto" and client.autobahn_js)
         self._resumable = bool(login.features)
         if self.own_pings and client.autobahn_python:
             self.pings = self._resumable = False
@@ -155,8 +155,8 @@ class WampProtocol(DialectProtocol):
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         kind = message.kind
-        kept = self.kept if kind >= kinds.SESSION_KIND_MIN else None
-        if kept is not None and not kept.takes(message):
+        session_state = self.session_state if kind >= kinds.SESSION_KIND_MIN else None
+        if session_state is not None and not session_state.takes(message):
             return
         if kind == kinds.EVENT:
             self.broker.event(shared, key, flags)
@@ -174,25 +174,25 @@ class WampProtocol(DialectProtocol):
             self._welcome(read(message, Welcome))
         elif kind == kinds.PING:
             self.ping()
-        elif kind == kinds.PONG and self.kept is not None:
-            self.kept.skip(message.get(kinds.SKIPPED, 0))
+        elif kind == kinds.PONG and self.session_state is not None:
+            self.session_state.skip(message.get(kinds.SKIPPED, 0))
         elif kind == kinds.GOODBYE:
-            self._farewell(read(message, Goodbye))
-        if kept is not None:
+            self._send_close(read(message, Goodbye))
+        if session_state is not None:
             self.ping()
 
     def _welcome(self, welcome: Welcome) -> None:
         """Send WELCOME for a new or resumed session."""
         self.state = OPEN
         details = self._handshake.details(welcome, self.identity)
-        if self.kept is not None:
-            self.kept.token = self.kept.token or f"{welcome.session}:{welcome.secret}"
-            details |= {"resumable": True, "resumed": welcome.resumed, "resume_token": self.kept.token}
+        if self.session_state is not None:
+            self.session_state.token = self.session_state.token or f"{welcome.session}:{welcome.secret}"
+            details |= {"resumable": True, "resumed": welcome.resumed, "resume_token": self.session_state.token}
         self.say(2, number(welcome.session), details)
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, WampSessionState):
-            self.kept = memory
+            self.session_state = memory
             self.broker, self.dealer, self.own, self.requests = (
                 memory.broker, memory.dealer, memory.own, memory.requests,
             )  # fmt: skip
@@ -200,13 +200,13 @@ class WampProtocol(DialectProtocol):
                 part.wamp = self
             memory.resumed()
         elif self._resumable:
-            self.kept = WampSessionState(self.broker, self.dealer, self.own, self.requests)
-        return self.kept
+            self.session_state = WampSessionState(self.broker, self.dealer, self.own, self.requests)
+        return self.session_state
 
     def knows(self, memory: SessionState) -> bool:
         return self._resumable and isinstance(memory, WampSessionState)
 
-    def _farewell(self, goodbye: Goodbye) -> None:
+    def _send_close(self, goodbye: Goodbye) -> None:
         """Send GOODBYE or ABORT, unless the client should reconnect: either message would stop it from doing so."""
         if goodbye.reconnect or self._refusal == SILENCE or self.state == CLOSED:
             return
@@ -218,9 +218,9 @@ class WampProtocol(DialectProtocol):
         self.state = CLOSED
         self.say(3 if aborted else 6, {"message": text or goodbye.name}, uri)
 
-    def _answer(self, parcel: EncodedMessage) -> None:
+    def _answer(self, encoded: EncodedMessage) -> None:
         """Send the core's response to one of the client's requests."""
-        message = parcel.message
+        message = encoded.message
         more = message.flags & kinds.MORE
         asked = self.requests.look(message.seq) if more else self.requests.end(message.seq)
         if asked is None:
@@ -236,14 +236,14 @@ class WampProtocol(DialectProtocol):
             uri, (args, kwargs) = errors.unpack(message)
             if what is EventHistoryResult:
                 uri = errors.HISTORY_UNAVAILABLE
-            tail = self.form.tail((args[1:-1], b"") if BARE in parcel.sealed else (args, kwargs))
-            self.write(self.form.write((8, CODES[what], request, dict(parcel.sealed), uri), tail))
+            tail = self.form.tail((args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs))
+            self.write(self.form.write((8, CODES[what], request, dict(encoded.sealed), uri), tail))
         elif what is m.Call:
-            self.dealer.answered(request, parcel, detail)
+            self.dealer.answered(request, encoded, detail)
         elif what is m.Publish:
             self.broker.published(request, detail, message)
         elif what is EventHistoryResult:
-            self.own.event(detail, parcel)
+            self.own.event(detail, encoded)
         elif what is m.Subscribe:
             self.broker.subscribed(request, detail)
         elif what is m.Register:
@@ -279,9 +279,11 @@ class WampProtocol(DialectProtocol):
         """Write a message that has no arguments."""
         self.write(self.form.write(elements))
 
-    def put(self, elements: tuple[object, ...], parcel: EncodedMessage, key: str | None = None, flags: int = 0) -> bool:
-        """Write a message with the arguments of ``parcel``. Return False if it is too large for the client."""
-        return self.write(self.form.write(elements, parcel.tail), key, flags)
+    def put(
+        self, elements: tuple[object, ...], encoded: EncodedMessage, key: str | None = None, flags: int = 0
+    ) -> bool:
+        """Write a message with the arguments of ``encoded``. Return False if it is too large for the client."""
+        return self.write(self.form.write(elements, encoded.tail), key, flags)
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """Write a serialized message. Return False if it is too large for the client."""
@@ -298,7 +300,7 @@ class WampProtocol(DialectProtocol):
 
     def ping(self) -> None:
         """Send a ping. The reply also confirms that everything before it has arrived."""
-        if self.kept is None or self.kept.ask():
+        if self.session_state is None or self.session_state.ask():
             self.write_ping()
 
     def write_ping(self) -> None:
@@ -307,7 +309,7 @@ class WampProtocol(DialectProtocol):
 
     def ponged(self) -> None:
         """Handle the reply to a ping, and send another if more needs confirming."""
-        if self.kept is not None and self.kept.answered():
+        if self.session_state is not None and self.session_state.answered():
             self.ping()
 
 

@@ -32,7 +32,7 @@ ADD_TESTAMENT: Final = "wamp.session.add_testament"
 FLUSH_TESTAMENTS: Final = "wamp.session.flush_testaments"
 GET_EVENTS: Final = "wamp.subscription.get_events"
 DESTROYED: Final = "destroyed"
-LOOKED_AT: Final = 10_000
+SCAN_MAX: Final = 10_000
 """The maximum number of publications to scan when filtering by end time."""
 SCOPES: Final = {DESTROYED: math.inf, "detached": 0.0}
 """The delay in seconds for each testament scope. Infinity means the end of the session."""
@@ -165,16 +165,16 @@ class SessionProcedures:
         most = max(1, given.limit)
         options = HistoryOptions(
             after=after, before=before if before < OFFSETS else 0, since_time=int(since), backwards=given.reverse,
-            limit=most if until == math.inf else LOOKED_AT,
+            limit=most if until == math.inf else SCAN_MAX,
         )  # fmt: skip
         events = EventHistoryResult(message.request, entry, uri_of(name), most, until)
         return (
             write(kinds.HISTORY, options, self.wamp.requests.ask(EventHistoryResult, message.request, events), name),
         )
 
-    def event(self, events: EventHistoryResult, parcel: EncodedMessage) -> None:
+    def event(self, events: EventHistoryResult, encoded: EncodedMessage) -> None:
         """Collect one publication from a history response, or send the result when the response ends."""
-        message = parcel.message
+        message = encoded.message
         if not message.flags & kinds.MORE:
             text = msgspec.json.encode([events.found])
             self.wamp.write(self.wamp.form.write((50, events.request, {}), self.wamp.form.tail((text, b""))))
@@ -185,7 +185,7 @@ class SessionProcedures:
         args, kwargs = payload.unpack(message)
         events.found.append({
             "timestamp": iso(accepted_at), "subscription": events.entry.id,
-            "publication": parcel.publication, "details": {"topic": events.topic},
+            "publication": encoded.publication, "details": {"topic": events.topic},
             "args": Raw(args or b"[]"), "kwargs": Raw(kwargs or b"{}"),
         })  # fmt: skip
 

@@ -32,7 +32,7 @@ class WampSessionState:
         _seen: The highest position written on any connection.
     """
 
-    __slots__ = ("_asked", "_received", "_seen", "broker", "dealer", "own", "place", "requests", "token")
+    __slots__ = ("_asked", "_received", "_seen", "broker", "dealer", "own", "position", "requests", "token")
 
     def __init__(self, broker: Broker, dealer: Dealer, own: SessionProcedures, requests: PendingRequests) -> None:
         self.broker = broker
@@ -40,7 +40,7 @@ class WampSessionState:
         self.own = own
         self.requests = requests
         self.token = ""
-        self.place = 0
+        self.position = 0
         self._seen = 0
         self._received = 0
         self._asked: int | None = None
@@ -52,31 +52,31 @@ class WampSessionState:
 
     def resumed(self) -> None:
         """Prepare for a replay that starts at the first frame that ``received`` does not count."""
-        self.place = self._received
+        self.position = self._received
         self._asked = None
 
     def takes(self, message: Message) -> bool:
         """Count the next session frame, and return whether it should be written."""
-        self.place += 1
-        if self.place > self._seen:
-            self._seen = self.place
+        self.position += 1
+        if self.position > self._seen:
+            self._seen = self.position
             return True
         return message.kind == kinds.EVENT
 
     def skip(self, frames: int) -> None:
         """Count ``frames`` session frames that could not be encoded for WAMP."""
-        self.place += frames
-        self._seen = max(self._seen, self.place)
+        self.position += frames
+        self._seen = max(self._seen, self.position)
 
     def ask(self) -> bool:
         """Return whether to send a ping now, and if so record the position that its pong will confirm."""
         if self._asked is not None:
             return False
-        self._asked = self.place
+        self._asked = self.position
         return True
 
     def answered(self) -> bool:
         """Record a pong. Return True if later frames still need confirming."""
         if self._asked is not None:
             self._received, self._asked = self._asked, None
-        return self.place > self._received
+        return self.position > self._received

@@ -279,7 +279,7 @@ class RawUnsupported(RawSocket, WampJson):
     name = "wamp.raw"
 
 
-MACHINES: Final[dict[str, type[WampProtocol]]] = {
+PROTOCOLS: Final[dict[str, type[WampProtocol]]] = {
     each.name: each
     for each in (
         WampJson, WampMsgPack, WampCbor, WampJsonBatched, WampMsgPackBatched, WampCborBatched, RawJson, RawMsgPack,
@@ -290,4 +290,4 @@ MACHINES: Final[dict[str, type[WampProtocol]]] = {
 
 def machine(name: str, setting: ListenerSettings) -> WampProtocol:
     """Create the protocol object for a connection that uses the registry entry ``name``."""
-    return MACHINES[name](setting)
+    return PROTOCOLS[name](setting)

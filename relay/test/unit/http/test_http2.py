@@ -23,7 +23,7 @@ from relay.http.message import HttpPeer, Request
 from relay.http2 import connection as connections
 from relay.http2 import status
 from relay.http2.call import GrpcCall
-from relay.http2.connection import LOOK_S, Http2Connection
+from relay.http2.connection import CHECK_INTERVAL_S, Http2Connection
 from relay.http2.h2_tuning import PREFACE, WINDOW_BYTES, Http2Options
 from relay.http2.methods import BODY_S, BidiStreamingMethod, ServerStreamingMethod, UnaryMethod
 from relay.test.campaigns.garbage_inputs import mutated
@@ -297,7 +297,7 @@ class Http2Tests(SynchronousTestCase):
         self.exchange()
         self.assertEqual(len(answer.data), 3 * WINDOW_BYTES)
         self.assertGreater(self.counted, counted)
-        self.pass_time(3 * LOOK_S)
+        self.pass_time(3 * CHECK_INTERVAL_S)
         self.assertEqual((answer.reset, self.cancelled), (ErrorCodes.CANCEL, 1), "who takes nothing wants nothing")
 
     def test_blocked_transport(self):
@@ -391,8 +391,8 @@ class Http2Tests(SynchronousTestCase):
 
     def test_idle_and_gone(self):
         """One that never confirms the end, as TLS waits for, is cut off."""
-        self.open(idle_s=LOOK_S)
-        for _ in range(int(2.5 * LOOK_S / 0.05)):
+        self.open(idle_s=CHECK_INTERVAL_S)
+        for _ in range(int(2.5 * CHECK_INTERVAL_S / 0.05)):
             self.clock.advance(0.05)
         self.assertEqual(self.transport.ended, "aborted")
 
