@@ -162,6 +162,7 @@ class Frames(MajulaCase):
 
         injured()
         meaningless()
+        self.n1.take(frames.RESPONSE)  # A generated message may happen to be a valid request.
         self.assertEqual((self.flushLoggedErrors(), self.n1.result("init", "whoami")), ([], {"id": "relay"}))
 
     def test_too_large(self) -> None:
