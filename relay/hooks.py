@@ -146,11 +146,11 @@ class Hooks:
         self.before_subscribe: Callable[[Session, str, Any], Awaitable[None] | None] | None = self._checks(
             steps["before_subscribe"]
         )
-        self.after_message: Callable[[Session, Message], None] | None = self._tells(steps["after_message"])
-        self.session_started: Callable[[Session], None] | None = self._tells(steps["session_started"])
-        self.session_lost: Callable[[Session, str], None] | None = self._tells(steps["session_lost"])
-        self.session_resumed: Callable[[Session], None] | None = self._tells(steps["session_resumed"])
-        self.session_ended: Callable[[Session, str], None] | None = self._tells(steps["session_ended"])
+        self.after_message: Callable[[Session, Message], None] | None = self._notifications(steps["after_message"])
+        self.session_started: Callable[[Session], None] | None = self._notifications(steps["session_started"])
+        self.session_lost: Callable[[Session, str], None] | None = self._notifications(steps["session_lost"])
+        self.session_resumed: Callable[[Session], None] | None = self._notifications(steps["session_resumed"])
+        self.session_ended: Callable[[Session, str], None] | None = self._notifications(steps["session_ended"])
         self.tick: Callable[[float], None] | None = self._tick(
             self._steps("tick", [each for each in self._plugins if not hasattr(each, "tick_s")])
         )
@@ -232,7 +232,7 @@ class Hooks:
 
         return check
 
-    def _tells(self, steps: list[PluginHook]) -> Callable[..., None] | None:
+    def _notifications(self, steps: list[PluginHook]) -> Callable[..., None] | None:
         """Combine notification hooks, which run in the background and cannot reject anything."""
         if not steps:
             return None

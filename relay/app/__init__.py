@@ -299,7 +299,7 @@ class Application:
                 return
         except MISTAKES as error:
             operations.spent(method.label, operations.now() - started_at)
-            answer.fail(self._told(method, error, answer))
+            answer.fail(self._error_for_caller(method, error, answer))
             return
         self._conclude(method, result, message.codec, started_at, session, answer)
 
@@ -321,7 +321,7 @@ class Application:
             operations.spent(method.label, operations.now() - started_at)
         except MISTAKES as error:
             operations.spent(method.label, operations.now() - started_at)
-            answer.fail(self._told(method, error, answer))
+            answer.fail(self._error_for_caller(method, error, answer))
             return
         waiting = self._wait(result)
         answer.on_cancel = waiting.cancel
@@ -338,7 +338,7 @@ class Application:
             if isinstance(result, CoroutineType):
                 result = run(result, self._operations, method.label)
         except MISTAKES as error:
-            raise self._told(method, error) from error
+            raise self._error_for_caller(method, error) from error
         finally:
             self._operations.spent(method.label, self._operations.now() - started_at)
         if hasattr(result, "__await__"):
@@ -385,7 +385,7 @@ class Application:
                 sent += 1
                 if sent % REPLIES_PER_TURN_MAX == 0:
                     await deferLater(self.clock, GIVE_WAY_S)
-                while _is_behind(session) and not answer.done:
+                while _is_congested(session) and not answer.done:
                     await deferLater(self.clock, BEHIND_CHECK_S)
         answer.reply(b"", kinds.RAW)
 
@@ -395,14 +395,14 @@ class Application:
         try:
             _reply(answer, result, codec)
         except MISTAKES as error:  # a result that cannot be encoded is a bug in the handler
-            answer.fail(self._told(method, error, answer))
+            answer.fail(self._error_for_caller(method, error, answer))
 
     def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
-        told = self._told(method, failure.value, answer, failure)
+        told = self._error_for_caller(method, failure.value, answer, failure)
         if answer is not None:
             answer.fail(told)
 
-    def _told(
+    def _error_for_caller(
         self,
         method: Method,
         error: BaseException | None,
@@ -444,7 +444,7 @@ def _direct(application: Application, method: Method, bytes_max: int) -> Callabl
             result = function(body) if bare else call(function, body, codec, None)
         except MISTAKES as error:
             operations.spent(label, ticks() - began)
-            return partial(_fail, application._told(method, error))
+            return partial(_fail, application._error_for_caller(method, error))
         took_s = ticks() - began
         # Fast path. CallTimer.spent is inlined here because the extra call costs 60 ns.
         if type(result) is bytes and len(result) <= bytes_max and took_s < slow_s:
@@ -465,7 +465,7 @@ def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
     answer.fail(error)
 
 
-def _is_behind(session: Session) -> bool:
+def _is_congested(session: Session) -> bool:
     """Return whether the caller is disconnected or has too much unread data queued."""
     peer = session.peer
     return peer is None or peer.queued_bytes() > QUEUED_BYTES_MAX

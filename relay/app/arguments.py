@@ -184,12 +184,12 @@ def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
     fields = [
         (name, type_)
         if default is inspect.Parameter.empty
-        else (name, type_, msgspec.field(default_factory=_giving(default)))
+        else (name, type_, msgspec.field(default_factory=_constant_factory(default)))
         for name, type_, default in parameters
     ]
     return msgspec.defstruct("Body", fields, kw_only=True)
 
 
-def _giving(value: Any) -> Callable[[], Any]:
+def _constant_factory(value: Any) -> Callable[[], Any]:
     """Return a factory that shares one default among all calls, as Python does. msgspec rejects mutable defaults."""
     return lambda: value

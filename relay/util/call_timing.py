@@ -45,7 +45,7 @@ class CallTimer:
     def __init__(self, clock: IReactorTime, slow_operation_ms: int) -> None:
         self._clock = clock
         self.slow_s = slow_operation_ms / 1000
-        self._seldom = LogThrottle(clock)
+        self._throttle = LogThrottle(clock)
         self._watched: dict[TimedCall, None] = {}
         self._timer: IDelayedCall | None = None
         self.seconds: defaultdict[str, float] = defaultdict(float)
@@ -83,7 +83,7 @@ class CallTimer:
     def failed(self, label: str, what: str, failure: Failure | None = None) -> None:
         """Count an unexpected exception (``failure``, or the one being handled), and log it with rate limiting."""
         self.errors[label] += 1
-        others = self._seldom.due(f"failed {label}")
+        others = self._throttle.due(f"failed {label}")
         if others is not None:
             text = "{what} {label} failed ({others} more suppressed)"
             log.failure(text, failure, what=what, label=label, others=others)
@@ -97,7 +97,7 @@ class CallTimer:
 
     def _report(self, label: str, total_s: float, blocked_s: float) -> None:
         self.slow += 1
-        others = self._seldom.due(f"slow {label}")
+        others = self._throttle.due(f"slow {label}")
         if others is not None:
             log.warn(
                 "slow: {label} took {total_ms:.0f} ms, and blocked the node for {blocked_ms:.0f} ms"
@@ -118,7 +118,7 @@ class CallTimer:
                 self._timer = self._clock.callLater(max(left_s, WATCH_S_MIN), self._look)
                 return
             del self._watched[operation]
-            others = self._seldom.due(f"lasting {operation.label}")
+            others = self._throttle.due(f"lasting {operation.label}")
             if others is not None:
                 log.warn(
                     "slow: {label} is still running after {ms:.0f} ms ({others} more suppressed)",

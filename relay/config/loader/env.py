@@ -56,7 +56,7 @@ def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]
         step: str | int = int(name) if isinstance(place, list) and name.isdecimal() else name
         inner = shapes.child(shape, step)
         if inner is None or (isinstance(step, int) and step > len(place)):
-            raise ConfigError(f"{variable}: {_nowhere(shape, place, path, step)}")
+            raise ConfigError(f"{variable}: {_explain_missing(shape, place, path, step)}")
         path = (*path, step)
         if number == len(steps) - 1:
             _put(place, step, _value(value, inner))
@@ -74,7 +74,7 @@ def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]
             raise ConfigError(f"{variable}: {dotted(path)}: expected {shapes.words(inner)}, got {shown(place)}")
 
 
-def _nowhere(shape: inspect.Type, place: Tree, path: Path, step: str | int) -> str:
+def _explain_missing(shape: inspect.Type, place: Tree, path: Path, step: str | int) -> str:
     """Explain why ``step`` does not exist under ``path``."""
     if isinstance(place, list):
         return f"{dotted(path)} is a list of {len(place)}: expected a number from 0 to {len(place)}, got {step}"

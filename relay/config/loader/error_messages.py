@@ -162,7 +162,7 @@ def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:
     for name, index in _STEP.findall(place):
         step: str | int = name
         if index == "...":  # msgspec does not report the dict key
-            step = _culprit(value, shapes.child(shape, "") if shape is not None else None)
+            step = _invalid_key(value, shapes.child(shape, "") if shape is not None else None)
         elif index:
             step = int(index)
         path = (*path, step)
@@ -181,7 +181,7 @@ def _around(tree: Any, path: Path) -> Any:
     return tree
 
 
-def _culprit(values: dict[str, object], shape: inspect.Type | None) -> str:
+def _invalid_key(values: dict[str, object], shape: inspect.Type | None) -> str:
     """Return the key of the first value that is not one of the literals of ``shape``."""
     literal = shapes.bare(shape) if shape is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()

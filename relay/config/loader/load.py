@@ -32,7 +32,7 @@ from relay.dialects.registry import protocols
 from relay.errors import BadBody, ConfigError
 
 SECRET_BYTES_MAX: Final = 64 * 1024
-MISTAKES_MAX: Final = 100
+ERRORS_MAX: Final = 100
 """Maximum number of errors to report for one file."""
 MASK: Final = redaction.MASK
 SENT: Final = "configuration"
@@ -66,7 +66,7 @@ def read(path: str | None, environ: Mapping[str, str]) -> Config:
         raise ConfigError(explain(error, tree, source)) from None
     except RecursionError:
         raise ConfigError(f"{source(())}: nested too deeply") from None
-    for mistake in _unspoken(config, source):
+    for mistake in _unknown_protocols(config, source):
         raise ConfigError(mistake)
     return config
 
@@ -82,7 +82,7 @@ def read_listener(name: str, settings: object, environ: Mapping[str, str], folde
         ConfigError: A protocol is unknown, or a path or secret cannot be resolved.
     """
     config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
-    for mistake in _unspoken(config, lambda path: "settings"):
+    for mistake in _unknown_protocols(config, lambda path: "settings"):
         raise ConfigError(mistake)
     return follow_secrets(located(config, environ, folder), environ).listeners[0]
 
@@ -138,7 +138,7 @@ def review(
             break
         except msgspec.ValidationError as error:
             sentence = explain(error, tree, source)
-            if len(sentences) >= MISTAKES_MAX or sentence in sentences:
+            if len(sentences) >= ERRORS_MAX or sentence in sentences:
                 raise ConfigError("\n".join(sentences)) from None
             sentences.append(sentence)
             try:
@@ -147,7 +147,7 @@ def review(
                 raise ConfigError("\n".join(sentences)) from None
         except RecursionError:
             raise ConfigError(f"{source(())}: nested too deeply") from None
-    sentences += _unspoken(config, source)
+    sentences += _unknown_protocols(config, source)
     try:
         config = located(config, environ, os.path.dirname(path or ""))
     except ConfigError as error:
@@ -259,7 +259,7 @@ def _own(
     return tree, source
 
 
-def _unspoken(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
+def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
     """Yield an error for each unknown protocol. The dialect registry defines them, so the schema cannot check."""
     for number, listener in enumerate(config.listeners):
         for place, name in enumerate(listener.protocols):

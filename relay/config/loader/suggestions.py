@@ -24,7 +24,7 @@ from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path
 
 LINE_CHARACTERS_MAX: Final = 80
-HOMES_MAX: Final = 3
+SECTIONS_MAX: Final = 3
 """If more sections than this have a setting of the same name, none of them is suggested."""
 PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")
 HOSTS: Final = ("host", "interface", "ip", "bind_address")
@@ -126,8 +126,8 @@ def corrected_name(path: Path, beside: Any) -> str:
         return _address(beside)
     if len(path) == 1 and name in PORTS and (address := endpoint_for(value, _host(beside))):
         return f"write `{line_for('listeners', [{'address': address, 'protocols': ['http', 'websocket']}])}`"
-    homes = _homes().get(name, ())
-    if not 0 < len(homes) <= HOMES_MAX:
+    homes = _sections_by_setting().get(name, ())
+    if not 0 < len(homes) <= SECTIONS_MAX:
         return ""
     if homes == ("",):
         return "it belongs to the top level: write it without indentation"
@@ -162,7 +162,7 @@ def _host(section: dict[str, Any]) -> str:
 
 
 @functools.cache
-def _homes() -> dict[str, tuple[str, ...]]:
+def _sections_by_setting() -> dict[str, tuple[str, ...]]:
     """Map each setting name to the sections that have it. "" is the top level."""
     found: dict[str, dict[str, None]] = {}
     for section, name in _settings(shapes.root(), ""):

@@ -54,7 +54,7 @@ class QueueAdmin:
 
     def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
         self._hub = hub
-        self._desk = desk
+        self._registry = desk
         self._ops: dict[str, Callable[[Session, Message, str, QueueCommand], None]] = {
             "info": self._info,
             "peek": self._peek,
@@ -80,7 +80,7 @@ class QueueAdmin:
             raise errors.LimitExceeded(
                 f"at most {self._hub.config.queue_limits.offsets_max} offsets at once (queue_limits.offsets_max)"
             )
-        _ = self._desk.store
+        _ = self._registry.store
         op(session, message, name, command)
 
     def _reply(self, session: Session, message: Message, body: dict[str, Any]) -> None:
@@ -88,10 +88,10 @@ class QueueAdmin:
             session.send(write(kinds.REPLY, body, message.seq))
 
     def _info(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
-        queue = self._desk.find(session.realm.name, name)
+        queue = self._registry.find(session.realm.name, name)
         if queue is None:
             # The queue is empty and has no consumers. Use an unregistered Queue to report its statistics.
-            queue = Queue(self._desk, session.realm.name, name, self._desk.rule(name))
+            queue = Queue(self._registry, session.realm.name, name, self._registry.rule(name))
         leased, retrying, ready = queue.numbers()
         self._reply(session, message, {
             "waiting": queue.waiting, "dead": queue.dead, "bytes": queue.bytes, "paused": queue.paused,
@@ -101,7 +101,7 @@ class QueueAdmin:
     def _peek(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         limits = self._hub.config.queue_limits
         limit = min(command.limit, limits.peek_max)
-        queue = self._desk.find(session.realm.name, name)
+        queue = self._registry.find(session.realm.name, name)
         if queue is not None:
             limit = queue.chunk(limits.peek_bytes_max, limit)
 
@@ -115,14 +115,14 @@ class QueueAdmin:
                 size += len(item.frame)
                 if len(listed) == limit or (listed and size > limits.peek_bytes_max):
                     break
-                listed.append(_described(item))
+                listed.append(_describe(item))
             more = len(listed) < len(items) or not is_end(items, limit + 1)
             self._reply(session, message, {"messages": listed, "more": more})
 
-        self._desk.store.load(session.realm.name, name, command.after, limit + 1, command.op == "dead", loaded)
+        self._registry.store.load(session.realm.name, name, command.after, limit + 1, command.op == "dead", loaded)
 
     def _purge(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
-        desk = self._desk
+        desk = self._registry
         desk.flush()  # so that messages enqueued before the purge are purged too
 
         def purged(count: int | errors.RelayError) -> None:
@@ -138,7 +138,7 @@ class QueueAdmin:
 
     def _pause(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         paused = command.op == "pause"
-        queue = self._desk.get(session.realm.name, name)
+        queue = self._registry.get(session.realm.name, name)
         before = queue.paused
         queue.paused = paused
 
@@ -150,17 +150,17 @@ class QueueAdmin:
                 self._reply(session, message, {"paused": paused})
             queue.run()
 
-        self._desk.store.pause(session.realm.name, name, paused, kept)
+        self._registry.store.pause(session.realm.name, name, paused, kept)
 
     # --- dead letters -------------------------------------------------------------------------------------------------
 
     def _requeue(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
-        queue = self._desk.find(session.realm.name, name)
+        queue = self._registry.find(session.realm.name, name)
         key = "requeued" if command.op == "requeue" else "removed"
         if queue is None:
             self._reply(session, message, {key: 0})
             return
-        steps = _Dead(self._desk, queue, REVIVED if command.op == "requeue" else REMOVED)
+        steps = _DeadLetterBatch(self._registry, queue, REVIVED if command.op == "requeue" else REMOVED)
 
         def finished(error: errors.RelayError | None) -> None:
             if error is not None:
@@ -174,11 +174,11 @@ class QueueAdmin:
             steps.change_all(finished)
 
 
-class _Dead:
+class _DeadLetterBatch:
     """Requeues or removes dead letters in chunks, and counts them in ``changed``."""
 
     def __init__(self, desk: QueueRegistry, queue: Queue, action: int) -> None:
-        self._desk = desk
+        self._registry = desk
         self._queue = queue
         self._action = action
         self.changed = 0
@@ -201,7 +201,7 @@ class _Dead:
             finished(failed)
 
         unique = dict.fromkeys(offsets)
-        self._desk.store.settle(
+        self._registry.store.settle(
             [QueueSettlement(queue.realm, queue.name, number, self._action) for number in unique], settled
         )
 
@@ -223,15 +223,15 @@ class _Dead:
                 finished(error)
             else:
                 # Scheduled, not called directly: a memory store completes synchronously and would recurse.
-                self._desk.wheel.after(0.0, step)
+                self._registry.wheel.after(0.0, step)
 
         def step() -> None:
-            self._desk.store.load(queue.realm, queue.name, 0, queue.chunk(CHUNK_BYTES, CHUNK), True, loaded)
+            self._registry.store.load(queue.realm, queue.name, 0, queue.chunk(CHUNK_BYTES, CHUNK), True, loaded)
 
         step()
 
 
-def _described(item: QueueItem) -> dict[str, Any]:
+def _describe(item: QueueItem) -> dict[str, Any]:
     """Describe a stored message as a JSON-compatible dictionary, with its body in base64."""
     found: dict[str, Any] = {
         "offset": item.number, "accepted_at": item.at_ms, "priority": item.priority, "deliveries": item.deliveries,

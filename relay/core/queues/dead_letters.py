@@ -30,7 +30,7 @@ class DeadLetters:
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
-        self._seldom = LogThrottle(hub.clock)
+        self._throttle = LogThrottle(hub.clock)
         self.publish = publish
 
     def tell(self, queue: Queue, entry: WindowEntry, reason: str) -> None:
@@ -49,14 +49,14 @@ class DeadLetters:
                 letter = dead_letter(channel, queue.name, entry, reason, own=False)
                 told = self.publish(queue.realm, self._hub.check_made(letter))
         except errors.RelayError as error:
-            self._not_told(error, queue)
+            self._log_publish_failure(error, queue)
         else:
             if isinstance(told, Deferred):
-                told.addErrback(self._not_told, queue)
+                told.addErrback(self._log_publish_failure, queue)
 
-    def _not_told(self, failure: BaseException | Failure, queue: Queue) -> None:
+    def _log_publish_failure(self, failure: BaseException | Failure, queue: Queue) -> None:
         error = failure.value if isinstance(failure, Failure) else failure
-        others = self._seldom.due("dead letter")
+        others = self._throttle.due("dead letter")
         if others is not None:
             log.warn("dead letter of queue {queue}: {error} ({others} more suppressed)",
                      queue=queue.name, error=str(error), others=others)  # fmt: skip

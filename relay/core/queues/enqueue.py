@@ -51,7 +51,7 @@ class EnqueueHandler:
 
     def __init__(self, hub: Hub, desk: QueueRegistry, behind: FrameSequencer) -> None:
         self._hub = hub
-        self._desk = desk
+        self._registry = desk
         self._config: Config | None = None
         self._policies: dict[str, str] = {}
         self._behind = behind
@@ -148,7 +148,7 @@ class EnqueueHandler:
             kinds.PUSH, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0,
             hub.forwarded(message.fields, by=by), sender,
         )  # fmt: skip
-        desk = self._desk
+        desk = self._registry
         queue = desk.find(realm, name)
         rule = desk.rule(name) if queue is None else queue.rule
         put = self._put(realm, name, rule, message, encode_frame(told), key, key_s)
@@ -161,7 +161,7 @@ class EnqueueHandler:
         due_ms = check_ms("deliver_at", get(kinds.DELIVER_AT, 0))
         if due_ms:
             self._hub.clock_watch.look()
-        now_ms = self._desk.now_ms()
+        now_ms = self._registry.now_ms()
         if 0 < due_ms < SECONDS_MIN < SECONDS_MAX < now_ms:
             raise errors.BadBody(f"deliver_at must be Unix time in ms; {due_ms} is a delay, or of a clock not set")
         if due_ms <= now_ms:

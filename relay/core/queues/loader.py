@@ -36,10 +36,10 @@ TIMER_S_MAX: Final = 86_400.0
 class QueueLoader:
     """Fills the windows of all of a node's queues, and sets the timers for delayed messages."""
 
-    __slots__ = ("_desk",)
+    __slots__ = ("_registry",)
 
     def __init__(self, desk: QueueRegistry) -> None:
-        self._desk = desk
+        self._registry = desk
 
     def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int) -> None:
         """Offer a message to its queue's window, then apply any claim on it and set its timer."""
@@ -54,7 +54,7 @@ class QueueLoader:
 
     def set_timer(self, entry: WindowEntry, now_ms: int) -> None:
         """Set a timer for when a message is due."""
-        self._desk.wheel.add(entry, min(max(entry.due_ms - now_ms, 0) / 1000, TIMER_S_MAX))
+        self._registry.wheel.add(entry, min(max(entry.due_ms - now_ms, 0) / 1000, TIMER_S_MAX))
 
     def _set_alarm(self, queue: Queue, window: QueueWindow, now_ms: int) -> None:
         """Set a timer for the earliest delayed message that the window skipped."""
@@ -64,17 +64,17 @@ class QueueLoader:
                 queue.alarm.cancel()
             queue.alarm_due = due_ms
             delay_s = min(max(due_ms - now_ms, 0) / 1000, TIMER_S_MAX)
-            queue.alarm = self._desk.wheel.after(delay_s, partial(self._alarmed, queue))
+            queue.alarm = self._registry.wheel.after(delay_s, partial(self._alarmed, queue))
 
     def _alarmed(self, queue: Queue) -> None:
         queue.alarm = None
         window = queue.window
         if window is not None:
-            if window.passed_due <= self._desk.now_ms():
+            if window.passed_due <= self._registry.now_ms():
                 window.come_round()
                 queue.run()
             else:
-                self._set_alarm(queue, window, self._desk.now_ms())
+                self._set_alarm(queue, window, self._registry.now_ms())
 
     def clock_set(self, queue: Queue, by_ms: int) -> None:
         """Adjust timers after the system clock jumps by ``by_ms``.
@@ -84,7 +84,7 @@ class QueueLoader:
         window = queue.window
         if window is None:
             return
-        now_ms = self._desk.now_ms()
+        now_ms = self._registry.now_ms()
         for entry in list(window.entries.values()):
             if entry.state == RETRYING:
                 entry.due_ms += by_ms
@@ -102,7 +102,7 @@ class QueueLoader:
         if not limit:
             return False
         limit = queue.chunk(queue.rule.window_bytes, limit)
-        if self._desk.crowded(queue):
+        if self._registry.crowded(queue):
             # Memory is short: load one message at a time, so that every queue still makes progress.
             if window.entries:
                 return False
@@ -110,7 +110,7 @@ class QueueLoader:
         queue.reading = True
         window.missed = False
         done = partial(self._loaded, queue, window, window.cursor, limit)
-        self._desk.store.load(queue.realm, queue.name, window.cursor, limit, False, done)
+        self._registry.store.load(queue.realm, queue.name, window.cursor, limit, False, done)
         return not queue.reading
 
     def _loaded(
@@ -118,7 +118,7 @@ class QueueLoader:
     ) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            self._desk.wheel.after(READ_AGAIN_S, partial(_read_again, queue))
+            self._registry.wheel.after(READ_AGAIN_S, partial(_read_again, queue))
             return
         queue.reading = False
         # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
@@ -126,7 +126,7 @@ class QueueLoader:
         if window is queue.window and window.cursor != after:
             window.stale.clear()
         elif window is queue.window:
-            now_ms = self._desk.now_ms()
+            now_ms = self._registry.now_ms()
             for item in items:
                 if not window.knows(item.number):
                     self.offer(window, WindowEntry.of(queue, item), now_ms)
@@ -144,7 +144,7 @@ class QueueLoader:
         """Correct the counts for messages that expired in the store, if all waiting messages are now in memory."""
         known = len(window.entries) + len(window.gone)
         if not window.passed_from and not window.passed_keys and known < queue.waiting:
-            self._desk.metrics.queue_expired += queue.waiting - known
+            self._registry.metrics.queue_expired += queue.waiting - known
             queue.counts.expired += queue.waiting - known
             queue.waiting = known
             if not queue.dead:

@@ -170,7 +170,7 @@ class Queue:
         finally:
             self._running = False
         if not self.consumers:
-            self._rest()
+            self._release_if_idle()
 
     def _deliver_all(self) -> None:
         window, ring, desk = self.window, self._ring, self.desk
@@ -274,7 +274,7 @@ class Queue:
             self.alarm.cancel()
             self.alarm = None
 
-    def _rest(self) -> None:
+    def _release_if_idle(self) -> None:
         """Free the memory of a queue that has no consumers, once nothing is leased or pending."""
         window = self.window
         if window is not None and not window.counts[LEASED] and not self.settling and not self.reading:

@@ -93,13 +93,13 @@ class Queues:
             self.desk.open(store, states)
             early, self._early, self._early_bytes = self._early, None, 0
             for session, message in early or ():
-                self._take_up(session, message)
+                self._handle_buffered(session, message)
             if opened is not None:
                 opened()
 
         store.states(read_all)
 
-    def _take_up(self, session: Session, message: Message) -> None:
+    def _handle_buffered(self, session: Session, message: Message) -> None:
         """Handle a request that was buffered during start-up."""
         if session.ended:
             return
@@ -121,9 +121,9 @@ class Queues:
         elif self._early is None:
             self.table[message.kind](session, message)
         else:
-            self._later(session, message)
+            self._buffer(session, message)
 
-    def _later(self, session: Session, message: Message) -> None:
+    def _buffer(self, session: Session, message: Message) -> None:
         early = self._early
         assert early is not None
         limits = self._hub.config.queue_limits
@@ -141,7 +141,7 @@ class Queues:
         if self.clients is not None:
             self.clients.push(session, message, name)
         elif self._early is not None:
-            self._later(session, message)
+            self._buffer(session, message)
             self._behind.begin(session, QUEUE)
         else:
             self.puts.put(session, message, name)

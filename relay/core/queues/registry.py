@@ -77,10 +77,10 @@ class QueueRegistry:
         self._stalled: dict[Queue, None] = {}
         self.memory = MemoryUsage()
         hub.clock_watch.tell.append(self._clock_set)
-        self._crowd: dict[Queue, None] = {}
-        self._looking: TimerCall | None = None
+        self._waiting_for_memory: dict[Queue, None] = {}
+        self._memory_timer: TimerCall | None = None
         self._recounts: dict[Queue, Recount] = {}
-        self._seldom = LogThrottle(hub.clock)
+        self._throttle = LogThrottle(hub.clock)
 
     @property
     def store(self) -> IQueueStore:
@@ -209,15 +209,15 @@ class QueueRegistry:
         """Return whether the memory limit for queues is reached. If so, ``queue`` is run again shortly."""
         if self.memory.bytes < self._hub.config.queue_limits.memory_bytes_max:
             return False
-        self._crowd[queue] = None
-        if self._looking is None:
-            self._looking = self.wheel.after(LOOK_S, self._look)
+        self._waiting_for_memory[queue] = None
+        if self._memory_timer is None:
+            self._memory_timer = self.wheel.after(LOOK_S, self._look)
         return True
 
     def _look(self) -> None:
         """Run the queues that were waiting for memory."""
-        self._looking = None
-        crowd, self._crowd = self._crowd, {}
+        self._memory_timer = None
+        crowd, self._waiting_for_memory = self._waiting_for_memory, {}
         for queue in crowd:
             queue.run()
 
@@ -262,7 +262,7 @@ class QueueRegistry:
             queue = entry.queue
             error = settle.error
             if error is not None and not isinstance(error, errors.NotFound):
-                _report(self._seldom, queue, error)
+                _report(self._throttle, queue, error)
                 if error.temporary and done is None and settle.action != RETRY:
                     # No caller will see the failure, so retry it here.
                     self.settling += 1

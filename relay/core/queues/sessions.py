@@ -56,7 +56,7 @@ class QueueSessions:
 
     def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
         self._hub = hub
-        self._desk = desk
+        self._registry = desk
         self.sessions: dict[Session, dict[str, SessionConsumer]] = {}
         """Each session's consumers, by the queue name that the session uses."""
 
@@ -143,14 +143,14 @@ class QueueSessions:
                 if consumer.held[number] is None:
                     consumer.drop(number)
                 else:
-                    self._desk.outcomes.release(consumer, number)
+                    self._registry.outcomes.release(consumer, number)
             _begin(self._hub, consumer, message.seq)
 
         read_claimed(queue, leased)
 
     def _enter(self, session: Session, message: Message) -> SessionConsumer:
         name = message.name
-        queue = self._desk.get(session.realm.name, self.stored_name(session, name, "consume"))
+        queue = self._registry.get(session.realm.name, self.stored_name(session, name, "consume"))
         limits = self._hub.config.queue_limits
         rule = queue.rule
         credits = min(message.get(kinds.CREDITS, CREDITS_DEFAULT), limits.credits_max)
@@ -225,7 +225,7 @@ class QueueSessions:
         offset = message.get(kinds.OFFSET)
         # Fast path: a plain ack of one message that needs no reply.
         if offset is not None and message.kind == kinds.ACK and not message.body and not message.seq:
-            self._desk.outcomes.ack(consumer, offset, None)
+            self._registry.outcomes.ack(consumer, offset, None)
         else:
             self._settle_all(session, message, consumer)
         queue.run()
@@ -236,18 +236,18 @@ class QueueSessions:
         """Extend the leases on messages that the session is still processing."""
         offsets = _offsets(self._hub, message, read(message, Settlement))
         consumer = self.sessions.get(session, _NONE).get(message.name)
-        missing = [each for each in offsets if consumer is None or not self._desk.outcomes.extend(consumer, each)]
+        missing = [each for each in offsets if consumer is None or not self._registry.outcomes.extend(consumer, each)]
         if message.seq:
             _answer(self._hub, session, message.seq, missing)
 
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
         wanted = read(message, Settlement)
-        queue, outcomes = consumer.queue, self._desk.outcomes
+        queue, outcomes = consumer.queue, self._registry.outcomes
         offsets = _offsets(self._hub, message, wanted)
         delay_s = None if wanted.delay_ms is None else wanted.delay_ms / 1000
         if delay_s is not None and not 0 <= delay_s <= queue.rule.delay_s_max:
             raise errors.BadBody(f"delay_ms must be 0 to {int(queue.rule.delay_s_max * 1000)}")
-        answer = _Answer(self._hub, session, message, len(offsets))
+        answer = _SettlementReply(self._hub, session, message, len(offsets))
         for number in offsets:
             try:
                 if message.kind == kinds.ACK:
@@ -261,7 +261,7 @@ class QueueSessions:
                 answer.settled(error)
 
 
-class _Answer:
+class _SettlementReply:
     """Replies to an ack or nack once all of its settlements are stored."""
 
     __slots__ = ("_error", "_hub", "_left", "_message", "_session", "_size", "missing")

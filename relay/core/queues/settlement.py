@@ -30,11 +30,11 @@ Done = Callable[[errors.RelayError | None], None]
 class SettlementHandler:
     """Settles the messages of all of a node's queues."""
 
-    __slots__ = ("_also", "_desk")
+    __slots__ = ("_extra_callbacks", "_registry")
 
     def __init__(self, desk: QueueRegistry) -> None:
-        self._desk = desk
-        self._also: dict[WindowEntry, list[Done]] = {}
+        self._registry = desk
+        self._extra_callbacks: dict[WindowEntry, list[Done]] = {}
         """The callbacks of further acks for claimed messages that are already being settled."""
 
     # --- requests from consumers --------------------------------------------------------------------------------------
@@ -44,7 +44,7 @@ class SettlementHandler:
         if consumer.claimed and number in consumer.claimed and self._settled_before(consumer, number, done):
             return
         entry = self._held(consumer, number)
-        self._desk.metrics.queue_acked += 1
+        self._registry.metrics.queue_acked += 1
         entry.queue.counts.acked += 1
         self.settle(entry, ACKED, done)
 
@@ -87,7 +87,7 @@ class SettlementHandler:
             consumer.hold(entry)
         elif entry.state != LEASED:
             return False
-        self._desk.wheel.add(entry, consumer.lease_s)
+        self._registry.wheel.add(entry, consumer.lease_s)
         return True
 
     def _settled_before(self, consumer: Consumer, number: int, done: Done | None) -> bool:
@@ -98,7 +98,7 @@ class SettlementHandler:
             return False
         self._drop(consumer, number)
         if done is not None and window is not None and number in window.gone:
-            self._also.setdefault(window.gone[number], []).append(done)
+            self._extra_callbacks.setdefault(window.gone[number], []).append(done)
         elif done is not None:
             done(None)
         return True
@@ -123,7 +123,7 @@ class SettlementHandler:
 
     def due(self, entry: WindowEntry) -> None:
         """Handle a message's timer: its lease has expired, or its delay has ended."""
-        queue, desk = entry.queue, self._desk
+        queue, desk = entry.queue, self._registry
         window = queue.window
         if window is None:
             return
@@ -157,7 +157,7 @@ class SettlementHandler:
             return
         if delay_s is None:
             delay_s = backoff_s(rule.backoff_s_min, rule.backoff_s_max, entry.deliveries - 1)
-        desk = self._desk
+        desk = self._registry
         desk.metrics.queue_returned += 1
         queue.counts.returned += 1
         now_ms = desk.now_ms()
@@ -191,11 +191,11 @@ class SettlementHandler:
     def _send(self, settle: QueueSettlement, entry: WindowEntry, done: Done | None) -> None:
         entry.queue.settling += 1
         settle.context = (entry, done)
-        self._desk.settle(settle)
+        self._registry.settle(settle)
 
     def settled(self, settle: QueueSettlement, entry: WindowEntry) -> None:
         """Update the queue after the store has completed or failed a settlement."""
-        queue, desk, error = entry.queue, self._desk, settle.error
+        queue, desk, error = entry.queue, self._registry, settle.error
         queue.settling -= 1
         window = queue.window  # None if another node now leads the queue
         if settle.action != RETRY and entry.state == SETTLING and window is not None:
@@ -214,6 +214,6 @@ class SettlementHandler:
                 now_ms = desk.now_ms()
                 entry.due_ms = now_ms + int(queue.rule.backoff_s_min * 1000) + 1
                 desk.reading.offer(window, entry, now_ms)
-        if self._also and settle.action != RETRY:
-            for done in self._also.pop(entry, ()):
+        if self._extra_callbacks and settle.action != RETRY:
+            for done in self._extra_callbacks.pop(entry, ()):
                 done(None if isinstance(error, errors.NotFound) else error)

@@ -182,7 +182,7 @@ class QueueWindow:
     def _offer_now(self, entry: WindowEntry, state: int) -> bool:
         """Add a message that is due, or one awaiting a retry after a restart (which blocks its key)."""
         key = entry.key
-        if key and not self._in_line(entry):
+        if key and not self._add_to_key_queue(entry):
             return False
         self.entries[entry.number] = entry
         if key and self.lines[key].first is not entry:
@@ -197,16 +197,16 @@ class QueueWindow:
         if self.counts[DELAYED] * 2 >= self.size:
             latest = max(self.delayed, key=lambda each: each.due_ms)
             if latest.due_ms <= entry.due_ms:
-                _pass_over(self, entry)
+                _skip(self, entry)
                 return False
             latest.cancel()
             self.forget(latest)
-            _pass_over(self, latest)
+            _skip(self, latest)
         self.entries[entry.number] = entry
         self.move(entry, DELAYED)
         return True
 
-    def _in_line(self, entry: WindowEntry) -> bool:
+    def _add_to_key_queue(self, entry: WindowEntry) -> bool:
         """Add a message to the queue for its ordering key. Return False if it was skipped."""
         key = entry.key
         passed = self.passed_keys.get(key)
@@ -290,7 +290,7 @@ class QueueWindow:
         del self.entries[number]
         self.gone[number] = entry
         self.move(entry, SETTLING)
-        return self._leave_line(entry) if entry.key else None
+        return self._leave_key_queue(entry) if entry.key else None
 
     def settled(self, entry: WindowEntry, reading: bool) -> None:
         """Drop a message whose settlement the store confirmed. ``reading``: whether a read is in progress."""
@@ -330,7 +330,7 @@ class QueueWindow:
         if number:
             self.rescan(number)
 
-    def _leave_line(self, entry: WindowEntry) -> WindowEntry | None:
+    def _leave_key_queue(self, entry: WindowEntry) -> WindowEntry | None:
         key = entry.key
         line = self.lines.get(key)
         if line is None:
@@ -356,7 +356,7 @@ class QueueWindow:
         return None
 
 
-def _pass_over(window: QueueWindow, entry: WindowEntry) -> None:
+def _skip(window: QueueWindow, entry: WindowEntry) -> None:
     """Record a skipped delayed message, to be reloaded when the earliest skipped message is due."""
     window.passed_due = min(window.passed_due or entry.due_ms, entry.due_ms)
     window.passed_from = min(window.passed_from or entry.number, entry.number)

@@ -115,15 +115,15 @@ class RoomGateway:
 
     def session_lost(self, session: Session, reason: str) -> None:
         """Notify the session's rooms that it is disconnected."""
-        self._tell_rooms(session, messages.AWAY)
+        self._notify_rooms(session, messages.AWAY)
 
     def session_resumed(self, session: Session) -> None:
         """Notify the session's rooms that it has reconnected."""
-        self._tell_rooms(session, messages.BACK)
+        self._notify_rooms(session, messages.BACK)
 
     def session_ended(self, session: Session, reason: str) -> None:
         """Report the session as disconnected. Its seats are held, because reloading a page also ends a session."""
-        self._tell_rooms(session, messages.AWAY)
+        self._notify_rooms(session, messages.AWAY)
         self.places.pop(session, None)
 
     def _deliver(self, session: Session, message: Message) -> None:
@@ -137,7 +137,7 @@ class RoomGateway:
         ):
             hub.deliver(Message(kinds.PUSH, rooms.PIECE, piece, kinds.RAW, flags), (session,))
 
-    def _tell_rooms(self, session: Session, what: str) -> None:
+    def _notify_rooms(self, session: Session, what: str) -> None:
         for room, place in list(self.places.get(session, {}).items()):
             self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, what))
 
@@ -175,7 +175,7 @@ class RoomProcedures:
         self._hub = hub
         self._gateway = gateway
         self._nodes = nodes
-        self._kinds = classes
+        self._room_types = classes
         self._joining: Counter[Session] = Counter()
 
     @app.pull
@@ -216,9 +216,9 @@ class RoomProcedures:
     async def listed(self, ctx: app.Context, room: Name, properties: Properties | None = None) -> list[RoomListing]:
         """List the public rooms of a class, fullest first."""
         if self._check(ctx, room) != room:
-            raise errors.BadName(f"listing rooms requires a pattern, such as {self._kinds.of(room).pattern}")
+            raise errors.BadName(f"listing rooms requires a pattern, such as {self._room_types.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
-        found = await survey(self._nodes, ctx.session.realm.name, find, patient=False)
+        found = await survey(self._nodes, ctx.session.realm.name, find, require_all=False)
         listed = {each.room: each for answer in found.values() for each in answer.rooms}
         return sorted(listed.values(), key=lambda each: (-each.players, each.room))[: self._hub.config.rooms.listed_max]
 
@@ -248,7 +248,7 @@ class RoomProcedures:
         permissions = ctx.session.identity.permissions
         if not permissions.allows("call", room):
             raise permissions.denied("call", f"no permission `call` for the room {room}")
-        return self._kinds.of(room).pattern
+        return self._room_types.of(room).pattern
 
     def _check_size(self, ctx: app.Context) -> None:
         most = self._hub.config.rooms.request_bytes_max

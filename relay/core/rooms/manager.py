@@ -70,7 +70,7 @@ class RoomManager:
         self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, word), classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
-        hub.doors[rooms.PREFIX] = _door
+        hub.doors[rooms.PREFIX] = _check_access
         hub.inlets[rooms.INPUT] = self.gateway.input
         hub.hooks.add(self.gateway)
 
@@ -123,5 +123,5 @@ class RoomManager:
         self._nodes.asked(realm, message, reply)
 
 
-def _door(session: Session, name: str) -> None:
+def _check_access(session: Session, name: str) -> None:
     """Allow every session to call ``$room.*``. Permissions are checked for each room instead."""

@@ -26,17 +26,19 @@ TRIED_MAX: Final = 3
 """How many matching rooms to try, if they turn out to be full or closed, before creating a new one."""
 
 
-async def survey(nodes: RoomTransport, realm: str, find: FindRequest, patient: bool) -> dict[int, FindResponse]:
+async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_all: bool) -> dict[int, FindResponse]:
     """Send ``find`` to all nodes, and return their responses by node.
 
-    With ``patient``, a timeout from a connected node is an error, because that node may have the room.
+    With ``require_all``, a timeout from a connected node is an error, because that node may have the room.
     """
     asked = {node: Deferred.fromCoroutine(nodes.ask(node, realm, find, FindResponse)) for node in nodes.all()}
     found = {}
     for node, (_, answer) in zip(asked, await DeferredList(asked.values(), consumeErrors=True), strict=True):
         if not isinstance(answer, Failure):
             found[node] = answer
-        elif not isinstance(answer.value, errors.RelayError) or (patient and answer.type is errors.DeadlineExceeded):
+        elif not isinstance(answer.value, errors.RelayError) or (
+            require_all and answer.type is errors.DeadlineExceeded
+        ):
             answer.raiseException()
     return found
 
@@ -55,7 +57,7 @@ class Matchmaker:
         self._hub = hub
         self._nodes = nodes
         self._word = word
-        self._turns: dict[tuple[str, str], DeferredLock] = {}
+        self._locks: dict[tuple[str, str], DeferredLock] = {}
         self._waiting = 0
 
     async def match(self, realm: str, match: MatchRequest) -> Seat:
@@ -63,7 +65,7 @@ class Matchmaker:
         if self._waiting >= self._hub.config.rooms.joins_waiting_max:
             raise errors.LimitExceeded("too many joins are waiting (rooms.joins_waiting_max)", temporary=True)
         key = realm, match.wish.room.rpartition(".")[0]
-        turn = self._turns.setdefault(key, DeferredLock())
+        turn = self._locks.setdefault(key, DeferredLock())
         self._waiting += 1
         try:
             async with turn:
@@ -73,13 +75,13 @@ class Matchmaker:
                 return await self._match(realm, match)
         finally:
             self._waiting -= 1
-            if not turn.locked and self._turns.get(key) is turn:
-                del self._turns[key]
+            if not turn.locked and self._locks.get(key) is turn:
+                del self._locks[key]
 
     async def _match(self, realm: str, match: MatchRequest) -> Seat:
         wish = match.wish
         named = not wish.room.endswith("*")
-        found = await survey(self._nodes, realm, FindRequest(wish, match.session), patient=named)
+        found = await survey(self._nodes, realm, FindRequest(wish, match.session), require_all=named)
         there = sorted(
             ((each, node) for node in found for each in found[node].rooms), key=lambda each: -each[0].players
         )

@@ -63,16 +63,16 @@ class RoomRunner:
     """
 
     def __init__(
-        self, house: RoomEnvironment, kind: RoomType, realm: str, name: str, ended: Callable[[], object]
+        self, environment: RoomEnvironment, kind: RoomType, realm: str, name: str, ended: Callable[[], object]
     ) -> None:
         """Create the application's room object. Raises ``RelayError`` if its constructor fails."""
-        self.house = house
+        self.environment = environment
         self.kind = kind
         self.realm = realm
         self.name = name
         self.code = ""
         self.tick = 0
-        self.began = house.hub.clock.seconds()
+        self.began = environment.hub.clock.seconds()
         self.sitters: dict[str, MemberState] = {}
         self.grids: dict[tuple[int, float], Grid] = {}
         self.closing = False
@@ -80,10 +80,10 @@ class RoomRunner:
         self._ended = ended
         self._next: IDelayedCall | None = None
         self._due = 0
-        self._peopled = self.began
+        self._last_occupied = self.began
         room: Room = self.call("__init__", function=kind.made)
         self.room = room
-        room.name, room.realm, room.node, room.runner = name, realm, house.node, self
+        room.name, room.realm, room.node, room.runner = name, realm, environment.node, self
         room.properties, room.players, room.watchers = {}, {}, {}
         room.state = vars(room).get("state", {})
 
@@ -93,7 +93,7 @@ class RoomRunner:
         A ``RelayError`` from ``created``, ``admit`` or ``asked`` propagates. Any other exception is logged and raised
         as ``InternalError``.
         """
-        operations, label = self.house.operations, f"{self.kind.made.__name__}.{method}"
+        operations, label = self.environment.operations, f"{self.kind.made.__name__}.{method}"
         began = operations.now()
         try:
             return (function or getattr(self.room, method))(*given)
@@ -120,7 +120,7 @@ class RoomRunner:
         if match.session in self.sitters:
             raise errors.Conflict(f"this session is in {self.name} already")
         if wish.key:
-            sitter = self._take_up(match)
+            occupant = self._reclaim_seat(match)
         else:
             if self.code and not _same(self.code, wish.code):
                 raise errors.Denied(f"{self.name} is private, and the code is missing or wrong")
@@ -128,57 +128,57 @@ class RoomRunner:
                 raise errors.Full(f"{self.name} has reached its limit of {made.spectators} spectators")
             if not wish.spectator and (room.locked or len(room.players) >= made.seats):
                 raise errors.Full(f"{self.name} is {'locked' if room.locked else 'full'}")
-            member = Member(self.house.word(6), match.user, wish.spectator, wish.info)
+            member = Member(self.environment.word(6), match.user, wish.spectator, wish.info)
             self.call("admit", member)
-            sitter = self.seat(member, match.session, self.house.word(16))
+            occupant = self.seat(member, match.session, self.environment.word(16))
             if not member.spectator:
                 self.tell("joined", member)
-        member = sitter.member
-        self.beat(sitter)  # so that the gateway counts the seat now, not at the first snapshot
+        member = occupant.member
+        self.beat(occupant)  # so that the gateway counts the seat now, not at the first snapshot
         rate = min(made.rate, made.spectator_rate) if member.spectator else made.rate
-        return Seat(self.name, member.id, sitter.key, self.code, member.spectator, rate, dict(room.properties))
+        return Seat(self.name, member.id, occupant.key, self.code, member.spectator, rate, dict(room.properties))
 
     def seat(self, member: Member, session: str, key: str) -> MemberState:
         """Add ``member`` to the room's and the runner's tables."""
         (self.room.watchers if member.spectator else self.room.players)[member.id] = member
-        sitter = self.sitters[session] = MemberState(member, session, key)
-        return sitter
+        occupant = self.sitters[session] = MemberState(member, session, key)
+        return occupant
 
-    def present(self, sitter: MemberState, there: bool) -> None:
+    def present(self, occupant: MemberState, there: bool) -> None:
         """Record whether a member is connected, and call ``away`` or ``back`` if that changed for a player."""
-        member = sitter.member
+        member = occupant.member
         if member.away == there:
-            member.away, sitter.since = not there, self.house.hub.clock.seconds()
+            member.away, occupant.since = not there, self.environment.hub.clock.seconds()
             if not member.spectator:
                 self.tell("back" if there else "away", member)
 
-    def beat(self, sitter: MemberState) -> bool:
+    def beat(self, occupant: MemberState) -> bool:
         """Send a heartbeat to a member's gateway, unless it has left. Return False if no node has its session."""
-        if self.sitters.get(sitter.session) is not sitter:
+        if self.sitters.get(occupant.session) is not occupant:
             return True
-        beat = Message(kinds.PUSH, messages.BEAT_AWAY if sitter.member.away else messages.BEAT)
-        return self.house.nodes.to_session(self.realm, self.name, sitter.session, beat)
+        beat = Message(kinds.PUSH, messages.BEAT_AWAY if occupant.member.away else messages.BEAT)
+        return self.environment.nodes.to_session(self.realm, self.name, occupant.session, beat)
 
-    def remove(self, sitter: MemberState, reason: str) -> None:
+    def remove(self, occupant: MemberState, reason: str) -> None:
         """Free a member's seat, and notify its client and the room."""
-        member = sitter.member
-        del self.sitters[sitter.session]
+        member = occupant.member
+        del self.sitters[occupant.session]
         (self.room.watchers if member.spectator else self.room.players).pop(member.id, None)
-        self._say(sitter, rooms.LEFT, reason)
+        self._send_event(occupant, rooms.LEFT, reason)
         if not member.spectator and reason != "closed":
             self.tell("left", member, reason)
 
     def send(self, name: str, value: object, to: Member | None) -> None:
         """Send an event to one member, or to all if ``to`` is None."""
         written = msgspec.Raw(msgspec.json.encode(value))
-        for sitter in list(self.sitters.values()):
-            if to is None or sitter.member is to:
-                self._say(sitter, rooms.EVENT, name, written)
+        for occupant in list(self.sitters.values()):
+            if to is None or occupant.member is to:
+                self._send_event(occupant, rooms.EVENT, name, written)
 
     def kick(self, member: Member) -> None:
         """Remove a member with the reason "kicked"."""
-        for sitter in [each for each in self.sitters.values() if each.member is member]:
-            self.remove(sitter, "kicked")
+        for occupant in [each for each in self.sitters.values() if each.member is member]:
+            self.remove(occupant, "kicked")
 
     def close(self) -> None:
         """Close the room at its next step."""
@@ -188,7 +188,7 @@ class RoomRunner:
 
     def start(self) -> None:
         """Schedule the next step, keeping a fixed rate from the room's creation."""
-        clock, rate = self.house.hub.clock, self.kind.made.rate
+        clock, rate = self.environment.hub.clock, self.kind.made.rate
         now = clock.seconds() - self.began
         self._due = max(self._due + 1, math.floor(now * rate) + 1)
         self._next = clock.callLater(self._due / rate - now, self.step)
@@ -204,64 +204,64 @@ class RoomRunner:
         self.stop()
         self.closing = True
         self.tell("closed")
-        for sitter in list(self.sitters.values()):
-            self.remove(sitter, "closed")
+        for occupant in list(self.sitters.values()):
+            self.remove(occupant, "closed")
         self._ended()
 
     def step(self) -> None:
         """Run one step and schedule the next. It may be called early to finish a room that is closing."""
         self.stop()
         self.start()
-        made, now = self.kind.made, self.house.hub.clock.seconds()
-        for sitter in list(self.sitters.values()):
-            if sitter.session not in self.sitters:
+        made, now = self.kind.made, self.environment.hub.clock.seconds()
+        for occupant in list(self.sitters.values()):
+            if occupant.session not in self.sitters:
                 continue  # kicked by an earlier callback in this loop
-            if sitter.member.away and now - sitter.since >= made.hold_s:
-                self.remove(sitter, "expired")
-            elif sitter.seq > sitter.taken:
-                self.tell("input", sitter, function=self._input)
+            if occupant.member.away and now - occupant.since >= made.hold_s:
+                self.remove(occupant, "expired")
+            elif occupant.seq > occupant.taken:
+                self.tell("input", occupant, function=self._input)
         if self.room.players:
-            self._peopled = now
-        elif now - self._peopled >= made.empty_s:
+            self._last_occupied = now
+        elif now - self._last_occupied >= made.empty_s:
             self.closing = True
         self.tick += 1
         if not self.closing:
             self.tell("step", self.tick, now - self.began)
-        self.tell("view", function=lambda: self._show(now - self.began))
+        self.tell("view", function=lambda: self._send_snapshots(now - self.began))
         if self.closing:
             self.end()
 
-    def _input(self, sitter: MemberState) -> None:
+    def _input(self, occupant: MemberState) -> None:
         """Validate a player's latest input and pass it to the room. The application's exceptions propagate."""
-        sitter.taken = sitter.seq
+        occupant.taken = occupant.seq
         try:
-            value = msgspec.convert(sitter.value, self.kind.input)
+            value = msgspec.convert(occupant.value, self.kind.input)
         except msgspec.ValidationError as error:
-            self._say(sitter, rooms.EVENT, BAD_INPUT, str(error))
+            self._send_event(occupant, rooms.EVENT, BAD_INPUT, str(error))
         else:
-            self.room.input(sitter.member, value)
+            self.room.input(occupant.member, value)
 
-    def _show(self, now: float) -> None:
+    def _send_snapshots(self, now: float) -> None:
         """Send each member a snapshot. If ``view`` raises for one member, serve the others before re-raising."""
-        room, made, hub = self.room, self.kind.made, self.house.hub
+        room, made, hub = self.room, self.kind.made, self.environment.hub
         watching = self.closing or not self.tick % math.ceil(made.rate / made.spectator_rate)
-        pictures = SnapshotEncoder(self.name, self.tick, now, not made.changes)
+        snapshots = SnapshotEncoder(self.name, self.tick, now, not made.changes)
         common = None if self.kind.views else plain(room.state)
         self.grids.clear()
         again: list[tuple[str, Message]] = []
         failure: Exception | None = None
-        for sitter in list(self.sitters.values()):
-            member = sitter.member
-            if member.away or (member.spectator and not watching) or sitter.session not in self.sitters:
+        for occupant in list(self.sitters.values()):
+            member = occupant.member
+            if member.away or (member.spectator and not watching) or occupant.session not in self.sitters:
                 continue
             try:
-                message = pictures.of(sitter, plain(room.view(member)) if common is None else common)
-                if message is not None and sitter.session in self.sitters:
+                message = snapshots.of(occupant, plain(room.view(member)) if common is None else common)
+                if message is not None and occupant.session in self.sitters:
                     if self.closing:
                         message.flags = 0  # the final snapshot must be sent reliably
-                    self.house.nodes.to_session(self.realm, self.name, sitter.session, hub.check_made(message))
-                    if made.twice and not member.spectator and _may_lose(hub.sessions.get(sitter.session)):
-                        again.append((sitter.session, message))
+                    self.environment.nodes.to_session(self.realm, self.name, occupant.session, hub.check_made(message))
+                    if made.twice and not member.spectator and _may_lose(hub.sessions.get(occupant.session)):
+                        again.append((occupant.session, message))
             except Exception as error:  # noqa: BLE001 - raised below
                 failure = error
         self.grids.clear()
@@ -272,28 +272,28 @@ class RoomRunner:
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def _take_up(self, match: messages.MatchRequest) -> MemberState:
+    def _reclaim_seat(self, match: messages.MatchRequest) -> MemberState:
         for old in self.sitters.values():
             if _same(old.key, match.wish.key) and old.member.user == match.user:
                 del self.sitters[old.session]
-                self._say(old, rooms.LEFT, "replaced")
-                sitter = self.seat(old.member, match.session, old.key)
-                self.present(sitter, True)
-                return sitter
+                self._send_event(old, rooms.LEFT, "replaced")
+                occupant = self.seat(old.member, match.session, old.key)
+                self.present(occupant, True)
+                return occupant
         raise errors.Gone(f"{self.name} holds no seat with this key for this user")
 
-    def _say(self, sitter: MemberState, what: str, name: str, value: object = None) -> None:
-        body = msgspec.json.encode(RoomEvent(self.name, sitter.member.id, name, value))
-        message = self.house.hub.check_made(Message(kinds.PUSH, what, body, kinds.JSON))
-        self.house.nodes.to_session(self.realm, self.name, sitter.session, message)
+    def _send_event(self, occupant: MemberState, what: str, name: str, value: object = None) -> None:
+        body = msgspec.json.encode(RoomEvent(self.name, occupant.member.id, name, value))
+        message = self.environment.hub.check_made(Message(kinds.PUSH, what, body, kinds.JSON))
+        self.environment.nodes.to_session(self.realm, self.name, occupant.session, message)
 
 
-def repeat(stage: RoomRunner, pictures: list[tuple[str, Message]]) -> None:
+def repeat(runner: RoomRunner, snapshots: list[tuple[str, Message]]) -> None:
     """Send the second copy of each snapshot. Gateways forward it only over unreliable transports."""
-    for session, message in pictures:
-        if session in stage.sitters:
+    for session, message in snapshots:
+        if session in runner.sitters:
             copy = msgspec.structs.replace(message, name=messages.AGAIN)
-            stage.house.nodes.to_session(stage.realm, stage.name, session, copy)
+            runner.environment.nodes.to_session(runner.realm, runner.name, session, copy)
 
 
 def _may_lose(session: Session | None) -> bool:
@@ -301,5 +301,5 @@ def _may_lose(session: Session | None) -> bool:
     return session is None or (session.peer is not None and bool(session.peer.apart & kinds.UNRELIABLE))
 
 
-def _same(secret: str, said: str) -> bool:
-    return hmac.compare_digest(secret.encode(), said.encode())
+def _same(secret: str, received: str) -> bool:
+    return hmac.compare_digest(secret.encode(), received.encode())

@@ -70,13 +70,13 @@ class SnapshotEncoder:
         self._whole = whole
         self._made: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], object]] = {}
 
-    def of(self, sitter: MemberState, view: State) -> Message | None:
+    def of(self, occupant: MemberState, view: State) -> Message | None:
         """Return the snapshot message for a member, or None if its client is up to date."""
-        sent = sitter.sent
-        old = sent.get(sitter.base)
-        if sitter.told != (sitter.taken, view):
-            sitter.told, sitter.news = (sitter.taken, view), self._tick
-        elif sitter.base >= sitter.news:
+        sent = occupant.sent
+        old = sent.get(occupant.base)
+        if occupant.told != (occupant.taken, view):
+            occupant.told, occupant.news = (occupant.taken, view), self._tick
+        elif occupant.base >= occupant.news:
             return None
         if len(sent) > UNCONFIRMED_MAX:
             sent.clear()
@@ -89,8 +89,8 @@ class SnapshotEncoder:
             state = msgspec.Raw(_encode(view if old is None else changes(old, view, gone)))
             made = self._made[id(old), id(view)] = state, gone, (old, view)  # references prevent id() reuse
         sent[self._tick] = view
-        base = 0 if old is None else sitter.base
-        picture = StateUpdate(
-            self._room, sitter.member.id, self._tick, self._now, made[0], base, made[1] or (), sitter.taken
+        base = 0 if old is None else occupant.base
+        snapshot = StateUpdate(
+            self._room, occupant.member.id, self._tick, self._now, made[0], base, made[1] or (), occupant.taken
         )
-        return Message(kinds.PUSH, STATE, _encode(picture), kinds.JSON, FLAGS, 0, {kinds.CONFLATION_KEY: self._room})
+        return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, {kinds.CONFLATION_KEY: self._room})

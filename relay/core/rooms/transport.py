@@ -111,15 +111,15 @@ class RoomTransport:
         late = self._hub.wheel.after(timeout_s, lambda: heard(Failure(silent)))
         forget = elsewhere.pull(node, realm, Target(internode.ROOM, node=node), asked, None, heard)
         try:
-            said = await reply
+            received = await reply
         finally:
             late.cancel()
             forget()
-        if said is None:
+        if received is None:
             raise errors.NoReceiver("the link to the node of the room was lost", temporary=True, outcome="unknown")
-        if said.kind == kinds.ERROR:
-            raise error_of(said)
-        return msgspec.msgpack.decode(said.body, type=answer)
+        if received.kind == kinds.ERROR:
+            raise error_of(received)
+        return msgspec.msgpack.decode(received.body, type=answer)
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle a request from another node. It runs to completion even if cancelled, to avoid partial changes."""

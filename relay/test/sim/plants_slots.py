@@ -75,7 +75,8 @@ QUEUES: Final = (
     ("follower-serves", "core.queues.cluster.leader", "        if not self._nodes.leads(realm, ask.queue):\n",
      "        if not self._nodes.leader(realm, ask.queue):\n"),
     ("stand-ins-of-the-dead-stay", "core.queues.cluster.leader",
-     "                each.ending = self._hub.wheel.after(GONE_S, partial(self._becomes, each, internode.ENDED))\n",
+     "                each.ending = self._hub.wheel.after(GONE_S, partial(self._update_state, each, "
+     "internode.ENDED))\n",
      ""),
     ("all-stand-ins-lost", "core.queues.cluster.leader", "if each.node == node and each.ending is None:",
      "if each.ending is None:"),

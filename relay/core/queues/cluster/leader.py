@@ -113,7 +113,7 @@ class QueueLeader:
                 self._queues.hosted.left(_session(known), message.name, "its consumer has left")
                 self._release(known)
             elif known is not None:
-                self._becomes(known, ask.what)
+                self._update_state(known, ask.what)
             return
         refuse = partial(self._refuse, node, session, message.seq)
         if not self._nodes.leads(realm, ask.queue):
@@ -167,8 +167,8 @@ class QueueLeader:
         for each in list(self._stand_ins.values()):
             if each.node == node and each.ending is None:
                 each.peer = None
-                self._becomes(each, internode.CUT)
-                each.ending = self._hub.wheel.after(GONE_S, partial(self._becomes, each, internode.ENDED))
+                self._update_state(each, internode.CUT)
+                each.ending = self._hub.wheel.after(GONE_S, partial(self._update_state, each, internode.ENDED))
 
     def _stand_in(self, node: int, realm: str, sender: Any) -> Any:
         found = self._stand_ins.get(sender.session)
@@ -177,11 +177,11 @@ class QueueLeader:
         elif found.ending is not None:
             found.ending.cancel()
             found.ending = None
-            self._becomes(found, internode.BACK)
+            self._update_state(found, internode.BACK)
         found.user, found.sender = sender.user, sender  # the session may have been bound to another user
         return found
 
-    def _becomes(self, session: Any, what: int) -> None:
+    def _update_state(self, session: Any, what: int) -> None:
         queues = self._queues.hosted
         if what == internode.AWAY:
             session.peer = None

@@ -23,11 +23,11 @@ class PutOrder:
         flows_to: A node that is known to accept puts, so that they can be pipelined, or 0.
     """
 
-    __slots__ = ("_going_on", "_send", "flows_to", "resting", "under_way", "waiting")
+    __slots__ = ("_send", "_sending", "flows_to", "resting", "under_way", "waiting")
 
     def __init__(self, send: Callable[[PendingRequest], object], flows_to: int) -> None:
         self._send = send
-        self._going_on = False
+        self._sending = False
         self.flows_to = flows_to
         self.resting = False
         """True during the pause after a failed put, when nothing is sent."""
@@ -45,12 +45,12 @@ class PutOrder:
 
     def go_on(self, leader: int) -> None:
         """Send as many waiting puts as ordering allows."""
-        if self._going_on:
+        if self._sending:
             return  # re-entered because this node is the leader and responded synchronously
-        self._going_on = True
+        self._sending = True
         try:
             while self.waiting and not self.resting and (not self.under_way or 0 != leader == self.flows_to):
                 self.under_way += 1
                 self._send(self.take())
         finally:
-            self._going_on = False
+            self._sending = False

@@ -305,7 +305,8 @@ class WaitingTests(AppTestCase):
         self.assertEqual(self.texts("waits.sleeps"), [])
         self.call("waits.blocks_then_waits")
         self.clock.advance(1)
-        self.assertEqual(len(self.texts("slow: waits.blocks_then_waits took 250 ms, and blocked the node for 250 ms")), 1)
+        warning = "slow: waits.blocks_then_waits took 250 ms, and blocked the node for 250 ms"
+        self.assertEqual(len(self.texts(warning)), 1)
 
     def test_counted(self):
         """Calls and time are counted by route."""
