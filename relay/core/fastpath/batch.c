@@ -1,21 +1,22 @@
-/* Frames in a row for the same receivers: joined once for each framing, then one write for each receiver.
+/* Batches consecutive frames for the same receivers. A batch is encoded once per framing and written once per
+ * receiver.
  *
- * The twins are Session.send for one receiver and Hub.deliver for a dict of them. */
+ * The Python equivalents are Session.send for one receiver and Hub.deliver for a dict of receivers. */
 
 #include "lane.h"
 
-/* What is made of a batch for whoever needs it first. */
+/* Objects that are built from a batch on first use, and shared by its receivers. */
 struct made {
     PyObject *joined[IN_WEBSOCKET + 1];
-    size_t count; /* of messages */
+    size_t count; /* the number of `messages` built */
     PyObject *messages[ENTRIES_MAX];
-    PyObject *fields; /* of the last message with a deadline: the next one mostly has the same, and shares them */
+    PyObject *fields; /* the fields of the last message with a deadline, reused if the next has the same one */
     uint64_t deadline_ms;
     int64_t kept_bytes, bytes_out;
 };
 
-/* The peer of `session` if that takes binary frames now and no policy for slow peers has a say, and messages that cost
- * so much can be kept; else NULL. Not owned. */
+/* Return the peer of `session` (borrowed) if it can take binary frames directly: no slow-consumer policy applies,
+ * and its resume buffer has space for `kept_bytes`. Otherwise return NULL. */
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
 {
     if (!can_keep(session, kept_bytes, kept_bytes_max) || AT(session, Session, ended) != Py_False ||
@@ -30,7 +31,7 @@ PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max
     return binary && IS_A(outbox, Outbox) && AT(outbox, Outbox, paused) == Py_False ? peer : NULL;
 }
 
-/* What the `send` of `peer` would call with a frame and nothing else, or NULL. Not owned. */
+/* Return the write function that the peer's `send` would call directly with a frame (borrowed), or NULL. */
 PyObject *shortcut(PyObject *peer)
 {
     PyObject *outbox = AT(peer, BufferedPeer, outbox), *send = AT(peer, BufferedPeer, send);
@@ -39,33 +40,33 @@ PyObject *shortcut(PyObject *peer)
     return plain ? AT(outbox, Outbox, _write) : NULL;
 }
 
-/* Whether Session.count_bytes tells the client what has arrived when it has counted `more`. */
+/* Return whether counting `more` bytes would make Session.count_bytes acknowledge the received frames. */
 static bool is_report_due(const struct run *run, size_t more)
 {
     const int64_t before = count_of(AT(run->session, Session, received_bytes));
     return AT(run->session, Session, unacked) != Py_None && (before < 0 || before + (int64_t)more >= run->report_bytes);
 }
 
-/* Whether it does so at `frame`, behind those of the batch. */
+/* Return whether `frame`, counted after the frames in the batch, would trigger such an acknowledgement. */
 bool brings_report(const struct run *run, const struct frame *frame)
 {
     const struct batch *batch = &run->batch;
     const size_t all = batch->body_bytes + frame->body_bytes + (batch->count + 1) * KEPT_OVERHEAD;
     const size_t first = batch->count ? batch->first.body_bytes + KEPT_OVERHEAD : 0;
     if (first && is_report_due(run, first))
-        return (int64_t)(all - first) >= run->report_bytes; /* the count begins anew behind that one */
+        return (int64_t)(all - first) >= run->report_bytes; /* the count restarts after the first frame */
     return is_report_due(run, all);
 }
 
-/* The sender's fields of the frames that leave by `route`; replies have none. */
+/* Return the encoded sender fields for frames sent by `route`. Replies have none. */
 static PyObject *stamp_of(const struct run *run, PyObject *route)
 {
     PyObject *sender = AT(run->session, Session, sender);
     return route != NULL && IS(sender, Sender) ? AT(sender, Sender, binary) : NULL;
 }
 
-/* Whether `frame` can leave as a `kind` for `to`, with the batch that is open or as the first of a new one. Nothing is
- * changed that matters before `add_entry`. */
+/* Check whether `frame` can be sent to `to` as a `kind` frame, in the open batch or as the first of a new one. This
+ * has no visible effect until `add_entry` is called. */
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind)
 {
     struct batch *batch = &run->batch;
@@ -76,11 +77,11 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
     if (to != Py_None && !PyDict_CheckExact(to) && straight(to, (int64_t)kept_bytes, run->kept_bytes_max) == NULL)
         return LEFT;
     if (frame->body_bytes > INT32_MAX)
-        return LEFT; /* with its head it may be more than a length can say */
+        return LEFT; /* with its header, it might overflow the length prefix */
     if (batch->count)
         return TAKEN;
     if (to == run->session && frame->kind && brings_report(run, frame))
-        return LEFT; /* behind the report its peer may take no more */
+        return LEFT; /* the peer might be paused after the acknowledgement is written */
     PyObject *stamp = stamp_of(run, route);
     if (route != NULL && (!IS_BYTES(stamp) || PyBytes_GET_SIZE(stamp) > FIELD_SECTION_BYTES_MAX / 2))
         return LEFT;
@@ -92,7 +93,8 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
     return TAKEN;
 }
 
-/* After `make_room`. `number`: `seq` as an int, or NULL; `with_fields`: those of the frame, a deadline, go on. */
+/* Add a frame to the batch, after `make_room` accepted it. `number` is `seq` as an int object, or NULL. With
+ * `with_fields`, the frame's fields (a deadline) are forwarded. */
 void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number, bool with_fields)
 {
     struct batch *batch = &run->batch;
@@ -112,7 +114,7 @@ void empty(struct batch *batch)
     Py_CLEAR(batch->route);
 }
 
-/* `count` frames of the batch from `first` on, as one piece; NULL with an exception. */
+/* Encode `count` frames of the batch, starting at `first`, as one bytes object. Return NULL on error. */
 PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *sender, enum framing framing)
 {
     PyObject *stamp = sender == Py_None ? NULL : AT(sender, Sender, binary);
@@ -131,7 +133,7 @@ PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *
     for (const struct entry *entry = begin; entry < end; entry++) {
         const size_t field_bytes = stamp_bytes + entry->field_bytes;
         at = write_prefix(at, framing, HEADER_BYTES + name_bytes + field_bytes + entry->body_bytes);
-        const uint32_t seq = batch->to == Py_None ? 0 : entry->seq; /* else it is the publication's, for its answer */
+        const uint32_t seq = batch->to == Py_None ? 0 : entry->seq; /* a stored frame has no seq */
         at = write_header(at, batch->kind, entry->codec, 0, seq, name_bytes, field_bytes);
         if (name_bytes)
             memcpy(at, batch->first.name, name_bytes);
@@ -145,14 +147,14 @@ PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *
     return joined;
 }
 
-/* The fields of the message of `entry`; NULL with an exception. Not owned. */
+/* Return the fields of the message for `entry` (borrowed), or NULL on error. */
 static PyObject *fields_of(const struct entry *entry, struct made *made)
 {
     if (!entry->field_bytes)
         return Py_None;
     const uint64_t ms = read_number(entry->fields + FIELD_HEAD_BYTES, entry->field_bytes - FIELD_HEAD_BYTES);
     if (made->fields == NULL || made->deadline_ms != ms) {
-        const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
+        const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
         Py_XSETREF(made->fields, Py_BuildValue("{iK}", DEADLINE_MS, (unsigned long long)ms));
         if (collects)
             PyGC_Enable();
@@ -190,7 +192,7 @@ static int make_messages(const struct batch *batch, PyObject *sender, struct mad
     return 0;
 }
 
-/* The batch to one session, whose peer is `straight`. */
+/* Send the batch to one session, whose `peer` was returned by `straight`. */
 static int hand_over(const struct batch *batch, PyObject *sender, struct made *made, PyObject *session, PyObject *peer)
 {
     const enum framing framing = count_of(AT(peer, BufferedPeer, encoding)) == WS_BINARY ? IN_WEBSOCKET : ON_STREAM;
@@ -208,7 +210,7 @@ static int hand_over(const struct batch *batch, PyObject *sender, struct made *m
     return 0;
 }
 
-/* `row[kind] += more` of the metrics. */
+/* Perform `row[kind] += more` on a list of metrics counters. */
 static int count_in_row(PyObject *row, unsigned kind, int64_t more)
 {
     if (is_exactly(row, &PyList_Type) && (Py_ssize_t)kind < PyList_GET_SIZE(row))
@@ -217,8 +219,8 @@ static int count_in_row(PyObject *row, unsigned kind, int64_t more)
     return -1;
 }
 
-/* What Connection.receive counts of frames of one kind, of which none but the first brings a report; -1 with an
- * exception. */
+/* Count received frames of one kind, as Connection.receive would. Only the first may trigger an acknowledgement.
+ * Return -1 on error. */
 int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes)
 {
     PyObject *session = run->session, *metrics = AT(run->hub, Hub, metrics);
@@ -254,7 +256,7 @@ static int count_left(const struct run *run, int64_t sessions, int64_t bytes_out
     return failed ? -1 : 0;
 }
 
-/* Python delivers to `others`; how many of them the last message has reached, or -1 with an exception. */
+/* Deliver the batch to `others` through Python. Return how many the last message reached, or -1 on error. */
 static int64_t deliver_to_others(struct run *run, PyObject *sender, struct made *made, PyObject *others)
 {
     int64_t reached = make_messages(&run->batch, sender, made);
@@ -305,8 +307,8 @@ static int64_t send_to_one(struct run *run, PyObject *sender, struct made *made)
     return 1;
 }
 
-/* Sends and counts what is in the batch: the core is then as if each frame had gone the long way. Returns how many
- * sessions the last one has reached, or -1 with an exception. */
+/* Send and count the batch, leaving the core as if each frame had taken the slow path. Return how many sessions the
+ * last frame reached, or -1 on error. */
 int64_t settle(struct run *run)
 {
     if (!run->batch.count)
@@ -314,7 +316,7 @@ int64_t settle(struct run *run)
     return settle_from(run, stamp_of(run, run->batch.route) == NULL ? Py_None : AT(run->session, Session, sender));
 }
 
-/* The same of a batch that is not empty, and is from `sender`: a Sender, or None. */
+/* Settle a non-empty batch whose frames come from `sender`, which is a Sender or None. */
 int64_t settle_from(struct run *run, PyObject *sender)
 {
     struct batch *batch = &run->batch;

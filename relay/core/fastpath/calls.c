@@ -1,4 +1,6 @@
-/* Pulls and their replies. The twins are Procedures.pull, ask and reply, and RoutedCall (relay/core/rpc/pending_calls.py). */
+/* The fast path for calls (pulls) and their replies.
+ *
+ * The Python equivalents are Procedures.pull, ask and reply, and RoutedCall (relay/core/rpc/pending_calls.py). */
 
 #include "lane.h"
 
@@ -6,7 +8,7 @@
 #define OTHER_FIELDS (-2)
 #define DEADLINE_BYTES_MAX 7
 
-/* The deadline in ms, where that is the only field, and written as it would be written anew. */
+/* Return the deadline in ms if it is the only field and is canonically encoded; else NO_DEADLINE or OTHER_FIELDS. */
 static int64_t deadline_of(const struct frame *frame)
 {
     if (!frame->field_bytes)
@@ -20,7 +22,7 @@ static int64_t deadline_of(const struct frame *frame)
     return (int64_t)read_number(value, bytes);
 }
 
-/* Whether the dict `calls` takes one more under `number`. */
+/* Check that the dict `calls` is below its limit and does not contain `number`. */
 static enum outcome has_room(const struct run *run, PyObject *calls, PyObject *number)
 {
     if (!IS_DICT(calls) || PyDict_GET_SIZE(calls) >= run->calls_max)
@@ -29,7 +31,7 @@ static enum outcome has_room(const struct run *run, PyObject *calls, PyObject *n
     return there < 0 ? FAILED : there ? LEFT : TAKEN;
 }
 
-/* Python's `method(session, what, route, seq, codec, body, deadline_ms)`, for a pull that is counted. */
+/* Finish an already counted call in Python, with `method(session, what, route, seq, codec, body, deadline_ms)`. */
 static enum outcome go_on_in_python(struct run *run, PyObject *method, PyObject *session, PyObject *what,
                                     PyObject *route, const struct frame *frame, int64_t deadline_ms)
 {
@@ -43,12 +45,12 @@ static enum outcome go_on_in_python(struct run *run, PyObject *method, PyObject 
     return failed ? FAILED : TAKEN;
 }
 
-/* --- a handler in this node ------------------------------------------------------------------------------------- */
+/* --- calls to a handler in this node ------------------------------------------------------------------------------ */
 
-/* Sends `session` the bytes that a handler has answered with. */
+/* Send a handler's result to `session`, if it is bytes and the session can still use the fast path. */
 static enum outcome send_result(struct run *run, PyObject *session, PyObject *number, uint32_t seq, PyObject *result)
 {
-    if (look(run) < 0) /* a handler can do anything */
+    if (look(run) < 0) /* the handler may have changed anything */
         return FAILED;
     if (run->session != session || !IS_BYTES(result))
         return LEFT;
@@ -90,9 +92,9 @@ static enum outcome ask_handler(struct run *run, const struct frame *frame, PyOb
     return outcome;
 }
 
-/* --- another session -------------------------------------------------------------------------------------------- */
+/* --- calls to another session ------------------------------------------------------------------------------------- */
 
-/* Puts `pending` on the wheel: Python finds the bucket for the first of a read. */
+/* Add `pending` to the timer wheel. Python finds the bucket, which later calls with the same deadline reuse. */
 static int watch(struct run *run, PyObject *pending, int64_t deadline_ms)
 {
     if (run->bucket != NULL && run->deadline_ms == deadline_ms) {
@@ -108,11 +110,11 @@ static int watch(struct run *run, PyObject *pending, int64_t deadline_ms)
     return failed;
 }
 
-/* RoutedCall.__init__; NULL with an exception. */
+/* Create and register a RoutedCall, as RoutedCall.__init__ does. Return NULL on error. */
 static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registration, PyObject *given, int64_t index)
 {
     PyObject *provider = AT(registration, Registration, session);
-    const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
+    const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
     PyObject *pending = shapes.RoutedCall->tp_alloc(shapes.RoutedCall, 0);
     if (collects)
         PyGC_Enable();
@@ -144,7 +146,7 @@ static enum outcome ask_provider(struct run *run, const struct frame *frame, PyO
         return LEFT;
     PyObject *provider = AT(registration, Registration, session), *most = AT(registration, Registration, pending_max);
     const int64_t busy = count_of(AT(registration, Registration, pending));
-    int overflow; /* then it is -1 */
+    int overflow; /* on overflow the value is -1, which selects the slow path */
     if (!IS(provider, Session) || busy < 0 || !is_exactly(most, &PyLong_Type) ||
         busy >= PyLong_AsLongLongAndOverflow(most, &overflow))
         return LEFT;
@@ -168,7 +170,7 @@ static enum outcome ask_provider(struct run *run, const struct frame *frame, PyO
     return outcome;
 }
 
-/* One of several providers: the procedure's policy chooses, which cannot be taken back. */
+/* Call one of several providers. The policy's choice cannot be undone, so any fallback must keep it. */
 static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms,
                                PyObject *procedure)
 {
@@ -188,7 +190,7 @@ static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObj
     return outcome;
 }
 
-/* Finds who answers, as Procedures.find does for a literal name. */
+/* Find the handler or provider, as Procedures.find does for a literal name, and pass it the call. */
 static enum outcome ask(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms)
 {
     PyObject *name = AT(run->route, CachedRoute, name), *handlers = AT(run->hub, Hub, local);
@@ -229,9 +231,9 @@ enum outcome pull(struct run *run, const struct frame *frame)
     return outcome;
 }
 
-/* --- the way back ----------------------------------------------------------------------------------------------- */
+/* --- replies ------------------------------------------------------------------------------------------------------ */
 
-/* Takes `key` out of `table` if that is a dict and has it. */
+/* Remove `key` from `table`, if that is a dict that contains it. */
 static int take_out(PyObject *table, PyObject *key)
 {
     if (!IS_DICT(table) || PyDict_DelItem(table, key) == 0)
@@ -242,7 +244,7 @@ static int take_out(PyObject *table, PyObject *key)
     return 0;
 }
 
-/* Pending.answer for a last reply without fields; `number`: what the provider has `pending` under. */
+/* Complete a call with a final reply that has no fields. `number` is the provider's sequence number for the call. */
 static enum outcome finish(struct run *run, const struct frame *frame, PyObject *pending, PyObject *number)
 {
     PyObject *caller = AT(pending, RoutedCall, caller), *own = AT(pending, RoutedCall, seq);

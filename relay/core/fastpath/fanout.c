@@ -1,19 +1,19 @@
-/* The loop of Hub.deliver: one message of any kind to many sessions of any dialect, frame by frame. */
+/* The fan-out loop of Hub.deliver: sends one message of any kind to many sessions, in any dialect. */
 
 #include "lane.h"
 
 enum { MESSAGE, RECEIVERS, SKIP, KEY, FLAGS, COST, KEPT_BYTES_MAX, FRAMES, OTHERS, ARGUMENTS };
 
-/* The message in the encoding that was asked for last: neighbours mostly share one. */
+/* The message in the most recently used encoding. Consecutive receivers usually share an encoding. */
 struct encoded {
     int64_t encoding;
     PyObject *frame; /* owned */
     Py_ssize_t size;
-    int64_t kept_bytes; /* -1 until somebody has to keep it */
-    bool unable; /* somebody's encoding has no form for the message: Python sorts out who is left */
+    int64_t kept_bytes; /* the cost in a resume buffer; -1 until it is needed */
+    bool unable; /* an encoding cannot represent the message, so Python handles the remaining receivers */
 };
 
-/* Makes `last` what `peer` is sent; LEFT where there is no such frame. */
+/* Set `last` to the frame for `peer`. Return LEFT if the message cannot be encoded for it. */
 static enum outcome encode_for(PyObject *const *args, PyObject *peer, struct encoded *last)
 {
     const int64_t encoding = count_of(AT(peer, BufferedPeer, encoding));
@@ -31,7 +31,7 @@ static enum outcome encode_for(PyObject *const *args, PyObject *peer, struct enc
     if (frame == NULL) {
         if (!PyErr_ExceptionMatches((PyObject *)shapes.RelayError))
             return FAILED;
-        PyErr_Clear(); /* Python meets it again */
+        PyErr_Clear(); /* the slow path raises it again */
         last->unable = true;
         return LEFT;
     }
@@ -62,11 +62,11 @@ static enum outcome send_to(PyObject *const *args, PyObject *session, struct enc
     return outcome;
 }
 
-#define AHEAD 32 /* receivers; what they take stays in the first cache */
+#define AHEAD 32 /* receivers to prefetch; their data fits in the L1 cache */
 
-/* Has the processor fetch what sending to the next receivers of `place` will touch. With many connections none of it is
- * in a cache, and each object says where the next is: taken step by step for all receivers, the waits overlap. Changes
- * nothing, and no Python runs meanwhile. */
+/* Prefetch the objects that sending to the receivers after `place` will touch. With many connections they are not
+ * cached, and each object points to the next. Following one link at a time for all receivers overlaps the cache
+ * misses. This changes nothing and runs no Python code. */
 static void fetch_ahead(PyObject *receivers, Py_ssize_t place)
 {
     PyObject *at[AHEAD];

@@ -1,14 +1,14 @@
-/* The lane: the frames that most traffic consists of, from the bytes of one read to the outboxes of their receivers,
- * on the core's own tables. relay/core/fastpath/route_cache.py decides; docs/speed.md has the whole.
+/* Shared declarations for the C fast path (the "lane"). It takes the most common frames from the bytes of one read
+ * to their receivers' outboxes, working directly on the core's Python objects. relay/core/fastpath/route_cache.py
+ * makes the routing decisions; docs/speed.md has an overview.
  *
- * What holds in all of its files:
+ * All the C files follow these rules:
  *
- * - A frame is carried out as a whole or not at all: all is looked at before anything is changed. What is not carried
- *   out goes to Connection.receive, which also says what is wrong with it.
- * - An object's type is checked before its slots are touched, and a slot's value before it is used.
- * - No Python that changes the core runs while a batch is open: `settle` comes before it, and `look` again behind it.
- * - Nothing is kept from one read to the next, but for the places of the slots.
- */
+ * - A frame is handled completely or not at all: every check comes before the first change. An unhandled frame goes
+ *   to Connection.receive (the slow path), which also reports any error in it.
+ * - An object's type is checked before its slots are accessed, and a slot's value is checked before it is used.
+ * - Python code that changes the core never runs while a batch is open. Call `settle` before it and `look` after it.
+ * - No state is kept between reads, except the slot offsets. */
 
 #ifndef RELAY_LANE_H
 #define RELAY_LANE_H
@@ -24,7 +24,7 @@ enum { BINARY_STREAM = 0, WS_BINARY = 4 }; /* relay/wire/contracts.py */
 enum { OPEN = 2 };                         /* relay/core/sessions/connection.py */
 enum { KEPT_OVERHEAD = 128 };              /* relay/core/sessions/session.py */
 
-/* --- the classes of the core, and the slots of each that are used here ------------------------------------------- */
+/* --- the core's classes, and the slots that the C code uses ------------------------------------------------------- */
 
 #define CLASSES(X)                                                                                                    \
     X(FastPath) X(CachedRoute) X(Connection) X(Session) X(Identity) X(Hub) X(Metrics) X(Realm) X(Procedure) X(Registration)      \
@@ -50,7 +50,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/sessions/session.py */
     X(BufferedPeer, encoding) X(BufferedPeer, encode) X(BufferedPeer, outbox) X(BufferedPeer, send) X(BufferedPeer, ended) X(Outbox, paused)         \
     X(Outbox, _write) X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary)
 
-/* Names of the methods and attributes that are asked for by name. */
+/* The methods and attributes that are looked up by name. */
 #define NAMES(X)                                                                                                      \
     X(receive) X(decode) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch) X(rest) X(answer)         \
     X(conclude) X(store) X(count_bytes) X(before_message) X(after_message) X(push) X(is_elsewhere)
@@ -70,13 +70,13 @@ struct shapes {
 };
 extern struct shapes shapes;
 
-/* A slot of an object that is known to be of `type`; NULL while nothing was put there. */
+/* A slot of an object whose type is known to be `type`. It is NULL if the slot is unset. */
 #define AT(object, type, slot) (*(PyObject **)((char *)(object) + shapes.type##_##slot))
 #define IS(object, type) is_exactly(object, shapes.type)
 #define IS_A(object, type) is_kind_of(object, shapes.type)
 #define IS_DICT(object) is_exactly(object, &PyDict_Type)
 #define IS_BYTES(object) is_exactly(object, &PyBytes_Type)
-/* A method by its name; the first argument is whose. */
+/* Call a method by name. The first argument is the object. */
 #define CALL(name, ...)                                                                                               \
     PyObject_VectorcallMethod(shapes.name, (PyObject *[]){__VA_ARGS__},                                                \
                               sizeof((PyObject *[]){__VA_ARGS__}) / sizeof(PyObject *), NULL)
@@ -91,16 +91,16 @@ static inline bool is_kind_of(PyObject *object, PyTypeObject *type)
     return object != NULL && type != NULL && (Py_TYPE(object)->tp_base == type || PyObject_TypeCheck(object, type));
 }
 
-/* More than any count or limit here; what is added to less cannot overflow. */
+/* Larger than any real count or limit, and small enough that adding two counts cannot overflow. */
 #define COUNT_MAX (INT64_MAX / 2)
 
-/* A count; -1 for anything but an int from 0 to COUNT_MAX. */
+/* Return the value of an int from 0 to COUNT_MAX, or -1 for any other object. */
 static inline int64_t count_of(PyObject *object)
 {
     int overflow;
     if (!is_exactly(object, &PyLong_Type))
         return -1;
-    /* Fast path: one digit, without a call. A read asks some forty times. */
+    /* Fast path: read a one-digit int without a call. This runs about forty times per read. */
 #if PY_VERSION_HEX < 0x030C0000
     if (Py_SIZE(object) == 0 || Py_SIZE(object) == 1)
         return Py_SIZE(object) ? ((PyLongObject *)object)->ob_digit[0] : 0;
@@ -112,71 +112,76 @@ static inline int64_t count_of(PyObject *object)
     return overflow || value < 0 || value > COUNT_MAX ? -1 : value;
 }
 
-/* Throws away what a call has returned; -1 when it has raised. */
+/* Release the result of a call. Return -1 if the call raised, otherwise 0. */
 static inline int done(PyObject *result)
 {
     Py_XDECREF(result);
     return result == NULL ? -1 : 0;
 }
 
-/* `*place += more`; -1 with an exception. */
+/* Perform `*place += more`. Return -1 with an exception set on failure. */
 int increase(PyObject **place, int64_t more);
 
 /* --- one read ---------------------------------------------------------------------------------------------------- */
 
-/* A frame as it came, without its mask. The bytes last as long as the run. */
+/* A received frame, already unmasked. Its bytes stay valid until the run ends. */
 struct frame {
     unsigned kind, codec, flags;
     uint32_t seq;
     const unsigned char *name, *fields, *body;
     size_t name_bytes, field_bytes, body_bytes;
-    PyObject *whole; /* the body, where it is an object already; else NULL */
+    PyObject *whole; /* the body as a bytes object if one exists, otherwise NULL */
 };
 
-/* A frame that leaves: what it does not share with the others of its batch. */
+/* The parts of an outgoing frame that it does not share with the rest of its batch. */
 struct entry {
     unsigned codec;
     uint32_t seq;
-    PyObject *number; /* seq as an int, owned; NULL: there is none yet */
+    PyObject *number; /* seq as an owned int object, or NULL if none exists yet */
     PyObject *whole;
     const unsigned char *fields, *body;
     size_t field_bytes, body_bytes;
 };
 
 #define ENTRIES_MAX 64
-#define BATCH_BYTES_MAX 65536 /* what an outbox joins, too: so much at most goes to a peer without a look at it */
+#define BATCH_BYTES_MAX 65536 /* an outbox's own limit: the most that is sent without rechecking the peer */
 
-/* Frames in a row that go to the same receivers by the same route. They are written, kept and counted together. */
+/* Consecutive frames with the same route and receivers. They are written, buffered for resume and counted together. */
 struct batch {
     size_t count;
-    PyObject *to;    /* owned: a session, a dict of them, or None for a store; NULL while the batch is empty */
+    PyObject *to;    /* owned: a session, a dict of sessions, or None for a store; NULL if the batch is empty */
     PyObject *route; /* owned; NULL for replies */
-    PyObject *skip;  /* who of `to` gets none */
+    PyObject *skip;  /* a session in `to` that must not receive the frames */
     unsigned kind;
-    struct frame first; /* as it came; of kind 0 where that is counted already */
+    struct frame first; /* as received; its kind is 0 if it must not be counted as incoming */
     size_t body_bytes;
     struct entry entries[ENTRIES_MAX];
 };
 
-/* All objects are owned, but for `lane` and `connection`, which are arguments. */
+/* The state of one read. All references are owned except `lane` and `connection`, which are borrowed arguments. */
 struct run {
     PyObject *lane, *connection, *hub;
-    bool looked;       /* since Python ran last; then the following are as they are now */
-    PyObject *session; /* NULL: all goes the long way */
-    bool storing;      /* some of its frames are under way to a store: only more for a store may follow */
+    bool looked;       /* whether `look` has refreshed the fields below since Python code last ran */
+    PyObject *session; /* NULL if every frame must take the slow path */
+    bool storing;      /* the session has pending store writes, so only more durable publications may follow */
     int64_t calls_max, asked_bytes_max, kept_bytes_max, report_bytes;
-    PyObject *route; /* of the frame `routed` */
+    PyObject *route; /* the cached route of the frame `routed` */
     struct frame routed;
-    PyObject *bucket; /* of the wheel, for pulls with this deadline */
+    PyObject *bucket; /* the timer wheel's bucket for calls with `deadline_ms` */
     int64_t deadline_ms;
     struct batch batch;
 };
 
-/* What became of a frame. AGAIN: nothing yet, the batch before it has to be settled. PASSED: other nodes have it,
- * and nothing is left to do. */
+/* The result of trying to handle a frame.
+ *
+ *     FAILED  a Python exception is set
+ *     LEFT    not handled; it must take the slow path
+ *     TAKEN   handled, or this check passed
+ *     AGAIN   not handled yet; settle the open batch and retry
+ *     PASSED  forwarded to other nodes, with nothing left to do */
 enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN, PASSED };
 
-/* reading.c */
+/* read_loop.c */
 PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count);
 int look(struct run *run);
 enum outcome find_route(struct run *run, const struct frame *frame);
@@ -186,7 +191,7 @@ enum outcome permitted(struct run *run, PyObject *user);
 enum outcome pull(struct run *run, const struct frame *frame);
 enum outcome reply(struct run *run, const struct frame *frame);
 
-/* tells.c */
+/* publish.c */
 enum outcome tell(struct run *run, const struct frame *frame);
 int store(struct run *run, PyObject *sender);
 
@@ -206,13 +211,13 @@ int64_t settle(struct run *run);
 int64_t settle_from(struct run *run, PyObject *sender);
 void empty(struct batch *batch);
 
-/* keeping.c */
+/* resume.c */
 bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
 int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes);
 int64_t cost_of(PyObject *message, PyObject *cost);
 PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
-/* spread.c */
+/* fanout.c */
 PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
 #endif

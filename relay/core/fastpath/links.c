@@ -1,8 +1,9 @@
-/* Pushes to a user between nodes. The twins are Router._push_elsewhere, and Arrivals._tell with Here.tell.
+/* The fast path for pushes to a user on another node, and from another node.
  *
- *     length u32 | op u8 | flags u8 | number u32 | origin_bytes u16 | target_bytes u16 | origin | target | a frame
+ * The Python equivalents are Router._push_elsewhere for sending, and ILocalNode.tell for receiving. A record on a
+ * link has this little-endian format (relay/cluster/routing/codec.py); Python decodes the origins and targets:
  *
- * is a record of a link, little-endian (relay/cluster/routing/codec.py). Python reads origins and targets. */
+ *     length u32 | op u8 | flags u8 | number u32 | origin_bytes u16 | target_bytes u16 | origin | target | a frame */
 
 #include "lane.h"
 
@@ -11,7 +12,7 @@ enum { RECORD_LENGTH_BYTES = 4, RECORD_HEAD_BYTES = 6, TOLD_HEAD_BYTES = 14 };
 
 /* --- to other nodes ---------------------------------------------------------------------------------------------- */
 
-/* Has the other nodes get a push to `user`, who has no session here. */
+/* Forward a push to other nodes, for a `user` who has no local session. */
 static enum outcome pass_on(struct run *run, const struct frame *frame, PyObject *user)
 {
     PyObject *realm = AT(run->session, Session, realm), *sender = AT(run->session, Session, sender);
@@ -35,7 +36,8 @@ static enum outcome pass_on(struct run *run, const struct frame *frame, PyObject
     return passed ? PASSED : LEFT;
 }
 
-/* What other nodes have to do with a push to `user`, whose sessions here are `to`, or NULL. TAKEN: nothing. */
+/* Handle the cluster's part of a push to `user`, whose local sessions are `to` (or NULL). Return TAKEN if no other
+ * node is involved. */
 enum outcome ask_elsewhere(struct run *run, const struct frame *frame, PyObject *user, PyObject *to)
 {
     if (to == NULL)
@@ -61,7 +63,7 @@ static size_t read_little(const unsigned char *at, size_t bytes)
     return value;
 }
 
-/* The size of the record at `at`; 0 unless the `left` bytes hold one. */
+/* Return the size of the record at `at`, or 0 if the `left` bytes do not contain a complete one. */
 static size_t size_of(const unsigned char *at, size_t left)
 {
     const size_t length = left < RECORD_HEAD_BYTES ? 0 : read_little(at, RECORD_LENGTH_BYTES);
@@ -69,7 +71,7 @@ static size_t size_of(const unsigned char *at, size_t left)
     return whole ? RECORD_LENGTH_BYTES + length : 0;
 }
 
-/* Whether the record of `size` bytes at `at` is a push without flags and fields that wants no answer. */
+/* Parse the record at `at`. Return false unless it is a push without flags or fields that needs no reply. */
 static bool read_push(const unsigned char *at, size_t size, struct record *record)
 {
     if (size < TOLD_HEAD_BYTES || size > INT32_MAX || at[4] != TELL || read_little(at + 6, 4))
@@ -92,18 +94,19 @@ static bool read_push(const unsigned char *at, size_t size, struct record *recor
     return true;
 }
 
-/* `table[bytes]`, owned; NULL with an exception. */
+/* Return `table[bytes]` as a new reference, or NULL on error. */
 static PyObject *find(PyObject *table, const unsigned char *at, size_t bytes)
 {
     PyObject *key = PyBytes_FromStringAndSize((const char *)at, (Py_ssize_t)bytes);
     PyObject *found = key == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(table, key));
     if (found == NULL && !PyErr_Occurred())
-        found = PyObject_GetItem(table, key); /* it learns */
+        found = PyObject_GetItem(table, key); /* lets the table decode and cache the key */
     Py_XDECREF(key);
     return found;
 }
 
-/* The sessions of `user`, if there are some and all are `straight`. Not owned; NULL, perhaps with an exception. */
+/* Return the sessions of `user` (borrowed) if there are any and all pass `straight`. Otherwise return NULL, possibly
+ * with an exception set. */
 static PyObject *sessions_of(const struct run *run, PyObject *name, PyObject *user, size_t body_bytes)
 {
     PyObject *realms = AT(run->hub, Hub, realms), *session;
@@ -118,7 +121,7 @@ static PyObject *sessions_of(const struct run *run, PyObject *name, PyObject *us
     return to;
 }
 
-/* `origin`, `user`: what the tables say of the record of `frame`. */
+/* Deliver a push from another node. `origin` is its decoded (realm, sender), and `user` is its recipient. */
 static enum outcome deliver(struct run *run, const struct frame *frame, PyObject *origin, PyObject *user)
 {
     PyObject *lane = run->lane, *hub = run->hub;
@@ -145,12 +148,12 @@ static enum outcome deliver(struct run *run, const struct frame *frame, PyObject
     batch->skip = NULL;
     batch->kind = PUSH;
     batch->first = *frame;
-    batch->first.kind = 0; /* no client of this node has sent it */
+    batch->first.kind = 0; /* not sent by a local client, so not counted as incoming */
     add_entry(run, frame, 0, NULL, false);
     return settle_from(run, PyTuple_GET_ITEM(origin, 1)) < 0 ? FAILED : TAKEN;
 }
 
-/* Hands `failed` the exception: it costs one message, and not the link. */
+/* Pass the current exception to `failed`, so that it loses one message instead of closing the link. */
 static enum outcome report(PyObject *failed)
 {
     if (!PyErr_ExceptionMatches(PyExc_Exception))
@@ -189,7 +192,7 @@ PyObject *lane_arrive(PyObject *module, PyObject *const *args, Py_ssize_t count)
     const size_t end = (size_t)PyBytes_GET_SIZE(args[1]);
     size_t at = (size_t)count_of(args[2]), size;
     struct record record;
-    struct run run; /* not zeroed as a whole, as in lane_run */
+    struct run run; /* only partly initialized, as in lane_run */
     run.lane = args[0];
     run.hub = Py_NewRef(AT(args[0], FastPath, hub));
     run.connection = run.session = run.route = run.bucket = run.batch.to = run.batch.route = NULL;

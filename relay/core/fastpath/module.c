@@ -1,10 +1,10 @@
-/* The module relay.core.fastpath._lane, and where it finds the slots of the core's classes. */
+/* Defines the module relay.core.fastpath._lane, and finds the slot offsets of the core's classes. */
 
 #include "lane.h"
 
 #include <structmember.h>
 
-#define VERSION 4 /* relay/core/fastpath/extension.py takes this one only */
+#define VERSION 4 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 
@@ -14,7 +14,7 @@ int increase(PyObject **place, int64_t more)
         return 0;
     const int64_t before = count_of(*place);
     PyObject *sum = PyLong_FromLongLong(before < 0 ? more : before + more);
-    if (sum != NULL && before < 0) /* no count of ours: as Python adds to it */
+    if (sum != NULL && before < 0) /* not a plain count, so use Python's addition */
         Py_SETREF(sum, PyNumber_Add(*place == NULL ? Py_None : *place, sum));
     if (sum == NULL)
         return -1;
@@ -31,7 +31,7 @@ static PyTypeObject *class_of(PyObject *classes, const char *name)
     return NULL;
 }
 
-/* Where instances of `type` have the slot `name`; -1 with an exception. */
+/* Return the offset of the slot `name` in instances of `type`, or -1 on error. */
 static Py_ssize_t place_of(PyTypeObject *type, const char *name)
 {
     PyObject *found = PyObject_GetAttrString((PyObject *)type, name);
@@ -69,7 +69,7 @@ static PyObject *prepare(PyObject *module, PyObject *classes)
     SLOTS(X)
 #undef X
     if (shapes.FastPath != NULL) {
-        PyErr_SetString(PyExc_RuntimeError, "the lane is prepared already"); /* a run may be under way */
+        PyErr_SetString(PyExc_RuntimeError, "the lane is prepared already"); /* a run may be in progress */
         return NULL;
     }
 #define X(type) Py_INCREF(found.type);
@@ -114,7 +114,7 @@ static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.core.fastpath._lane",
     .m_doc = "The lane, compiled; see relay.core.fastpath.route_cache.",
-    .m_size = -1, /* `shapes` is the process's */
+    .m_size = -1, /* `shapes` is global to the process */
     .m_methods = methods,
 };
 

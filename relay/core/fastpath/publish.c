@@ -1,17 +1,19 @@
-/* Pushes to a user, publications to plain and durable channels. The twins are Router.push and Channels.publish. */
+/* The fast path for pushes to a user, and for publications to plain and durable channels.
+ *
+ * The Python equivalents are Router.push and Channels.publish. */
 
 #include "lane.h"
 
-#define LOOKED_AT_MAX 8 /* of a channel's members: where none of these speaks the binary form, few of the others will */
+#define LOOKED_AT_MAX 8 /* subscribers to sample: if none uses the binary encoding, few of the rest will */
 
-/* Whether the frame has the field `user` and no other. */
+/* Return whether the frame's only field is `user`. */
 static bool names_user(const struct frame *frame)
 {
     return frame->field_bytes >= FIELD_HEAD_BYTES && frame->fields[0] == USER &&
            read_number(frame->fields + 1, 2) == frame->field_bytes - FIELD_HEAD_BYTES;
 }
 
-/* Sets `*to` to the sessions of the user whom `frame` is for, owned. */
+/* Set `*to` to a new reference to the sessions of the user that `frame` is addressed to. */
 static enum outcome find_user(struct run *run, const struct frame *frame, PyObject **to)
 {
     PyObject *user = PyUnicode_DecodeUTF8((const char *)frame->fields + FIELD_HEAD_BYTES,
@@ -35,7 +37,7 @@ static enum outcome find_user(struct run *run, const struct frame *frame, PyObje
     return outcome;
 }
 
-/* The same for the members of its channel. */
+/* Set `*to` to a new reference to the subscribers of the current route's channel. */
 static enum outcome find_members(struct run *run, PyObject **to)
 {
     const enum outcome outcome = permitted(run, shapes.nothing);
@@ -45,7 +47,8 @@ static enum outcome find_members(struct run *run, PyObject **to)
     return *to == NULL ? FAILED : TAKEN;
 }
 
-/* Whether one of `to` is sure to get the message, or nobody is there: only one that nobody can be sent is refused. */
+/* Return whether at least one session in `to` will certainly get the message, or there are no receivers. A message
+ * is rejected only if it can be sent to none of its receivers. */
 static bool reaches_one(PyObject *to, PyObject *skip)
 {
     PyObject *session;
@@ -75,7 +78,7 @@ static enum outcome begin_batch(struct run *run, const struct frame *frame)
     return outcome;
 }
 
-/* Hands Python the batch of a durable channel, as the frames that are stored; -1 with an exception. */
+/* Pass the batch for a durable channel to Python, encoded as the frames to store. Return -1 on error. */
 int store(struct run *run, PyObject *sender)
 {
     const struct batch *batch = &run->batch;
@@ -104,7 +107,7 @@ static enum outcome tell_store(struct run *run, const struct frame *frame)
     return outcome;
 }
 
-/* Delivers the batch, whose last frame asks for an answer. */
+/* Deliver the batch, and reply to its last frame, which requested an acknowledgement. */
 static enum outcome answer(struct run *run, const struct frame *frame)
 {
     const Py_ssize_t addressed = frame->kind == PUSH ? PyDict_GET_SIZE(run->batch.to) : 0;

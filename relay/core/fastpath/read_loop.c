@@ -1,10 +1,10 @@
-/* The loop over the frames of one read: which of them may take the lane, and by which route. */
+/* The loop over the frames of one read. It decides which may take the fast path, and finds their routes. */
 
 #include "lane.h"
 
-#define SCRATCH_BYTES 2048 /* a smaller read is unmasked on the stack */
+#define SCRATCH_BYTES 2048 /* reads up to this size are unmasked on the stack */
 
-/* 1 when the hooks have no function `name`, 0 when they have one, -1 with an exception. */
+/* Return 1 if the hook `name` is not set, 0 if it is, or -1 on error. */
 static int has_no(PyObject *hooks, PyObject *name)
 {
     PyObject *hook = hooks == NULL ? NULL : PyObject_GetAttr(hooks, name);
@@ -13,7 +13,7 @@ static int has_no(PyObject *hooks, PyObject *name)
     return none;
 }
 
-/* The same of whether the dict `table` lacks `session`. */
+/* Return 1 if the dict `table` does not contain `session`, 0 if it does, or -1 on error. */
 static int lacks(PyObject *table, PyObject *session)
 {
     if (!IS_DICT(table))
@@ -29,8 +29,8 @@ static void forget(struct run *run)
     Py_CLEAR(run->bucket);
 }
 
-/* Sets `run->session` if its frames may take the lane now: where Connection.receive and Router.route would do nothing
- * but count them and hand them to the router's table. -1 with an exception. */
+/* Set `run->session` if its frames may take the fast path now. That is the case if Connection.receive and
+ * Router.route would only count and dispatch them. Return -1 on error. */
 int look(struct run *run)
 {
     PyObject *lane = run->lane, *hub = run->hub, *connection = run->connection;
@@ -64,7 +64,7 @@ int look(struct run *run)
     return 0;
 }
 
-/* Sets `run->route` to what Python has found out about the kind and name of `frame`. */
+/* Set `run->route` to the CachedRoute for the kind and name of `frame`. */
 enum outcome find_route(struct run *run, const struct frame *frame)
 {
     if (run->route != NULL && run->routed.kind == frame->kind && run->routed.name_bytes == frame->name_bytes &&
@@ -94,7 +94,7 @@ enum outcome find_route(struct run *run, const struct frame *frame)
     return TAKEN;
 }
 
-/* Whether the session may take `run->route`; `user`: to whom a push goes, else "". */
+/* Check that the session has permission to use `run->route`. `user` is the recipient of a push, otherwise "". */
 enum outcome permitted(struct run *run, PyObject *user)
 {
     PyObject *identity = AT(run->session, Session, identity);
@@ -116,17 +116,17 @@ static enum outcome attempt(struct run *run, const struct frame *frame)
     if (frame->flags || (kind != PULL && kind != REPLY && kind != PUSH && kind != PUBLISH))
         return LEFT;
     if (kind == PUBLISH && AT(run->hub, Hub, elsewhere) != Py_None)
-        return LEFT; /* other nodes have to be told */
+        return LEFT; /* it must be forwarded to other nodes */
     if (!run->looked && look(run) < 0)
         return FAILED;
     if (run->session == NULL || (run->storing && kind != PUBLISH))
         return LEFT;
     if (run->batch.count && brings_report(run, frame))
-        return AGAIN; /* it begins a batch, and the report leaves before that */
+        return AGAIN; /* start a new batch with it, so that the acknowledgement is sent first */
     return kind == PULL ? pull(run, frame) : kind == REPLY ? reply(run, frame) : tell(run, frame);
 }
 
-/* The message of the frame of `size` bytes at `at`; NULL with an exception. */
+/* Decode the frame of `size` bytes at `at` into a Message. Return NULL on error. */
 static PyObject *message_of(struct run *run, const struct frame *frame, const unsigned char *at, size_t size)
 {
     PyObject *message = NULL;
@@ -151,7 +151,7 @@ static PyObject *message_of(struct run *run, const struct frame *frame, const un
     return message;
 }
 
-/* Carries out the frame of `size` bytes at `at`, one way or the other. LEFT: it is broken, or its peer has ended. */
+/* Handle the frame at `at` on the fast or slow path. Return LEFT if it is malformed or its peer has closed. */
 static enum outcome carry_out(struct run *run, PyObject *peer, const unsigned char *at, size_t size)
 {
     if (size < HEADER_BYTES)
@@ -175,14 +175,14 @@ static enum outcome carry_out(struct run *run, PyObject *peer, const unsigned ch
             return outcome;
         if (!run->batch.count)
             break;
-        if (settle(run) < 0) /* whatever has stopped the frame, it may have been the batch */
+        if (settle(run) < 0) /* the open batch may be what blocked the frame, so flush it and retry */
             return FAILED;
     }
     PyObject *message = message_of(run, &frame, at, size);
     if (message == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_UnicodeDecodeError) && !PyErr_ExceptionMatches((PyObject *)shapes.RelayError))
             return FAILED;
-        PyErr_Clear(); /* the decoder meets it again, and ends the connection */
+        PyErr_Clear(); /* the Python decoder raises it again and closes the connection */
         return LEFT;
     }
     run->looked = false;
@@ -191,8 +191,8 @@ static enum outcome carry_out(struct run *run, PyObject *peer, const unsigned ch
     return failed ? FAILED : TAKEN;
 }
 
-/* Returns where it has stopped, or -1 with an exception. `scratch`: room for `data` without its masks; NULL: it has
- * none. */
+/* Handle the frames in `data`, and return the offset at which it stopped, or -1 on error. `scratch` is a buffer for
+ * unmasking WebSocket frames, or NULL if the data is not masked. */
 static Py_ssize_t read_frames(struct run *run, PyObject *peer, const unsigned char *data, size_t end, size_t size_max,
                               unsigned char *scratch)
 {
@@ -230,7 +230,7 @@ PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count)
     unsigned char small[SCRATCH_BYTES], *scratch = NULL;
     if (args[4] == Py_True && (scratch = end <= sizeof small ? small : PyMem_Malloc(end)) == NULL)
         return PyErr_NoMemory();
-    struct run run; /* not zeroed as a whole: the entries take 3 KB */
+    struct run run; /* only partly initialized, because the entries take 3 KB */
     run.lane = args[0];
     run.connection = args[1];
     run.hub = Py_NewRef(AT(args[0], FastPath, hub));

@@ -1,8 +1,8 @@
-/* What is kept for a resume: Session.keep while nothing has to be let go, and the loop of Session.acknowledge. */
+/* The fast path for resume buffers: Session.keep when nothing must be evicted, and the loop of Session.acknowledge. */
 
 #include "lane.h"
 
-#define RELEASED_MAX 32 /* at once: about as many loads as a core has under way */
+#define RELEASED_MAX 32 /* messages per step: about as many loads as a CPU core can have in flight */
 
 #ifdef __GNUC__
 #define PREFETCH(address) __builtin_prefetch(address, 1)
@@ -10,7 +10,7 @@
 #define PREFETCH(address) (void)(address)
 #endif
 
-/* Whether `session` is one, and Session.keep would do no more than append messages that cost so much, if anything. */
+/* Return whether `session` is a Session for which Session.keep would at most append messages costing `kept_bytes`. */
 bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
 {
     if (!IS(session, Session))
@@ -23,12 +23,12 @@ bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
            kept_bytes <= kept_bytes_max - before;
 }
 
-/* Keeps and counts messages that `session` is being sent, after `can_keep`; -1 with an exception. */
+/* Buffer and count messages that are being sent to `session`. Call `can_keep` first. Return -1 on error. */
 int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes)
 {
     PyObject *kept = AT(session, Session, unacked);
     if (IS(kept, EmptyResumeBuffer)) {
-        const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
+        const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
         kept = PyObject_CallNoArgs((PyObject *)shapes.deque);
         if (collects)
             PyGC_Enable();
@@ -46,7 +46,7 @@ int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kep
     return increase(&AT(session, Session, sent), (int64_t)count);
 }
 
-/* What keeping `message` costs; the function `cost` is asked unless that is plain. -1 with an exception. */
+/* Return a message's cost in the resume buffer, calling `cost` for all but simple messages. Return -1 on error. */
 int64_t cost_of(PyObject *message, PyObject *cost)
 {
     if (IS(message, Message) && count_of(AT(message, Message, kind)) >= PUSH && IS_BYTES(AT(message, Message, body))) {
@@ -71,8 +71,8 @@ int64_t cost_of(PyObject *message, PyObject *cost)
     return PyErr_Occurred() ? -1 : bytes;
 }
 
-/* Takes `count` messages out of `kept`; what they have cost, or -1 with an exception. They have left the processor's
- * caches since they were sent: asked for all at once, the memory is waited for once and not for each object. */
+/* Remove `count` messages from `kept`, and return their total cost, or -1 on error. They have left the CPU caches
+ * since they were sent, so prefetching them together avoids a separate stall for each object. */
 static int64_t release_some(PyObject *kept, size_t count, PyObject *cost)
 {
     PyObject *messages[RELEASED_MAX];
