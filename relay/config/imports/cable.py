@@ -30,10 +30,10 @@ def imported(old: ForeignConfig) -> Json:
         old.drop("discovery", "a mesh uses multicast; for etcd see docs/bridges.md")
     for key in ("nodeId", "peerPort", "discovery"):
         old.drop(key)
-    old.drop("kafka", "what goes to Kafka is a sink of `bridges`: docs/bridges.md")
+    old.drop("kafka", "to write to Kafka, add a sink to `bridges`: docs/bridges.md")
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
-    old.drop("logger", "the log has the settings `log`")
+    old.drop("logger", "use the `log` section")
     return found
 
 
@@ -51,7 +51,7 @@ def _listener(old: ForeignConfig, key: str, options: Json) -> Json:
         found["tls"] = {"certificate": old.take(f"{key}.tls.certFile", ""), "key": old.take(f"{key}.tls.keyFile", "")}
     if not old.take(f"{key}.autoStart", True):
         old.notes.append(f"{key}.autoStart: every listener of the file starts; `relay listener start` adds one later")
-    old.drop(f"{key}.queueSize", "what may wait for a client is `slow.queue_bytes_max`")
+    old.drop(f"{key}.queueSize", "the send buffer for a client is `slow.queue_bytes_max`")
     return found
 
 
@@ -61,9 +61,9 @@ def _kinds(old: ForeignConfig) -> list[Json]:
         key = f"messageRoute.{kind}"
         to = old.take(f"{key}.resendType", "none")
         if not kind.isdecimal():
-            raise ConfigError(f"{key}: a kind is a number")
+            raise ConfigError(f"{key}: a kind must be a number")
         found.append({"kind": int(kind), "to": to if old.take(f"{key}.enabled", False) else "none"})
-        old.drop(f"{key}.kafkaTopic", "what goes to Kafka is a sink of `bridges`: docs/bridges.md")
+        old.drop(f"{key}.kafkaTopic", "to write to Kafka, add a sink to `bridges`: docs/bridges.md")
     return found or [{"kind": 0, "to": "none"}]
 
 
@@ -71,16 +71,16 @@ def _auth(old: ForeignConfig, method: str) -> Json:
     secret = old.take("auth.secret", "")
     old.drop("auth")
     if method == "pass":
-        old.notes.append("auth.method: as before, anybody may come in as any user")
+        old.notes.append("auth.method: as before, any client may log in as any user")
         return {"allow_anonymous": True}
     if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
         return {"jwt": [{"algorithms": ["HS256"], "secret": secret}]}
     if method != "redis":
         cure = {
             "jwt": f"a secret of `auth.jwt` has at least {SECRET_BYTES_MIN} bytes",
-            "remote": "`auth.http` asks a back end by POST with JSON",
+            "remote": "`auth.http` posts JSON to an auth webhook",
         }.get(method, "`auth.static` has a password for each user")
-        old.notes.append(f"auth.method: nobody comes in until you choose a way; {cure} (docs/authentication.md)")
+        old.notes.append(f"auth.method: no client can log in until you set one; {cure} (docs/authentication.md)")
     return NOBODY
 
 
@@ -90,7 +90,7 @@ def _redis(old: ForeignConfig, method: str) -> Json:
         return {}
     first, *others = old.texts("redis.addresses") or ["127.0.0.1:6379"]
     if others:
-        old.notes.append("redis.addresses: only the first is taken; relay does not use Redis Cluster")
+        old.notes.append("redis.addresses: only the first is used; relay does not use Redis Cluster")
     users = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:")}
     passwords = old.take("redis.authPrefix", "cable-user-auth:")
     if method == "redis":

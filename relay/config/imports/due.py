@@ -25,9 +25,9 @@ def imported(old: ForeignConfig) -> Json:
     old.notes.append("auth: clients of due are anonymous until a handler binds them; they may call `due.*` alone")
     old.drop("packet.bufferBytes", "the largest frame is `limits.frame_bytes_max`")
     for key in ("cluster", "locate", "registry", "transport"):
-        old.drop(key, "routes are procedures of handlers or clients; `due_cluster` keeps nodes of due behind relay")
+        old.drop(key, "routes are procedures of handlers or clients; `due_cluster` connects existing due nodes")
     old.drop("eventbus", "brokers are in docs/bridges.md")
-    old.drop("log", "the log has the settings `log`")
+    old.drop("log", "use the `log` section")
     auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}
     return {"listeners": listeners, "auth": auth, "limits": {"connections_max": connections}}
 

@@ -34,7 +34,7 @@ def imported(old: ForeignConfig) -> Json:
     old.notes.append("majula_servers: pages of other origins need `websocket.origins`; /frp needs the role admin")
     old.notes.append("channels: linked nodes reach only the addresses and files of `majula.targets` and `majula.files`")
     old.drop("signaling_server", "relay asks no signaling server for links; it dials `majula.peers`")
-    old.drop("raft", "groups are keys of relay's cluster, which needs a section `cluster`; their data are not taken")
+    old.drop("raft", "groups are keys of relay's cluster, which needs a section `cluster`; their data is not imported")
     return {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **KEYED}
 
 
@@ -55,7 +55,7 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
         else:
             raise ConfigError(f"{key}.type: expected server or client")
         old.drop(f"{key}.peer_id")
-        old.drop(f"{key}.{over}.send_queue_size", "what may wait for a link is `slow.queue_bytes_max`")
+        old.drop(f"{key}.{over}.send_queue_size", "the send buffer for a link is `slow.queue_bytes_max`")
         old.drop(f"{key}.{over}.max_connections_per_sec", "`limits.accepts_per_s_max` is for all listeners")
     options = {
         "peers": peers, "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
@@ -98,7 +98,7 @@ def _signaling_server(old: ForeignConfig) -> Json:
     old.drop("websocket", "pings follow `timing.heartbeat_s`; sizes are in `limits`")
     old.drop("security", "pages of other origins need `websocket.origins`; rates are in `limits`")
     old.drop("monitoring", "Prometheus reads the metrics at /metrics")
-    old.drop("logging", "the log has the settings `log`")
+    old.drop("logging", "use the `log` section")
     return {"listeners": listeners, **KEYED}
 
 

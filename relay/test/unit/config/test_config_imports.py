@@ -94,7 +94,7 @@ class Imports(CommandCase):
         for method, anybody, issuers in (("pass", True, 0), ("jwt", False, 1), ("static", False, 0)):
             found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", method))
             self.assertEqual((found.auth.allow_anonymous, len(found.auth.jwt)), (anybody, issuers))
-            self.assertEqual("nobody comes in" in remarks, method == "static")
+            self.assertEqual("no client can log in" in remarks, method == "static")
 
     def test_cable_cluster(self) -> None:
         """Several nodes become a mesh."""
