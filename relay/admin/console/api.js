@@ -1,34 +1,34 @@
 /**
- * Asks the node, by its HTTP API: one function for all operations.
+ * The console's client for the node's HTTP API.
  *
- *     key or one-time ticket ─▶ POST /api/v1/login ─▶ a key that runs out: only that one is kept, in this browser
+ * Signing in exchanges an API key or a single-use ticket for a temporary key. Only that key is stored in the browser.
  *
- * `operations.d.ts` is made from the node's table when the types are checked.
+ * `operations.d.ts` is generated from the node's catalog of operations when the types are checked.
  */
 
 /** @import {Replies, Requests} from "./operations.js" */
 
-const KEPT = "relay-console";
+const STORAGE_KEY = "relay-console";
 
 /** @typedef {{key: string, who: string, may: string[]}} Login */
 
 /** @type {Login | undefined} */
 let login;
 
-/** The node refused, or did not answer: `message` is a sentence for people. */
+/** A request failed or got no response. `message` can be shown to the user. */
 export class Problem extends Error {
   /**
-   * @param {string} sentence
-   * @param {number} status of HTTP; 0 when there was no answer
+   * @param {string} message
+   * @param {number} status the HTTP status, or 0 if there was no response
    */
-  constructor(sentence, status) {
-    super(sentence);
+  constructor(message, status) {
+    super(message);
     this.status = status;
   }
 }
 
-/** Fires `out` when the node does not know the key any more. */
-export const door = new EventTarget();
+/** Fires `out` when the node no longer accepts the key. */
+export const authEvents = new EventTarget();
 
 /**
  * @param {string} path
@@ -45,15 +45,15 @@ async function post(path, request, key) {
   try {
     answer = await fetch(`./api/v1/${path}`, { method: "POST", headers, body: JSON.stringify(request), credentials: "omit" });
   } catch {
-    throw new Problem("The node does not answer.", 0);
+    throw new Problem("The node is not responding.", 0);
   }
-  const value = await answer.json().catch(() => ({ detail: `The node answered ${answer.status} ${answer.statusText}` }));
+  const value = await answer.json().catch(() => ({ detail: `The node responded with ${answer.status} ${answer.statusText}` }));
   if (!answer.ok) throw new Problem(value.detail ?? value.title, answer.status);
   return value;
 }
 
 /**
- * Carry out an operation.
+ * Run an operation and return its reply.
  * @template {keyof Requests & keyof Replies} Name
  * @param {Name} name
  * @param {Requests[Name]} request
@@ -65,14 +65,14 @@ export async function ask(name, request) {
   } catch (error) {
     if (error instanceof Problem && error.status === 401) {
       signOut();
-      door.dispatchEvent(new Event("out"));
+      authEvents.dispatchEvent(new Event("out"));
     }
     throw error;
   }
 }
 
 /**
- * Follow an operation that goes on: `each` gets one reply after the other, until `signal` ends it. Resolves when it has ended.
+ * Run a streaming operation, calling `each` with every reply until `signal` aborts. Resolves when the stream ends.
  * @template {keyof Requests & keyof Replies} Name
  * @param {Name} name
  * @param {Requests[Name]} request
@@ -89,13 +89,13 @@ export async function follow(name, request, signal, each) {
     });
   } catch {
     if (signal.aborted) return;
-    throw new Problem("The node does not answer.", 0);
+    throw new Problem("The node is not responding.", 0);
   }
   if (!answer.ok || !answer.body) {
     const value = await answer.json().catch(() => ({}));
-    throw new Problem(value.detail ?? `The node answered ${answer.status}`, answer.status);
+    throw new Problem(value.detail ?? `The node responded with ${answer.status}`, answer.status);
   }
-  // Events are parted by an empty line; lines that begin with a colon only say that the node is there.
+  // Events are separated by a blank line. Lines that start with a colon are keep-alives.
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   try {
@@ -115,18 +115,18 @@ export async function follow(name, request, signal, each) {
 }
 
 /**
- * Whether the key has a permission: read, publish, operate or admin.
+ * Return whether the key has a permission: read, publish, operate or admin.
  * @param {string} permission
  */
 export const may = (permission) => login?.may.includes(permission) ?? false;
 
-/** Whose key it is. */
+/** Return the name of the signed-in caller. */
 export const who = () => login?.who ?? "";
 
-/** Take up the login that this browser has; whether there is one. */
-export function comeBack() {
+/** Restore the login stored in this browser. Return false if there is none. */
+export function restoreLogin() {
   try {
-    login = JSON.parse(localStorage.getItem(KEPT) ?? "null") ?? undefined;
+    login = JSON.parse(localStorage.getItem(STORAGE_KEY) ?? "null") ?? undefined;
   } catch {
     login = undefined;
   }
@@ -134,21 +134,21 @@ export function comeBack() {
 }
 
 /**
- * Change a key for one that runs out.
+ * Exchange a key for a temporary one, and store that.
  * @param {string} key an API key, or a one-time ticket
  */
 export async function signIn(key) {
   /** @type {Login} */
   const found = await post("login", {}, key);
   if (!found.may.includes("read")) {
-    throw new Problem(`This key may ${found.may.join(", ")}, and see nothing. The console needs one of the role read, operate or admin.`, 403);
+    throw new Problem(`This key can only ${found.may.join(", ")}. The console needs a key with the role read, operate or admin.`, 403);
   }
   login = found;
-  localStorage.setItem(KEPT, JSON.stringify(found));
+  localStorage.setItem(STORAGE_KEY, JSON.stringify(found));
 }
 
-/** Forget the key. */
+/** Delete the stored key. */
 export function signOut() {
   login = undefined;
-  localStorage.removeItem(KEPT);
+  localStorage.removeItem(STORAGE_KEY);
 }

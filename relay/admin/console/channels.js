@@ -1,4 +1,4 @@
-/** Channels with members; and one of them: who is there, what was said, and a word into it. */
+/** The Channels page: the list, and a channel's presence, history and publish form. */
 
 /**
  * @import {ChannelShown, HistoryPage, MessageShown} from "./operations.js"
@@ -8,7 +8,7 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action, Detail, Split } from "./detail.js";
-import { h, named, tell } from "./dom.js";
+import { h, named, notify } from "./dom.js";
 import { count, several, since } from "./format.js";
 import { nodeColumn, total } from "./nodes.js";
 import { line, typed, whole } from "./value.js";
@@ -18,19 +18,19 @@ const MEMBERS_SHOWN = 100;
 
 /** @type {Listed<ChannelShown>} */
 const KIND = {
-  path: "channels", title: "Channels", one: "channel", order: "by name", empty: "No channel has members.",
+  path: "channels", title: "Channels", one: "channel", order: "by name", empty: "No channel has subscribers.",
   read: async ({ search, order }, limit, after) => {
     const page = await ask("channel.list", { search, order: order ? "members" : "name", limit, after });
     return { rows: page.channels, next: page.next, from: page };
   },
   find: async (term) => (await ask("channel.list", { pattern: term, limit: 1000 }).catch(() => ({ channels: [] }))).channels,
-  other: (term) => `Look into “${term}”: its history may be kept`,
+  other: (term) => `Open “${term}” anyway: it may have history`,
   size: async () => total(await ask("node.show", { node: "all" }), "channels"),
   id: (each) => each.channel,
   columns: [
     { name: "channel", title: "Channel", order: (each) => each.channel, cell: (each) => named(each.channel) },
     nodeColumn(),
-    { name: "members", title: "Members", kind: "number", largest: "members", order: (each) => each.members, cell: (each) => count(each.members) },
+    { name: "members", title: "Subscribers", kind: "number", largest: "members", order: (each) => each.members, cell: (each) => count(each.members) },
   ],
   filters: [],
 };
@@ -44,7 +44,7 @@ class ChannelDetail extends Detail {
   constructor(id, list) {
     super(id, list);
     this.pattern = /(^|\.)\*\*?(\.|$)/.test(id);
-    /** @type {readonly MessageShown[]} messages before the newest page */
+    /** @type {readonly MessageShown[]} older messages, loaded on demand */
     this.older = [];
     this.more = 0;
     this.members = h("div");
@@ -52,7 +52,7 @@ class ChannelDetail extends Detail {
     const encoded = encodeURIComponent(id);
     this.actions.append(
       h("a", { class: "button", href: `#/trace?channel=${encoded}` }, "Trace"),
-      action("Make a user a member …", () => this.join()),
+      action("Subscribe a user …", () => this.join()),
     );
     if (!this.pattern) this.body.append(this.#publisher());
   }
@@ -63,13 +63,13 @@ class ChannelDetail extends Detail {
       event.preventDefault();
       void this.change(async () => {
         const done = await ask("publish", { channel: this.id, ...typed(text.value) });
-        tell(`Published; it reached ${several(done.reached, "session")}.`);
+        notify(`Published to ${several(done.reached, "session")}.`);
         text.value = "";
       });
     } }, text, action("Publish", null, { needs: "publish" }));
   }
 
-  async look() {
+  async load() {
     const seen = await ask("channel.show", { channel: this.id });
     const [page, members] = await Promise.all([
       seen.history ? ask("channel.history", { channel: this.id, backwards: true, limit: PAGE }) : undefined,
@@ -77,11 +77,11 @@ class ChannelDetail extends Detail {
     ]);
     if (this.closed) return;
     this.show([
-      ["Members", count(seen.members)],
-      ["History", this.pattern ? "belongs to the channels" : page ? (page.last ? `${count(page.last - (page.first || 1) + 1)} kept, the last is number ${count(page.last)}` : "kept, still empty") : "none is kept"],
+      ["Subscribers", count(seen.members)],
+      ["History", this.pattern ? "stored per channel" : page ? (page.last ? `${count(page.last - (page.first || 1) + 1)} stored, up to offset ${count(page.last)}` : "enabled, empty") : "disabled"],
     ]);
     this.part(this.members, members?.members, () => (members?.members.length ? [
-      h("h3", {}, members.count > MEMBERS_SHOWN ? `Members, ${MEMBERS_SHOWN} of ${count(members.count)}` : "Members"),
+      h("h3", {}, members.count > MEMBERS_SHOWN ? `Presence, ${MEMBERS_SHOWN} of ${count(members.count)}` : "Presence"),
       h("p", { class: "names" }, ...members.members.slice(0, MEMBERS_SHOWN).map((each) =>
         h("a", { href: `#/sessions/${encodeURIComponent(each.session)}`, title: each.device, "data-row": each.session }, named(each.user ?? "", "no user"), each.role && h("small", {}, ` ${each.role}`)))),
     ] : []));
@@ -95,35 +95,35 @@ class ChannelDetail extends Detail {
     const next = before.length ? this.more : (page.next ?? 0);
     this.part(this.history, [page.messages, before, next], () => [
       h("h3", {}, "History"),
-      page.messages.length ? h("ol", { class: "said" }, ...[...page.messages, ...before].map(message)) : h("p", { class: "about" }, "Nothing was published yet, or it is no longer kept."),
+      page.messages.length ? h("ol", { class: "said" }, ...[...page.messages, ...before].map(message)) : h("p", { class: "about" }, "Nothing has been published yet, or the messages have expired."),
       next > 0 && h("button", { type: "button", "data-row": "older", click: () => void this.change(async () => {
         const more = await ask("channel.history", { channel: this.id, backwards: true, limit: PAGE, before: next });
         this.older = [...before, ...more.messages];
         this.more = more.next ?? 0;
-      }) }, "Older ones"),
-      page.messages.length > 0 && h("div", { class: "actions" }, action("Clear the history …", () => void this.#purge(), { bad: true })),
+      }) }, "Show older"),
+      page.messages.length > 0 && h("div", { class: "actions" }, action("Clear history …", () => void this.#purge(), { bad: true })),
     ]);
   }
 
   async #purge() {
-    const sure = await confirm(`Clear the history of ${this.id}?`, ["All publications that are kept are removed, for good.", "Clients that come back are told that they may have missed something."], "Clear");
+    const sure = await confirm(`Clear the history of ${this.id}?`, ["All stored publications are deleted permanently.", "Clients that reconnect are notified that they may have missed messages."], "Clear");
     if (sure === null) return;
     this.older = [];
     await this.change(async () => {
       await ask("channel.purge", { channel: this.id });
-      tell("The history is empty.");
+      notify("History cleared.");
     });
   }
 
   async join() {
-    const user = await confirm(`Make a user a member of ${this.id}?`, [
-      "All sessions of the user get what is published there, without subscribing themselves.",
-      "This lasts until you remove it, on the page of the user, or the node stops.",
-    ], "Make a member", "User");
+    const user = await confirm(`Subscribe a user to ${this.id}?`, [
+      "All of the user's sessions will receive this channel's messages, without subscribing themselves.",
+      "The subscription lasts until you remove it on the user's page, or until the node stops.",
+    ], "Subscribe", "User");
     if (!user) return;
     await this.change(async () => {
       const { changed } = await ask("channel.subscribe", { channel: this.id, user });
-      tell(changed ? `${user} is a member of ${this.id} now.` : `${user} was one already.`);
+      notify(changed ? `${user} is now subscribed to ${this.id}.` : `${user} was already subscribed.`);
     });
   }
 }

@@ -1,4 +1,4 @@
-/** A chart of what happened lately: lines over time, and the values of any moment by pointer or arrow keys. */
+/** A time series chart. The pointer or the arrow keys show the values at any moment. */
 
 import { h, put, svg } from "./dom.js";
 import { timeOfDay } from "./format.js";
@@ -10,7 +10,7 @@ const TOP = 8;
 /**
  * @typedef {object} Line
  * @property {string} name
- * @property {(values: readonly number[]) => number} [now] the number to show while nobody points: of all values
+ * @property {(values: readonly number[]) => number} [now] computes the headline number when no moment is selected
  */
 
 /**
@@ -20,23 +20,23 @@ const TOP = 8;
  * @property {Line[]} lines two at most
  * @property {(value: number) => string} write
  * @property {number} least the top of the scale is never below this
- * @property {string} [unit] behind the numbers
+ * @property {string} [unit] shown after the numbers
  * @property {boolean} [wide]
- * @property {boolean} [peaks] where many values share a place, the highest is drawn, not their average
- * @property {number} [base] of the round numbers at the lines: 10, or 1024
+ * @property {boolean} [peaks] when downsampling, draw the maximum instead of the mean
+ * @property {number} [base] the base for rounding the grid lines: 10 or 1024
  */
 
 /**
- * The average of the last few values: the last one alone would jump.
+ * Return the mean of the last few values, which is steadier than the last value alone.
  * @param {readonly number[]} values
  */
-export function lately(values) {
+export function recentMean(values) {
   const last = values.slice(-5);
   return last.reduce((sum, each) => sum + each, 0) / (last.length || 1);
 }
 
 /**
- * The next round number: an even one, as its half is shown, too.
+ * Round up for the top of the scale. The result halves neatly, because its half is labelled too.
  * @param {number} value
  * @param {number} base
  */
@@ -56,7 +56,7 @@ export class Chart {
     this.step = 1000;
     this.end = 0;
     this.slots = 600;
-    /** @type {number | null} how many steps before the end somebody points at */
+    /** @type {number | null} the selected moment, in steps before the end */
     this.back = null;
     this.width = 0;
     this.numbers = kind.lines.map(() => h("strong"));
@@ -67,8 +67,8 @@ export class Chart {
       {
         class: "plot", tabindex: 0, role: "group", "aria-label": `${kind.title}, arrow keys show earlier values`,
         pointermove: (/** @type {PointerEvent} */ event) => this.point(event.offsetX),
-        pointerleave: () => this.look(null),
-        blur: () => this.look(null),
+        pointerleave: () => this.select(null),
+        blur: () => this.select(null),
         keydown: (/** @type {KeyboardEvent} */ event) => this.key(event),
       },
       this.drawing,
@@ -92,10 +92,10 @@ export class Chart {
   }
 
   /**
-   * @param {(readonly number[])[]} rows of each line, the newest at the end
-   * @param {number} step milliseconds from one to the next
-   * @param {number} end the time of the last, Unix time in milliseconds
-   * @param {number} slots how many there can be
+   * @param {(readonly number[])[]} rows the values of each line, oldest first
+   * @param {number} step milliseconds between values
+   * @param {number} end the time of the last value, as Unix time in milliseconds
+   * @param {number} slots the number of values that fill the chart
    */
   show(rows, step, end, slots) {
     Object.assign(this, { rows, step, end, slots });
@@ -104,20 +104,20 @@ export class Chart {
 
   /** @param {number} x */
   point(x) {
-    this.look(Math.round((1 - x / this.width) * (this.slots - 1)));
+    this.select(Math.round((1 - x / this.width) * (this.slots - 1)));
   }
 
   /** @param {KeyboardEvent} event */
   key(event) {
     const moved = { ArrowLeft: 1, ArrowRight: -1, PageUp: 30, PageDown: -30 }[event.key];
-    if (event.key === "Escape") this.look(null);
+    if (event.key === "Escape") this.select(null);
     if (!moved) return;
     event.preventDefault();
-    this.look((this.back ?? 0) + moved);
+    this.select((this.back ?? 0) + moved);
   }
 
   /** @param {number | null} back */
-  look(back) {
+  select(back) {
     const known = (this.rows[0]?.length ?? 0) - 1;
     this.back = back === null || known < 0 ? null : Math.min(Math.max(back, 0), known);
     this.draw();
@@ -132,7 +132,7 @@ export class Chart {
     const { kind, rows, width } = this;
     kind.lines.forEach((line, number) => {
       const values = rows[number] ?? [];
-      const value = this.back === null ? (line.now ?? lately)(values) : values[values.length - 1 - this.back];
+      const value = this.back === null ? (line.now ?? recentMean)(values) : values[values.length - 1 - this.back];
       const text = rows.length ? kind.write(value) : "–";
       if (this.numbers[number].textContent !== text) this.numbers[number].textContent = text;
     });
@@ -163,7 +163,7 @@ export class Chart {
    */
   #line(row, number, y) {
     if (!row.length) return [];
-    // At most one point for two pixels: more would only make a block of the line.
+    // Draw at most one point per two pixels, or the line turns into a solid block.
     const each = Math.max(1, Math.ceil((2 * this.slots) / this.width));
     const values = [];
     for (let end = row.length; end > 0; end -= each) {
@@ -175,7 +175,7 @@ export class Chart {
     return [svg("path", { class: `area line${number}`, d: `M${points}${ground}` }), svg("path", { class: `stroke line${number}`, d: `M${points}` })];
   }
 
-  /** Times of the clock below the lines, at whole minutes or hours. */
+  /** Return the time axis labels, at whole minutes or hours. */
   #times() {
     const span = this.step * (this.slots - 1);
     const steps = [1, 2, 5, 10, 60, 120, 240, 360, 720].map((minutes) => minutes * 60_000);

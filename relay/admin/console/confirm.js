@@ -1,14 +1,14 @@
-/** Asks before something is changed. */
+/** The confirmation dialog shown before a change. */
 
 import { h } from "./dom.js";
 
 /**
- * Say what will happen, and wait for the answer.
+ * Explain the consequences of an action, and wait for the user to confirm or cancel.
  * @param {string} title
- * @param {import("./dom.js").Child[]} happens a sentence each
- * @param {string} action on the button
- * @param {string} [wanted] the label of a text that goes with it
- * @returns {Promise<string | null>} the text; null when it shall not be done
+ * @param {import("./dom.js").Child[]} happens the consequences, one sentence each
+ * @param {string} action the label of the confirm button
+ * @param {string} [wanted] the label of an optional text field
+ * @returns {Promise<string | null>} the entered text, or null if the user cancelled
  */
 export function confirm(title, happens, action, wanted) {
   const text = h("input", { maxlength: 200, autocomplete: "off", dir: "auto", id: "confirm-text" });

@@ -1,9 +1,9 @@
-/** A list with the detail of one of its rows beside it, and what all details have in common. */
+/** The split view: a list, and a detail panel for the selected row. */
 
 /** @import {Page} from "./main.js" */
 
 import { may } from "./api.js";
-import { h, named, put, tell, update } from "./dom.js";
+import { h, named, put, notify, update } from "./dom.js";
 import { List } from "./list.js";
 import { Reader } from "./reader.js";
 
@@ -12,7 +12,7 @@ const EACH_MS = 2000;
 /** @typedef {import("./dom.js").Child} Child */
 
 /**
- * One thing, as it is now, beside the list. Subclasses say what there is in `look`.
+ * Base class of the detail panels. Subclasses load and render their data in `load`.
  * @template Row
  */
 export class Detail extends Reader {
@@ -41,13 +41,13 @@ export class Detail extends Reader {
     this.element.remove();
   }
 
-  /** Names and values; null leaves one out. @param {[string, Child][]} facts */
+  /** Render label and value pairs, skipping those whose value is null. @param {[string, Child][]} facts */
   show(facts) {
     put(this.facts, ...facts.map(([name, value]) => value !== null && h("div", {}, h("dt", {}, name), h("dd", {}, value))));
   }
 
   /**
-   * A part below the facts, drawn anew when its data change.
+   * Render a section below the facts, updating it only when its data changes.
    * @param {HTMLElement} place
    * @param {unknown} data
    * @param {() => Child[]} make
@@ -57,30 +57,30 @@ export class Detail extends Reader {
     update(place, data, make);
   }
 
-  /** Do what changes something, and show what has become of it. @param {() => Promise<void>} change */
+  /** Apply a change, report any error, and refresh the panel. @param {() => Promise<void>} change */
   async change(change) {
     try {
       await change();
     } catch (error) {
-      tell(/** @type {Error} */ (error).message, true);
+      notify(/** @type {Error} */ (error).message, true);
     }
     if (!this.closed) await this.read();
   }
 }
 
 /**
- * A button for who may press it.
+ * Create a button that is disabled unless the key has the required permission.
  * @param {string} label
- * @param {(() => void) | null} click null: it sends the form that it is in
+ * @param {(() => void) | null} click null to submit the enclosing form
  * @param {{bad?: boolean, needs?: string}} [more]
  */
 export function action(label, click, { bad = false, needs = "operate" } = {}) {
   const able = may(needs);
-  return h("button", { type: click ? "button" : "submit", class: click ? (bad ? "bad" : "") : "main", disabled: !able, title: able ? null : `This takes a key of the role ${needs}.`, click }, label);
+  return h("button", { type: click ? "button" : "submit", class: click ? (bad ? "bad" : "") : "main", disabled: !able, title: able ? null : `Requires a key with the role ${needs}.`, click }, label);
 }
 
-/** What those are told who may only look. */
-export const onlooker = () => (may("operate") ? null : h("p", { class: "about" }, "Your key may look only; to change something takes one of the role operate."));
+/** Return a notice for users with a read-only key, or null for others. */
+export const readOnlyNotice = () => (may("operate") ? null : h("p", { class: "about" }, "Your key is read-only. Changes require a key with the role operate."));
 
 /**
  * @template Row
@@ -90,7 +90,7 @@ export class Split {
   /**
    * @param {import("./list.js").Listed<Row>} kind
    * @param {new (id: string, list: List<Row>) => Detail<Row>} kindOfDetail
-   * @param {string} id whose detail is open, or ''
+   * @param {string} id the selected row, or ''
    * @param {URLSearchParams} state
    */
   constructor(kind, kindOfDetail, id, state) {

@@ -1,4 +1,4 @@
-/** Elements. Whatever comes from the node is set as text, never as markup. */
+/** DOM helpers. Data from the node is always inserted as text, never as markup. */
 
 /** @typedef {Node | string | number | false | null | undefined} Child */
 /** @typedef {Record<string, string | number | boolean | null | undefined | ((event: any) => void)>} Attributes */
@@ -6,7 +6,7 @@
 const SVG = "http://www.w3.org/2000/svg";
 
 /**
- * An element. A function among the attributes listens to the event of its name; false, null and undefined leave one out.
+ * Create an HTML element. A function attribute becomes an event listener; false, null and undefined are skipped.
  * @template {keyof HTMLElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {Attributes} [attributes]
@@ -18,7 +18,7 @@ export function h(tag, attributes = {}, ...children) {
 }
 
 /**
- * The same for a part of a drawing.
+ * Create an SVG element, with the same arguments as `h`.
  * @template {keyof SVGElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {Attributes} [attributes]
@@ -46,7 +46,7 @@ function filled(element, attributes, children) {
 }
 
 /**
- * Make these the children of an element.
+ * Replace the children of an element.
  * @param {Element} element
  * @param {...Child} children
  */
@@ -59,7 +59,7 @@ export function put(element, ...children) {
 const drawn = new WeakMap();
 
 /**
- * The same where it is drawn again and again: nothing happens while the data are the same, and the focus stays on what has the same `data-row`.
+ * Re-render an element if `data` has changed, keeping the focus on the element with the same `data-row`.
  * @param {Element} element
  * @param {unknown} data
  * @param {() => Child[]} make
@@ -74,9 +74,9 @@ export function update(element, data, make) {
 }
 
 /**
- * A name that people chose: it may run from right to left without turning what stands beside it.
+ * Render a user-supplied name, isolated so that right-to-left text does not reorder its surroundings.
  * @param {string} text
- * @param {string} [otherwise] shown when there is none
+ * @param {string} [otherwise] shown if the name is empty
  */
 export function named(text, otherwise = "–") {
   return text ? h("bdi", { title: text }, text) : h("span", { class: "none" }, otherwise);
@@ -86,11 +86,11 @@ export function named(text, otherwise = "–") {
 let notes;
 
 /**
- * Tell something at the edge of the page for a while, to screen readers too.
+ * Show a temporary notification, which screen readers also announce.
  * @param {string} text
  * @param {boolean} [bad]
  */
-export function tell(text, bad = false) {
+export function notify(text, bad = false) {
   if (!notes) document.body.append((notes = h("div", { class: "notes", role: "status" })));
   const note = h("p", { class: bad ? "bad" : "" }, text);
   notes.append(note);

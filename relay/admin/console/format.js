@@ -1,4 +1,4 @@
-/** Numbers, sizes and times as people read them, in the viewer's own habits and zone. */
+/** Formats numbers, sizes and times in the viewer's locale and time zone. */
 
 import { h } from "./dom.js";
 
@@ -15,13 +15,13 @@ const SIZES = ["B", "KB", "MB", "GB", "TB"];
 export const count = (value) => whole.format(value);
 
 /**
- * With one decimal while it is small.
+ * Format a rate, with one decimal if it is below ten.
  * @param {number} value
  */
 export const rate = (value) => (value > 0 && value < 9.95 ? tenths : whole).format(value);
 
 /**
- * 1 KB is 1024 bytes.
+ * Format a size in bytes. 1 KB is 1024 bytes.
  * @param {number} value
  */
 export function bytes(value) {
@@ -34,7 +34,7 @@ export function bytes(value) {
 export const milliseconds = (value) => `${value < 99.95 ? tenths.format(value) : whole.format(value)} ms`;
 
 /**
- * The time of day.
+ * Format the time of day.
  * @param {number} ms Unix time
  * @param {boolean} [seconds]
  */
@@ -46,15 +46,15 @@ export const date = (ms) => day.format(ms);
 /** @param {number} ms Unix time */
 export const dateAndTime = (ms) => moment.format(ms);
 
-/** When something began: the time today, before that the date; all of it, and the server's time, on hover. @param {number} ms Unix time */
+/** Render a timestamp as a time if it is less than a day old, else as a date. The tooltip shows it in full. @param {number} ms Unix time */
 export const since = (ms) => h("time", { title: `${moment.format(ms)}\n${new Date(ms).toISOString()}`, datetime: new Date(ms).toISOString() },
   Date.now() - ms < DAY_MS ? clock.format(ms) : day.format(ms));
 
-/** Microseconds, as few letters as say them. @param {number} us */
+/** Format microseconds in the most compact unit. @param {number} us */
 export const micros = (us) => (us < 1000 ? `${whole.format(us)} µs` : us < 1e6 ? `${(us < 1e5 ? tenths : whole).format(us / 1000)} ms` : `${tenths.format(us / 1e6)} s`);
 
 /**
- * How long something lasts, in its two largest units.
+ * Format a duration in its two largest units.
  * @param {number} ms
  */
 export function duration(ms) {
@@ -67,7 +67,7 @@ export function duration(ms) {
 }
 
 /**
- * A number and its noun.
+ * Format a count with a singular or plural noun.
  * @param {number} value
  * @param {string} one
  * @param {string} [many]

@@ -1,7 +1,7 @@
 /**
- * A list of things on the node: a table with search, filters, an order by column, and pages. Its state is in the address.
+ * A table with search, filters, sorting and pagination. Its state is stored in the URL.
  *
- * The node searches and filters, and knows some orders itself. For the others rows are read, at most ROWS_MAX, and sorted here.
+ * The node does the searching and filtering, and some of the sorting. For other orders, up to ROWS_MAX rows are fetched and sorted here.
  */
 
 import { h, put } from "./dom.js";
@@ -15,27 +15,27 @@ const TYPING_MS = 150;
 /** @typedef {import("./dom.js").Child} Child */
 
 /**
- * @typedef {object} Asked what of a list is wanted
+ * @typedef {object} Asked the query for a list
  * @property {string} search
- * @property {string} order the node's name for it; '' for its own
+ * @property {string} order the API's name for the order, or '' for the default
  * @property {Record<string, string>} filters
  */
 
 /**
  * @template Row
  * @typedef {object} Column
- * @property {string} name also in the address
+ * @property {string} name also used in the URL
  * @property {string} title
  * @property {(row: Row) => Child} cell
- * @property {(row: Row) => string | number} order what it is sorted by
- * @property {string} [largest] the node's name for the order in which the largest are first
- * @property {boolean} [clustered] only where there are several nodes
- * @property {string} [kind] classes: number, time, short (a width of its own), wide (not on phones), extra (only where there is room)
+ * @property {(row: Row) => string | number} order the sort key
+ * @property {string} [largest] the API's name for descending order by this column
+ * @property {boolean} [clustered] shown only if there are several nodes
+ * @property {string} [kind] CSS classes: number, time, short (fixed width), wide (hidden on phones), extra (shown if there is space)
  */
 
 /**
  * @typedef {object} Filter
- * @property {string} name also in the address
+ * @property {string} name also used in the URL
  * @property {string} title
  * @property {[string, string][]} choices value and label
  */
@@ -43,23 +43,23 @@ const TYPING_MS = 150;
 /**
  * @template Row
  * @typedef {object} Listed
- * @property {string} path in the address
+ * @property {string} path the page's path in the URL
  * @property {string} title
- * @property {string} one what a row is
+ * @property {string} one the singular noun for a row
  * @property {string} [many]
- * @property {string} order what the node sends first: "newest first"
- * @property {string} empty what is said when there is none
+ * @property {string} order describes the default order, such as "newest first"
+ * @property {string} empty the text for an empty list
  * @property {(asked: Asked, limit: number, after: string) => Promise<import("./rows.js").Found<Row>>} read
- * @property {(term: string) => Promise<readonly Row[]>} [find] those that are called just so: they come first
- * @property {(term: string) => string} [other] when none is found: what may be known of it all the same
- * @property {() => Promise<number>} [size] how many there are
+ * @property {(term: string) => Promise<readonly Row[]>} [find] finds exact matches, which are listed first
+ * @property {(term: string) => string} [other] the text of a link that opens the search term's details if nothing matches
+ * @property {() => Promise<number>} [size] returns the total number of rows
  * @property {(row: Row) => string} id
- * @property {Column<Row>[]} columns the first leads to the detail
+ * @property {Column<Row>[]} columns the first one links to the detail panel
  * @property {Filter[]} filters
- * @property {Child[]} [tools] beside the search
+ * @property {Child[]} [tools] extra controls next to the search field
  */
 
-/** One cell of a table for other programs: what would be a formula there is text. @param {string | number} value */
+/** Format a CSV cell, escaping text that a spreadsheet would run as a formula. @param {string | number} value */
 export const cell = (value) => (typeof value === "number" ? String(value) : `"${(/^[\s=+\-@|%]/.test(value) ? `'${value}` : value).replaceAll('"', '""')}"`);
 
 /** @template Row */
@@ -96,7 +96,7 @@ export class List {
       "div",
       { class: "list" },
       h("header", { class: "head" }, h("div", {}, h("h1", {}, kind.title), this.state_),
-        h("div", { class: "actions" }, h("button", { type: "button", class: "csv", title: "What is listed, as a table for other programs", click: () => void this.download() }, "CSV"), h("button", { type: "button", click: () => this.again() }, "Refresh"))),
+        h("div", { class: "actions" }, h("button", { type: "button", class: "csv", title: "Download this list as CSV", click: () => void this.download() }, "CSV"), h("button", { type: "button", click: () => this.again() }, "Refresh"))),
       h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), ...kind.filters.map((each) => this.#filter(each)), ...(kind.tools ?? [])),
       this.failed,
       h("div", { class: "card sheet" }, h("table", {}, h("thead", {}, this.headings), this.body), this.empty),
@@ -109,18 +109,18 @@ export class List {
     return this.kind.many ?? `${this.kind.one}s`;
   }
 
-  /** Those that say something here. */
+  /** The visible columns. */
   get columns() {
     return this.kind.columns.filter((each) => !each.clustered || nodesOf(this.rows.from) > 1);
   }
 
-  /** The address of the list, or of a row's detail, with the state of the list. @param {string} [id] */
+  /** Return the URL of the list or of a row's details, including the list's state. @param {string} [id] */
   address(id = "") {
     const state = this.state.toString();
     return `#/${this.kind.path}${id && `/${encodeURIComponent(id)}`}${state && `?${state}`}`;
   }
 
-  /** Read everything again. */
+  /** Reload the list. */
   again() {
     this.asked = "";
     this.sought = "";
@@ -132,7 +132,7 @@ export class List {
     this.update();
   }
 
-  /** Ask the node anew when something else is wanted of it. */
+  /** Start a new query if the search, filters or order have changed. */
   #ask() {
     const { kind, state } = this;
     const [column, down] = this.#order();
@@ -147,7 +147,7 @@ export class List {
     const before = this.rows;
     before.stop();
     this.rows = new Rows((limit, after) => kind.read(asked, limit, after));
-    // What was there stays in sight until the answer comes.
+    // Keep the old rows visible until the response arrives.
     this.rows.all = [...before.all];
     this.rows.from = before.from;
     this.rows.old = before.all.length > 0;
@@ -159,7 +159,7 @@ export class List {
     this.rows.stop();
   }
 
-  /** Save what is listed, at most ROWS_MAX rows. */
+  /** Download the list as CSV, up to ROWS_MAX rows. */
   async download() {
     await this.rows.until(ROWS_MAX);
     const rows = this.#shown().map((row) => this.columns.map(({ kind, order }) => (kind?.includes("time") ? new Date(Number(order(row))).toISOString() : order(row))));
@@ -169,13 +169,13 @@ export class List {
     URL.revokeObjectURL(file);
   }
 
-  /** Mark the row whose detail is open. @param {string} id */
+  /** Highlight the selected row. @param {string} id */
   mark(id) {
     this.open = id;
     this.draw();
   }
 
-  /** Leave rows out that are no more. @param {(row: Row) => boolean} gone */
+  /** Remove rows that no longer exist. @param {(row: Row) => boolean} gone */
   drop(gone) {
     this.rows.all = this.rows.all.filter((each) => !gone(each));
     this.found = this.found.filter((each) => !gone(each));
@@ -204,23 +204,23 @@ export class List {
     return select;
   }
 
-  /** The page that is shown, from 0. */
+  /** The zero-based index of the current page. */
   get page() {
     return Math.max(0, (Number.parseInt(this.state.get("page") ?? "1") || 1) - 1);
   }
 
-  /** Whether only some rows are wanted. */
-  get sifted() {
+  /** Whether a search or filter is active. */
+  get filtered() {
     return ["q", ...this.kind.filters.map((each) => each.name)].some((name) => this.state.has(name));
   }
 
-  /** Whether the rows are put into their order here, for which all have to be read. */
+  /** Whether the rows are sorted in the browser, which requires fetching all of them. */
   get sorted() {
     const [column, down] = this.#order();
     return column !== undefined && !(down && column.largest);
   }
 
-  /** Draw what is there, and read what is needed. */
+  /** Render the loaded rows, and fetch any that are missing. */
   async update() {
     this.#ask();
     const rows = this.rows;
@@ -235,7 +235,7 @@ export class List {
     if (rows === this.rows) this.draw();
   }
 
-  /** Those that are called just as what is searched come first, however many others contain it. */
+  /** Fetch exact matches for the search term, so that they come before partial matches. */
   async #seek() {
     const term = this.state.get("q") ?? "";
     if (!this.kind.find || term === this.sought) return;
@@ -247,7 +247,7 @@ export class List {
     this.draw();
   }
 
-  /** The rows in their order. */
+  /** Return the rows in display order. */
   #shown() {
     const { kind } = this;
     const known = new Set(this.found.map(kind.id));
@@ -261,7 +261,7 @@ export class List {
     return keyed.map((each) => each.row);
   }
 
-  /** @returns {[Column<Row> | undefined, boolean]} the column, and whether the largest is first */
+  /** @returns {[Column<Row> | undefined, boolean]} the sort column, and whether the order is descending */
   #order() {
     const sort = this.state.get("sort") ?? "";
     return [this.kind.columns.find((each) => each.name === sort.replace("-", "")), sort.startsWith("-")];
@@ -287,7 +287,7 @@ export class List {
     const focused = document.activeElement instanceof HTMLButtonElement ? document.activeElement.name : "";
     put(this.headings, ...this.columns.map((column) => {
       const here = column === sorted;
-      // The first press sorts names from A, and numbers from the largest; the third gives the node's own order back.
+      // The first click sorts names ascending and numbers descending. The third restores the default order.
       const first = column.kind && /number|time/.test(column.kind) ? "-" : "";
       const next = !here ? first + column.name : down === (first === "-") ? (first ? "" : "-") + column.name : "";
       return h("th", { class: column.kind ?? "", scope: "col", "aria-sort": here ? (down ? "descending" : "ascending") : null },
@@ -310,7 +310,7 @@ export class List {
   #drawEmpty() {
     const { kind, state } = this;
     const term = state.get("q") ?? "";
-    put(this.empty, this.sifted ? `No ${kind.one} fits.` : kind.empty, term && kind.other
+    put(this.empty, this.filtered ? `No matching ${this.many}.` : kind.empty, term && kind.other
       ? h("a", { href: this.address(term) }, kind.other(term)) : null);
   }
 
@@ -322,13 +322,13 @@ export class List {
     const whole = this.size ? several(size, one, this.many) : `more than ${count(shown)} ${this.many}`;
     /** @type {string} */
     let text;
-    if (old || (!all.length && !ended)) text = "reading …";
-    else if (this.sorted && reading) text = `${count(shown)}${this.size ? ` of ${whole}` : ""} read …`;
-    else if (full || (ended && !this.sifted && this.#order()[0] && size > shown)) text = `the first ${count(all.length)} of ${whole}`;
-    else if (this.sifted && this.size) text = ended ? `${count(shown)} of ${whole}` : `more than ${count(shown)} of ${whole}`;
+    if (old || (!all.length && !ended)) text = "loading …";
+    else if (this.sorted && reading) text = `${count(shown)}${this.size ? ` of ${whole}` : ""} loaded …`;
+    else if (full || (ended && !this.filtered && this.#order()[0] && size > shown)) text = `the first ${count(all.length)} of ${whole}`;
+    else if (this.filtered && this.size) text = ended ? `${count(shown)} of ${whole}` : `more than ${count(shown)} of ${whole}`;
     else text = ended ? several(shown, one, this.many) : whole;
     if (!this.state.has("sort") && shown > 1) text += `, ${order}`;
-    put(this.state_, text, all.length || ended ? ` · at ${timeOfDay(at, true)}` : "", answered(this.rows.from));
+    put(this.state_, text, all.length || ended ? ` · updated ${timeOfDay(at, true)}` : "", answered(this.rows.from));
   }
 
   /** @param {number} from @param {number} length */
@@ -348,7 +348,7 @@ export class List {
     this.pages.querySelectorAll("button")[focused]?.focus({ preventScroll: true });
   }
 
-  /** Arrow keys go from row to row. @param {KeyboardEvent} event */
+  /** Move between rows with the arrow keys. @param {KeyboardEvent} event */
   #key(event) {
     const links = [...this.body.querySelectorAll("a")];
     const at = links.findIndex((each) => each === document.activeElement);

@@ -1,13 +1,13 @@
 /**
- * The console of a node: signs in, and shows the page that the address names.
+ * The console's entry point: handles signing in, and routes URLs to pages.
  *
- *     /console#/sessions/ID?q=ann    a page, a thing on it, what is chosen there: can be linked to
- *     /console#relay_…               a one-time ticket, which is taken out of the address at once
+ *     /console#/sessions/ID?q=ann    a page, the selected item and the page's state; can be bookmarked
+ *     /console#relay_…               a single-use ticket, which is removed from the URL immediately
  *
- * What stands behind # is sent to no server.
+ * Browsers do not send the fragment (after #) to any server.
  */
 
-import { comeBack, door, Problem, signIn, signOut, who } from "./api.js";
+import { authEvents, Problem, restoreLogin, signIn, signOut, who } from "./api.js";
 import { channels } from "./channels.js";
 import { Cluster } from "./cluster.js";
 import { h, put } from "./dom.js";
@@ -30,24 +30,24 @@ import { webhooks } from "./webhooks.js";
  * @property {string} title
  * @property {HTMLElement} element
  * @property {() => void} close
- * @property {(id: string) => void} [open] show the detail of another thing on the page; '' for none
- * @property {HTMLInputElement} [search] gets the focus by the key /
- * @property {URLSearchParams} [state] what is chosen on it
+ * @property {(id: string) => void} [open] opens an item's details, or closes them if `id` is ''
+ * @property {HTMLInputElement} [search] focused by the / key
+ * @property {URLSearchParams} [state] the page's filters and other options
  */
 
 /** @typedef {(id: string, state: URLSearchParams) => Page} Make */
 
-/** @type {[string, Record<string, [string, Make]>][]} groups of pages: by their name in the address the title, and what makes them */
+/** @type {[string, Record<string, [string, Make]>][]} navigation groups, each mapping URL names to a title and a page factory */
 const GROUPS = [
-  ["What there is", {
+  ["Browse", {
     overview: ["Overview", (_, state) => new Overview(state)], sessions: ["Sessions", sessions], users: ["Users", users], channels: ["Channels", channels],
     procedures: ["Procedures", procedures], queues: ["Queues", queues], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
   }],
-  ["Look closer", {
+  ["Developer tools", {
     trace: ["Trace", (_, state) => new Trace(state)], try: ["Try", (_, state) => new Try(state)], tokens: ["Tokens", () => new Tokens()], api: ["API", (_, state) => new Reference(state)],
   }],
-  ["The node", {
-    refusals: ["Refusals", (_, state) => new Refusals(state)], log: ["Log", (_, state) => new Log(state)], maintenance: ["Maintenance", (_, state) => new Maintenance(state)], settings: ["Configuration", (_, state) => new Settings(state)],
+  ["Operations", {
+    refusals: ["Rejections", (_, state) => new Refusals(state)], log: ["Log", (_, state) => new Log(state)], maintenance: ["Maintenance", (_, state) => new Maintenance(state)], settings: ["Configuration", (_, state) => new Settings(state)],
   }],
 ];
 const PAGES = Object.assign({}, ...GROUPS.map(([, pages]) => pages));
@@ -58,7 +58,7 @@ const THEME = "relay-console-theme";
 let page;
 let shown = "";
 
-/** The page, the thing on it and its state, as the address has them. */
+/** Parse the URL into the page name, the selected item and the page's state. */
 function address() {
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   const [name, id = ""] = path.split("/");
@@ -66,12 +66,12 @@ function address() {
   try {
     thing = decodeURIComponent(id);
   } catch {
-    // Somebody typed a % into the address: there is no such thing.
+    // The URL has an invalid % escape, so select nothing.
   }
   return { name: name in PAGES ? name : "overview", id: thing, state: new URLSearchParams(query) };
 }
 
-/** Show what the address names. */
+/** Show the page named in the URL. */
 function go() {
   const { name, id, state } = address();
   const main = document.querySelector("main.page");
@@ -93,7 +93,7 @@ function go() {
   }
 }
 
-/** Whether the list of pages is open, where there is no room for it beside the page. @param {boolean} [open] */
+/** Open, close or toggle the navigation menu on narrow screens. @param {boolean} [open] */
 function places(open) {
   const bar = document.querySelector(".bar");
   const now = bar?.classList.toggle("open", open);
@@ -105,14 +105,14 @@ function leave() {
   page = undefined;
 }
 
-/** The page's frame. */
+/** Render the navigation, then the current page. */
 function enter() {
   put(
     document.body,
     h("a", { class: "skip", href: "#main", click: (/** @type {Event} */ event) => {
       event.preventDefault();
       document.querySelector("main")?.focus();
-    } }, "Skip to the content"),
+    } }, "Skip to content"),
     h(
       "header",
       { class: "bar" },
@@ -120,7 +120,7 @@ function enter() {
       h("button", { type: "button", class: "menu", "aria-expanded": "false", "aria-controls": "places", click: () => places() }),
       h("nav", { class: "places", id: "places", "aria-label": "Console" }, ...GROUPS.map(([title, pages]) =>
         h("div", { role: "group", "aria-label": title }, ...Object.entries(pages).map(([name, [each]]) => h("a", { href: `#/${name}`, click: () => places(false) }, each))))),
-      h("div", { class: "me" }, h("span", { class: "who", title: "Signed in as" }, h("bdi", {}, who())), themes(),
+      h("div", { class: "me" }, h("span", { class: "who", title: who() }, h("small", {}, "Signed in as "), h("bdi", {}, who())), themes(),
         h("button", { type: "button", id: "sign-out", click: () => {
           signOut();
           ask();
@@ -131,27 +131,27 @@ function enter() {
   go();
 }
 
-/** The button that goes from the system's colours to light and dark ones. */
+/** Create the button that cycles through the system, light and dark themes. */
 function themes() {
   const button = h("button", { type: "button", class: "theme", click: () => {
     const next = THEMES[(THEMES.indexOf(document.documentElement.dataset.theme ?? "auto") + 1) % THEMES.length];
     localStorage.setItem(THEME, next);
-    dress();
+    applyTheme();
     label();
   } });
-  const label = () => put(button, `Colours: ${document.documentElement.dataset.theme}`);
+  const label = () => put(button, `Theme: ${document.documentElement.dataset.theme}`);
   label();
   return button;
 }
 
-function dress() {
+function applyTheme() {
   const theme = localStorage.getItem(THEME) ?? "auto";
   document.documentElement.dataset.theme = THEMES.includes(theme) ? theme : "auto";
 }
 
 /**
- * Ask for a key.
- * @param {string} [problem] why the last one did not do
+ * Show the sign-in form.
+ * @param {string} [problem] why the previous attempt or sign-in failed
  */
 function ask(problem = "") {
   leave();
@@ -176,12 +176,12 @@ function ask(problem = "") {
     document.body,
     h("main", { class: "door" }, h("form", { class: "card", submit }, h("img", { src: "./icon.svg", alt: "", width: 44, height: 44 }),
       h("h1", {}, "relay console"), h("input", { autocomplete: "username", value: "relay console", hidden: true }), h("label", { for: "key" }, "API key"), key, failed, button,
-      h("p", { class: "about" }, "To make one: ", h("code", {}, "relay key api NAME --role operate"), ". This browser keeps another key instead of yours, which runs out."))),
+      h("p", { class: "about" }, "Create a key with ", h("code", {}, "relay key api NAME --role operate"), ". The browser stores a temporary key, never your own."))),
   );
   key.focus();
 }
 
-/** A ticket in the address, or the login of before, or a question. */
+/** Sign in with a ticket from the URL or with the stored login, or else show the sign-in form. */
 async function start() {
   const ticket = /^#(relay_[\w-]+)$/.exec(location.hash)?.[1];
   if (ticket) {
@@ -190,9 +190,9 @@ async function start() {
       await signIn(ticket);
     } catch (error) {
       const used = error instanceof Problem && error.status === 401;
-      return ask(used ? "This link was used already, or has run out. Start the node again for another, or sign in by key." : String(error));
+      return ask(used ? "This link has expired or was already used. Sign in with an API key, or restart the node for a new link." : String(error));
     }
-  } else if (!comeBack()) return ask();
+  } else if (!restoreLogin()) return ask();
   enter();
 }
 
@@ -206,6 +206,6 @@ document.addEventListener("keydown", (event) => {
   }
 });
 window.addEventListener("hashchange", () => (/^#relay_/.test(location.hash) ? void start() : go()));
-door.addEventListener("out", () => ask("Your sign-in has ended: it ran out, or the node was started again."));
-dress();
+authEvents.addEventListener("out", () => ask("You were signed out because your sign-in expired or the node restarted."));
+applyTheme();
 await start();

@@ -1,4 +1,4 @@
-/** What changes while the node runs, until it stops: who may come, where it listens, how much it writes. */
+/** The Maintenance page: draining, listeners and log levels. Changes last until the node stops. */
 
 /** @import {DrainShown, ListenerState, LoggerShown, LoggersShown} from "./operations.js" */
 
@@ -30,37 +30,37 @@ export class Maintenance extends Polled {
     super("Maintenance", 1000);
     this.state = state;
     this.tools.append(chooser(state, () => void this.read(), "", false));
-    put(this.under, "What you change here holds until the node stops; the configuration file stays as it is.");
-    this.over = select("drain-over", OVER, "How fast", 1);
+    put(this.under, "Changes made here last until the node stops. They do not modify the configuration file.");
+    this.over = select("drain-over", OVER, "Drain duration", 1);
     this.to = h("input", { id: "drain-to", placeholder: "wss://other-node.example", autocomplete: "off", spellcheck: "false", dir: "ltr" });
     this.clients = h("div", { class: "progress", role: "status" });
-    this.drain = h("form", { class: "form", submit: submit(() => this.#drain()) }, h("label", { for: "drain-over" }, "Ask them to leave"), this.over,
-      h("label", { for: "drain-to" }, "Address to prefer ", h("small", {}, "if they know no other node")), this.to, h("div", { class: "actions" }, action("Drain …", null, { needs: "admin" })));
-    this.cancel = h("div", { class: "actions" }, action("Let clients in again", () => void this.change(() => ask("drain.cancel", { node: this.node }), "Clients are let in again."), { needs: "admin" }));
+    this.drain = h("form", { class: "form", submit: submit(() => this.#drain()) }, h("label", { for: "drain-over" }, "Ask clients to reconnect elsewhere"), this.over,
+      h("label", { for: "drain-to" }, "Preferred address ", h("small", {}, "optional")), this.to, h("div", { class: "actions" }, action("Drain …", null, { needs: "admin" })));
+    this.cancel = h("div", { class: "actions" }, action("Accept clients again", () => void this.change(() => ask("drain.cancel", { node: this.node }), "The node accepts clients again."), { needs: "admin" }));
     this.listeners = h("tbody");
     this.name = h("input", { id: "listener-name", autocomplete: "off", spellcheck: "false", required: true, maxlength: 255 });
     this.settings = h("textarea", { id: "listener-settings", rows: 4, spellcheck: "false", class: "code", dir: "ltr", required: true }, "address: tcp:9000:interface=127.0.0.1\nprotocols: [relay, websocket]");
     this.loggers = h("tbody");
     this.names = h("datalist", { id: "logger-names" });
-    this.logger = h("input", { id: "logger", list: "logger-names", placeholder: "relay.core; empty: all others", autocomplete: "off", spellcheck: "false", dir: "ltr" });
+    this.logger = h("input", { id: "logger", list: "logger-names", placeholder: "relay.core; empty for the default level", autocomplete: "off", spellcheck: "false", dir: "ltr" });
     this.level = h("select", { "aria-label": "Level" }, ...LEVELS.map((each) => h("option", {}, each)));
-    this.for = select("logger-for", FOR, "How long");
+    this.for = select("logger-for", FOR, "Duration");
     this.element.append(h("div", { class: "cards low" },
-      h("section", { class: "card" }, h("h2", {}, "Clients"), this.clients, this.drain, this.cancel),
-      h("section", { class: "card" }, h("h2", {}, "Log levels"), table(["Logger", "Writes", "Until", ""], this.loggers), this.names,
-        h("form", { class: "form", submit: submit(() => this.#write()) }, h("label", { for: "logger" }, "Write more or less of"), this.logger, h("div", { class: "actions" }, this.level, this.for, action("Set", null, { needs: "admin" }))))),
-    h("section", { class: "card more" }, h("h2", {}, "Listeners"), table(["Name", "Speaks", "Connections", ""], this.listeners),
-      h("details", {}, h("summary", {}, "Start another one"), h("form", { class: "form", submit: submit(() => this.#start()) },
-        h("label", { for: "listener-name" }, "Name"), this.name, h("label", { for: "listener-settings" }, "Settings ", h("small", {}, "as in listeners of the configuration")), this.settings, h("div", { class: "actions" }, action("Start", null, { needs: "admin" }))))));
+      h("section", { class: "card" }, h("h2", {}, "Drain clients"), this.clients, this.drain, this.cancel),
+      h("section", { class: "card" }, h("h2", {}, "Log levels"), table(["Logger", "Level", "Until", ""], this.loggers), this.names,
+        h("form", { class: "form", submit: submit(() => this.#write()) }, h("label", { for: "logger" }, "Change a logger's level"), this.logger, h("div", { class: "actions" }, this.level, this.for, action("Set", null, { needs: "admin" }))))),
+    h("section", { class: "card more" }, h("h2", {}, "Listeners"), table(["Name", "Protocols", "Connections", ""], this.listeners),
+      h("details", {}, h("summary", {}, "Start a new listener"), h("form", { class: "form", submit: submit(() => this.#start()) },
+        h("label", { for: "listener-name" }, "Name"), this.name, h("label", { for: "listener-settings" }, "Settings ", h("small", {}, "same format as an entry of listeners in the configuration")), this.settings, h("div", { class: "actions" }, action("Start", null, { needs: "admin" }))))));
     void this.read();
   }
 
-  /** The one that is meant; '' for this one. */
+  /** The selected node, or '' for this one. */
   get node() {
     return this.state.get("node") ?? "";
   }
 
-  async look() {
+  async load() {
     const at = this.node;
     const [drain, node, { listeners }, loggers] = await Promise.all([ask("drain.show", { node: at }), ask("node.show", { node: at }), ask("listener.list", { node: at }), ask("logger.list", { node: at })]);
     if (this.closed) return;
@@ -80,28 +80,28 @@ export class Maintenance extends Polled {
 
   async #drain() {
     const over = this.over.selectedOptions[0].text;
-    const sure = await confirm("Send the clients to other nodes?", [
-      `${several(this.connected ?? 0, "client is", "clients are")} asked to connect elsewhere, ${over}. Those that can resume lose nothing.`,
-      "No new clients are let in, and /readyz answers 503, so that load balancers choose other nodes.", "The node itself goes on, and so does the HTTP API."], "Drain");
-    if (sure !== null) await this.change(() => ask("drain.start", { node: this.node, over_s: Number(this.over.value), to: this.to.value.trim() }), "The clients are leaving.");
+    const sure = await confirm("Drain this node?", [
+      `${several(this.connected ?? 0, "client is", "clients are")} asked to connect elsewhere, ${over}. Clients that resume their session lose no messages.`,
+      "New clients are rejected, and /readyz returns 503, so that load balancers choose other nodes.", "The node and its HTTP API keep running."], "Drain");
+    if (sure !== null) await this.change(() => ask("drain.start", { node: this.node, over_s: Number(this.over.value), to: this.to.value.trim() }), "Drain started.");
   }
 
   /** @param {ListenerState} each */
   #listener(each) {
     const runs = each.state === "listening";
     return h("tr", {}, h("td", {}, h("span", { class: STATES[each.state], title: each.state }), named(each.listener), each.listener !== each.address && h("small", {}, h("bdi", {}, each.address), each.port && !each.address.includes(String(each.port)) ? ` (port ${each.port})` : ""),
-      each.error && h("small", { class: "bad" }, each.error), h("small", {}, [!runs && each.state, each.started_by === "operator" && "started by hand"].filter(Boolean).join(" · "))),
+      each.error && h("small", { class: "bad" }, each.error), h("small", {}, [!runs && each.state, each.started_by === "operator" && "started manually"].filter(Boolean).join(" · "))),
     h("td", {}, each.protocols.join(", ")), h("td", { class: "number" }, count(each.connections)),
     h("td", { class: "number" }, runs ? action("Stop …", () => void this.#stop(each), { needs: "admin" })
-      : action("Start", () => void this.change(() => ask("listener.start", { node: this.node, listener: each.listener }), `${each.listener} listens again.`), { needs: "admin" })));
+      : action("Start", () => void this.change(() => ask("listener.start", { node: this.node, listener: each.listener }), `${each.listener} is listening again.`), { needs: "admin" })));
   }
 
   /** @param {ListenerState} each */
   async #stop(each) {
     const mine = !this.node && new RegExp(`:${each.port}$`).test(location.host);
     const sure = await confirm(`Stop ${each.listener}?`, [
-      each.connections ? `${several(each.connections, "connection")} end within a few seconds; clients are asked to use another address.` : "Nobody is connected there.",
-      "Nobody can connect there until you start it again, or the node.", mine && "This console uses it: you need another address to come back."], "Stop");
+      each.connections ? `${several(each.connections, "connection")} will close within a few seconds; clients are asked to use another address.` : "It has no connections.",
+      "It accepts no connections until you start it again or restart the node.", mine && "This console uses this listener. You will need another address to reach the console again."], "Stop");
     if (sure !== null) await this.change(() => ask("listener.stop", { node: this.node, listener: each.listener }), `${each.listener} is stopped.`);
   }
 
@@ -109,21 +109,21 @@ export class Maintenance extends Polled {
     await this.change(async () => {
       const made = await ask("listener.start", { node: this.node, listener: this.name.value.trim(), settings: this.settings.value });
       this.name.value = "";
-      put(this.under, `${made.listener} listens on port ${made.port}.`);
-    }, "It listens.");
+      put(this.under, `${made.listener} is listening on port ${made.port}.`);
+    }, "Listener started.");
   }
 
   async #write() {
     const logger = this.logger.value.trim();
-    await this.change(() => ask("logger.set", { node: this.node, logger, level: /** @type {typeof LEVELS[number]} */ (this.level.value), for_s: Number(this.for.value) }), `${logger || "All others"}: ${this.level.value} and above.`);
+    await this.change(() => ask("logger.set", { node: this.node, logger, level: /** @type {typeof LEVELS[number]} */ (this.level.value), for_s: Number(this.for.value) }), `${logger || "Default level"}: ${this.level.value} and above.`);
   }
 
   /** @param {LoggerShown} each */
   #logger(each) {
     const changed = each.level !== each.configured || each.until_at_ms > 0;
-    return h("tr", {}, h("td", {}, each.logger ? h("code", {}, each.logger) : "all others"), h("td", {}, each.level, changed && each.configured && h("small", {}, `by the file: ${each.configured}`)),
+    return h("tr", {}, h("td", {}, each.logger ? h("code", {}, each.logger) : "(default)"), h("td", {}, each.level, changed && each.configured && h("small", {}, `configured: ${each.configured}`)),
       h("td", {}, each.until_at_ms ? h("time", { title: dateAndTime(each.until_at_ms) }, timeOfDay(each.until_at_ms)) : ""),
-      h("td", { class: "number" }, changed && action("Reset", () => void this.change(() => ask("logger.reset", { node: this.node, logger: each.logger }), "As in the file again."), { needs: "admin" })));
+      h("td", { class: "number" }, changed && action("Reset", () => void this.change(() => ask("logger.reset", { node: this.node, logger: each.logger }), "Configured level restored."), { needs: "admin" })));
   }
 }
 
@@ -132,11 +132,11 @@ const table = (titles, body) => h("table", { class: "small" }, h("thead", {}, h(
 
 /** @param {DrainShown} drain @param {number} connected */
 function progress(drain, connected) {
-  if (drain.state === "open") return [h("p", { class: "about" }, `${several(connected, "client")} connected. Before you stop or change the node, they can move to others without haste.`)];
+  if (drain.state === "open") return [h("p", { class: "about" }, `${several(connected, "client")} connected. Drain the node before maintenance to move them to other nodes gradually.`)];
   const gone = Math.max(0, drain.total - drain.left);
   return [h("p", {}, h("strong", {}, drain.state === "drained" ? "All clients have left." : `${count(gone)} of ${several(drain.total, "client")} have left`),
-    drain.state === "draining" && ` · the last is asked at ${timeOfDay(drain.until_at_ms, true)}`),
+    drain.state === "draining" && ` · finishing at ${timeOfDay(drain.until_at_ms, true)}`),
   h("progress", { max: drain.total || 1, value: drain.total ? gone : 1, "aria-label": "Clients that have left" }),
-  h("p", { class: "about" }, drain.state === "drained" ? "You can stop the node now, or let clients in again." : "New clients are sent to other nodes.",
-    drain.waiting > 0 && ` ${several(drain.waiting, "session waits", "sessions wait")} until the client resumes.`)];
+  h("p", { class: "about" }, drain.state === "drained" ? "You can stop the node now, or accept clients again." : "New clients are sent to other nodes.",
+    drain.waiting > 0 && ` ${several(drain.waiting, "disconnected session")} can still be resumed.`)];
 }

@@ -1,28 +1,28 @@
-/** The nodes of a cluster: which answered, which has something, and which is asked. */
+/** Cluster helpers: which nodes answered, which node a row is on, and the node selector. */
 
 /** @import {Missing} from "./operations.js" */
 
 import { ask } from "./api.js";
 import { h, put } from "./dom.js";
 
-/** @typedef {{answered?: number, missing?: readonly Missing[]}} Answered the part of a reply that says so */
+/** @typedef {{answered?: number, missing?: readonly Missing[]}} Answered the fields of a reply that say which nodes answered */
 
-/** How many should have answered. @param {Answered} reply */
+/** Return the number of nodes that were queried. @param {Answered} reply */
 export const nodesOf = ({ answered = 1, missing = [] }) => answered + missing.length;
 
 /**
- * How many there are, 0 where that is not known: what several nodes have is counted by each.
+ * Return the total count, or 0 if it is unknown because several nodes may have counted the same item.
  * @param {import("./operations.js").NodeShown} reply
  * @param {"users" | "channels" | "procedures"} what
  */
 export const total = (reply, what) => (nodesOf(reply) > 1 ? 0 : reply[what]);
 
-/** "2 of 3 nodes answered", with the reasons; nothing where all did. @param {Answered} reply */
+/** Render a warning such as "2 of 3 nodes answered", or null if all did. @param {Answered} reply */
 export const answered = (reply) => (reply.missing?.length ? h("span", {}, " · ", h("strong", { class: "warn", title: reply.missing.map((each) => `node ${each.node}: ${each.why}`).join("\n") },
   `${reply.answered} of ${nodesOf(reply)} nodes answered`)) : null);
 
 /**
- * A column of lists that says where a row is; only where there are several nodes.
+ * Create the Node column, which is shown only if there are several nodes.
  * @template {{nodes?: readonly string[], node?: string}} Row
  * @returns {import("./list.js").Column<Row>}
  */
@@ -34,11 +34,11 @@ export const nodeColumn = () => ({
 export const where = (each) => each.node ?? (each.nodes ?? []).join(", ");
 
 /**
- * Chooses the node that a page is about; not to be seen where there is only one.
+ * Create the node selector, which stays hidden if there is only one node.
  * @param {URLSearchParams} state
  * @param {() => void} changed
- * @param {string} [all] what all of them together are called; without it one is always chosen
- * @param {boolean} [workers] whether the workers of a node may be chosen, too
+ * @param {string} [all] the label of the option for all nodes; omit it to require a single node
+ * @param {boolean} [workers] whether individual workers can be selected
  */
 export function chooser(state, changed, all, workers = true) {
   const select = h("select", { "aria-label": "Node", hidden: true, change: () => {
@@ -48,7 +48,7 @@ export function chooser(state, changed, all, workers = true) {
   } });
   void ask("cluster.show", {}).then(({ by, nodes }) => {
     if (nodes.length < 2 || (by === "workers" && !workers)) return;
-    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `Node ${each.node}${each.here ? " (this one)" : ""}`)));
+    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `Node ${each.node}${each.here ? " (this node)" : ""}`)));
     select.value = state.get("node") ?? "";
     select.hidden = false;
   }, () => {});

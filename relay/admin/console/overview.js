@@ -1,4 +1,4 @@
-/** What the nodes do, now and in the last ten minutes, or in a day; one of them, or all together. */
+/** The Overview page: charts of the last ten minutes or the last day, for one node or all of them. */
 
 /**
  * @import {FiguresShown, NodeShown} from "./operations.js"
@@ -21,16 +21,16 @@ const last = (values) => values.at(-1) ?? 0;
 /** @type {[Row[], import("./chart.js").Kind][]} */
 const CHARTS = [
   [["received", "sent"], {
-    title: "Traffic", about: "frames of all clients, a second", unit: "/s", write: rate, least: 10, wide: true,
+    title: "Traffic", about: "frames per second, over all clients", unit: "/s", write: rate, least: 10, wide: true,
     lines: [{ name: "frames in" }, { name: "frames out" }],
   }],
-  [["sessions"], { title: "Sessions", about: "clients that are connected, and those that may resume", write: count, least: 10, lines: [{ name: "connected or away", now: last }] }],
-  [["lag_ms"], { title: "Event loop", about: "how late the node gets to its work", write: milliseconds, least: 10, peaks: true, lines: [{ name: "late" }] }],
+  [["sessions"], { title: "Sessions", about: "connected sessions, and disconnected ones that can be resumed", write: count, least: 10, lines: [{ name: "connected or resumable", now: last }] }],
+  [["lag_ms"], { title: "Event loop lag", about: "how long work waits before the node runs it", write: milliseconds, least: 10, peaks: true, lines: [{ name: "lag" }] }],
   [["waiting_bytes"], {
-    title: "Waiting", about: "bytes for clients that do not take them", write: bytes, least: 1024, base: 1024, lines: [{ name: "for slow clients", now: last }],
+    title: "Send buffers", about: "bytes buffered for clients that read too slowly", write: bytes, least: 1024, base: 1024, lines: [{ name: "for slow clients", now: last }],
   }],
   [["refused", "errors"], {
-    title: "Refusals", about: "connections refused, and requests answered with an error, a second", unit: "/s", write: rate, least: 1,
+    title: "Rejections", about: "rejected connections and failed requests per second", unit: "/s", write: rate, least: 1,
     lines: [{ name: "connections" }, { name: "requests" }],
   }],
 ];
@@ -62,7 +62,7 @@ export class Overview extends Polled {
           { class: "card" },
           h("h2", {}, "Listeners"),
           h("table", { class: "small" },
-            h("thead", {}, h("tr", {}, h("th", {}, "Name"), h("th", {}, "Speaks"), h("th", { class: "number" }, "Connections"))),
+            h("thead", {}, h("tr", {}, h("th", {}, "Name"), h("th", {}, "Protocols"), h("th", { class: "number" }, "Connections"))),
             this.listeners),
         ),
       ),
@@ -72,15 +72,15 @@ export class Overview extends Polled {
 
   #spans() {
     /** @type {["minutes" | "day", string][]} */
-    const spans = [["minutes", "10 minutes"], ["day", "Day"]];
-    return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Time shown"), ...spans.map(([span, label]) =>
+    const spans = [["minutes", "10 minutes"], ["day", "24 hours"]];
+    return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Time range"), ...spans.map(([span, label]) =>
       h("label", {}, h("input", { type: "radio", name: "span", checked: span === this.span, change: () => {
         this.span = span;
         void this.read();
       } }), h("span", {}, label))));
   }
 
-  async look() {
+  async load() {
     const span = this.span;
     const node = this.state.get("node") ?? "all";
     const [figures, shown] = await Promise.all([ask("node.figures", { span, node }), ask("node.show", { node })]);
@@ -89,7 +89,7 @@ export class Overview extends Polled {
 
   /** @param {string} text */
   fail(text) {
-    super.fail(`${text} These are the last figures; asking again …`);
+    super.fail(`${text} Showing the last known values; retrying …`);
   }
 
   /**
@@ -105,11 +105,11 @@ export class Overview extends Polled {
     put(
       this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(node.node)]), ` · relay ${node.version} · `,
       h("span", { title: `since ${dateAndTime(node.started_at_ms)}` }, `up ${duration(figures.end_at_ms - node.started_at_ms)}`),
-      node.draining && h("strong", { class: "warn" }, " · stops: no new connections"), answered(node),
+      node.draining && h("strong", { class: "warn" }, " · shutting down"), answered(node),
     );
     /** @type {[string, string][]} */
     const facts = [
-      ["Users", count(node.users)], ["Connections", count(node.connections)], ["Away", count(node.detached)],
+      ["Users", count(node.users)], ["Connections", count(node.connections)], ["Disconnected", count(node.detached)],
       ["Channels", count(node.channels)], ["Procedures", count(node.procedures)], ["Queues", count(node.queues)],
       ["Memory", bytes(node.resident_bytes)],
     ];

@@ -1,4 +1,4 @@
-/** A page that shows one answer of the node. */
+/** Base class of pages that poll the node and display the response. */
 
 /** @import {Page} from "./main.js" */
 

@@ -1,4 +1,4 @@
-/** Procedures that clients provide; and one of them: who answers, and who waits. */
+/** The Procedures page: the list, and a procedure's providers and pending calls. */
 
 /**
  * @import {ProcedureShown} from "./operations.js"
@@ -14,8 +14,8 @@ import { state } from "./sessions.js";
 
 /** @type {Record<string, string>} */
 const POLICIES = {
-  single: "only one may provide it", round_robin: "one after the other", random: "any of them", least_pending: "who has least to do", weighted: "by their weights",
-  sticky: "the same for the same key", first: "who came first", last: "who came last",
+  single: "single provider", round_robin: "round robin", random: "random", least_pending: "least pending", weighted: "weighted",
+  sticky: "sticky by key", first: "oldest provider", last: "newest provider",
 };
 
 /** @type {Listed<ProcedureShown>} */
@@ -30,10 +30,10 @@ const KIND = {
   id: (each) => each.procedure,
   columns: [
     { name: "procedure", title: "Procedure", order: (each) => each.procedure, cell: (each) => named(each.procedure) },
-    { name: "policy", title: "Who is asked", kind: "wide short", order: (each) => each.policy, cell: (each) => POLICIES[each.policy] ?? each.policy },
+    { name: "policy", title: "Policy", kind: "wide short", order: (each) => each.policy, cell: (each) => POLICIES[each.policy] ?? each.policy },
     nodeColumn(),
     { name: "providers", title: "Providers", kind: "number", largest: "providers", order: (each) => each.provided, cell: (each) => count(each.provided) },
-    { name: "pending", title: "Waiting", kind: "number", largest: "pending", order: (each) => each.pending, cell: (each) => h("span", { class: each.pending ? "" : "none" }, count(each.pending)) },
+    { name: "pending", title: "Pending", kind: "number", largest: "pending", order: (each) => each.pending, cell: (each) => h("span", { class: each.pending ? "" : "none" }, count(each.pending)) },
   ],
   filters: [],
 };
@@ -49,17 +49,17 @@ class ProcedureDetail extends Detail {
     this.providers = h("div");
     this.calls = h("div");
     const encoded = encodeURIComponent(id);
-    this.actions.append(h("a", { class: "button", href: `#/try?what=call&name=${encoded}` }, "Call it"), h("a", { class: "button", href: `#/trace?procedure=${encoded}` }, "Trace"));
+    this.actions.append(h("a", { class: "button", href: `#/try?what=call&name=${encoded}` }, "Call"), h("a", { class: "button", href: `#/trace?procedure=${encoded}` }, "Trace"));
   }
 
-  async look() {
+  async load() {
     const seen = await ask("procedure.show", { procedure: this.id });
     if (this.closed) return;
-    this.show([["Who is asked", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "nobody provides it"], ["Providers", count(seen.providers.length)], ["Calls without answer", count(seen.calls.length)]]);
+    this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]]);
     this.part(this.providers, seen.providers, () => (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
       h("li", {}, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}`, "data-row": each.session }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${each.node}`)),
-        h("small", {}, each.pending ? `${count(each.pending)} waiting · ` : "", since(each.since_at_ms)))))] : []));
-    this.part(this.calls, seen.calls, () => (seen.calls.length ? [h("h3", {}, "Who waits for an answer"), h("ul", { class: "others" }, ...seen.calls.map((each) =>
+        h("small", {}, each.pending ? `${count(each.pending)} pending · ` : "", since(each.since_at_ms)))))] : []));
+    this.part(this.calls, seen.calls, () => (seen.calls.length ? [h("h3", {}, "Waiting callers"), h("ul", { class: "others" }, ...seen.calls.map((each) =>
       h("li", {}, each.caller ? h("a", { href: `#/sessions/${encodeURIComponent(each.caller)}` }, named(each.user || each.caller)) : "the node, the API, or another node")))] : []));
   }
 }

@@ -1,4 +1,4 @@
-/** Queues; and one of them: what waits in it, what was given up, and what is to become of that. */
+/** The Queues page: the list, and a queue's waiting messages and dead letters. */
 
 /**
  * @import {QueuedShown, QueueShown} from "./operations.js"
@@ -7,19 +7,19 @@
 
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
-import { action, Detail, onlooker, Split } from "./detail.js";
-import { h, named, tell } from "./dom.js";
+import { action, Detail, readOnlyNotice, Split } from "./detail.js";
+import { h, named, notify } from "./dom.js";
 import { bytes, count, dateAndTime, several, since } from "./format.js";
 import { nodeColumn } from "./nodes.js";
 import { line, whole } from "./value.js";
 
 const PAGE = 20;
-/** What the queue of a user begins with; their name follows. */
+/** The prefix of a user's inbox queue, followed by the user's name. */
 const INBOX = "$inbox.";
 
 /** @type {Listed<QueueShown>} */
 const KIND = {
-  path: "queues", title: "Queues", one: "queue", order: "by name", empty: "No queue holds anything, or is consumed.",
+  path: "queues", title: "Queues", one: "queue", order: "by name", empty: "No queue has messages or consumers.",
   read: async ({ search, order }, limit, after) => {
     const page = await ask("queue.list", { search, order: order === "waiting" || order === "dead" ? order : "name", limit, after });
     return { rows: page.queues, next: page.next, from: page };
@@ -33,7 +33,7 @@ const KIND = {
     { name: "consumers", title: "Consumers", kind: "number wide", order: (each) => each.consumers, cell: (each) => h("span", { class: each.consumers ? "" : "warn" }, count(each.consumers)) },
     { name: "bytes", title: "Size", kind: "number wide", order: (each) => each.bytes, cell: (each) => bytes(each.bytes) },
     { name: "waiting", title: "Waiting", kind: "number", largest: "waiting", order: (each) => each.waiting, cell: (each) => count(each.waiting) },
-    { name: "dead", title: "Given up", kind: "number", largest: "dead", order: (each) => each.dead, cell: (each) => h("span", { class: each.dead ? "bad" : "none" }, count(each.dead)) },
+    { name: "dead", title: "Dead letters", kind: "number", largest: "dead", order: (each) => each.dead, cell: (each) => h("span", { class: each.dead ? "bad" : "none" }, count(each.dead)) },
   ],
   filters: [],
 };
@@ -55,14 +55,14 @@ class QueueDetail extends Detail {
     const encoded = encodeURIComponent(id);
     const to = id.startsWith(INBOX) ? `user=${encodeURIComponent(id.slice(INBOX.length))}` : `queue=${encoded}`;
     this.actions.append(
-      this.pause, h("a", { class: "button", href: `#/try?what=push&${to}` }, "Put a message"), h("a", { class: "button", href: `#/trace?queue=${encoded}` }, "Trace"),
-      action("Empty …", () => this.purge(), { bad: true }),
+      this.pause, h("a", { class: "button", href: `#/try?what=push&${to}` }, "Enqueue a message"), h("a", { class: "button", href: `#/trace?queue=${encoded}` }, "Trace"),
+      action("Purge …", () => this.purge(), { bad: true }),
     );
-    const note = onlooker();
+    const note = readOnlyNotice();
     if (note) this.actions.after(note);
   }
 
-  async look() {
+  async load() {
     const [queue] = (await ask("queue.list", { pattern: this.id, limit: 1 })).queues;
     const [dead, waiting] = await Promise.all([
       queue?.dead ? ask("queue.peek", { queue: this.id, dead: true, limit: this.limit.dead }) : { messages: [], more: false },
@@ -70,12 +70,12 @@ class QueueDetail extends Detail {
     ]);
     if (this.closed) return;
     this.queue = queue;
-    this.pause.textContent = queue?.paused ? "Deliver again" : "Pause";
+    this.pause.textContent = queue?.paused ? "Resume" : "Pause";
     this.show([
-      ["State", queue ? (queue.paused ? h("span", { class: "warn" }, "paused: nothing is delivered") : "delivers") : "empty, and nobody takes from it"],
-      ["Consumers", count(queue?.consumers ?? 0)], ["Waiting", count(queue?.waiting ?? 0)], ["Given up", count(queue?.dead ?? 0)], ["Size", bytes(queue?.bytes ?? 0)],
+      ["State", queue ? (queue.paused ? h("span", { class: "warn" }, "paused: nothing is delivered") : "active") : "empty, with no consumers"],
+      ["Consumers", count(queue?.consumers ?? 0)], ["Waiting", count(queue?.waiting ?? 0)], ["Dead letters", count(queue?.dead ?? 0)], ["Size", bytes(queue?.bytes ?? 0)],
     ]);
-    this.#draw("dead", dead, `Given up (${count(queue?.dead ?? 0)})`);
+    this.#draw("dead", dead, `Dead letters (${count(queue?.dead ?? 0)})`);
     this.#draw("waiting", waiting, `Waiting (${count(queue?.waiting ?? 0)})`);
   }
 
@@ -85,7 +85,7 @@ class QueueDetail extends Detail {
     const dead = which === "dead";
     this.part(this[which], [messages, more, title], () => (messages.length ? [
       h("h3", {}, title),
-      dead && h("p", { class: "actions" }, action("Requeue all", () => this.requeue([])), action("Remove all …", () => this.remove([]), { bad: true })),
+      dead && h("p", { class: "actions" }, action("Requeue all", () => this.requeue([])), action("Delete all …", () => this.remove([]), { bad: true })),
       h("ol", { class: "said" }, ...messages.map((each) => this.#message(each, dead))),
       more && h("button", { type: "button", "data-row": `more ${which}`, click: () => {
         this.limit[which] = Math.min(1000, this.limit[which] * 3);
@@ -102,46 +102,46 @@ class QueueDetail extends Detail {
       whole(each),
       h("p", { class: "about" }, [
         each.user && `from ${each.user}`, each.deliveries && `delivered ${several(each.deliveries, "time")}`, each.due_ms && `not before ${dateAndTime(each.due_ms)}`,
-        each.expires_ms && `worth nothing after ${dateAndTime(each.expires_ms)}`, each.ordering_key && `in the order of ${each.ordering_key}`,
+        each.expires_ms && `expires ${dateAndTime(each.expires_ms)}`, each.ordering_key && `ordering key ${each.ordering_key}`,
       ].filter(Boolean).join(" · "))),
-    dead && h("p", { class: "actions" }, action("Requeue", () => this.requeue([each.offset])), action("Remove …", () => this.remove([each.offset]), { bad: true })));
+    dead && h("p", { class: "actions" }, action("Requeue", () => this.requeue([each.offset])), action("Delete …", () => this.remove([each.offset]), { bad: true })));
   }
 
   stop() {
     const paused = this.queue?.paused;
     void this.change(async () => {
       await ask(paused ? "queue.resume" : "queue.pause", { queue: this.id });
-      tell(paused ? `${this.id} delivers again.` : `${this.id} is paused, also after a restart of the node.`);
+      notify(paused ? `${this.id} was resumed.` : `${this.id} is paused, and stays paused if the node restarts.`);
     });
   }
 
-  /** @param {number[]} offsets none: all of them */
+  /** @param {number[]} offsets empty for all dead letters */
   requeue(offsets) {
     void this.change(async () => {
       const { messages } = await ask("queue.requeue", { queue: this.id, offsets });
-      tell(`${several(messages, "message waits", "messages wait")} again, as if just come.`);
+      notify(`${several(messages, "message")} requeued.`);
     });
   }
 
   /** @param {number[]} offsets as in `requeue` */
   async remove(offsets) {
-    const sure = await confirm(offsets.length ? "Remove this message?" : `Remove all that was given up of ${this.id}?`, ["It is gone for good, from the disk, too."], "Remove");
+    const sure = await confirm(offsets.length ? "Delete this dead letter?" : `Delete all dead letters in ${this.id}?`, ["This cannot be undone."], "Delete");
     if (sure === null) return;
     await this.change(async () => {
       const { messages } = await ask("queue.remove", { queue: this.id, offsets });
-      tell(`${several(messages, "message")} removed.`);
+      notify(`${several(messages, "message")} deleted.`);
     });
   }
 
   async purge() {
-    const sure = await confirm(`Empty ${this.id}?`, [
-      `${several(this.queue?.waiting ?? 0, "message that waits is", "messages that wait are")} gone for good, those that consumers hold now included.`,
-      "What was given up stays.",
-    ], "Empty it");
+    const sure = await confirm(`Purge ${this.id}?`, [
+      `${several(this.queue?.waiting ?? 0, "waiting message")} will be deleted permanently, including any that consumers have not acknowledged yet.`,
+      "Dead letters are not affected.",
+    ], "Purge");
     if (sure === null) return;
     await this.change(async () => {
       const { messages } = await ask("queue.purge", { queue: this.id });
-      tell(`${several(messages, "message")} removed.`);
+      notify(`${several(messages, "message")} deleted.`);
     });
   }
 }

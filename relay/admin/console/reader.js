@@ -1,12 +1,12 @@
-/** What is read from the node again and again, while somebody looks at it. */
+/** Polls the node for as long as the browser tab is visible. */
 
-import { h, tell } from "./dom.js";
+import { h, notify } from "./dom.js";
 
-/** Subclasses say in `look` what they ask, and how they draw it. */
+/** Base class of polling views. Subclasses load and render their data in `load`. */
 export class Reader {
   /**
-   * @param {number} everyMs 0: once
-   * @param {"alert" | "status"} role how a screen reader is told of a failure
+   * @param {number} everyMs the poll interval, or 0 to load only once
+   * @param {"alert" | "status"} role the ARIA role of the error message
    */
   constructor(everyMs, role) {
     this.everyMs = everyMs;
@@ -18,13 +18,13 @@ export class Reader {
     document.addEventListener("visibilitychange", this.wake);
   }
 
-  /** Ask the node, and draw what it says. @returns {Promise<void>} */
-  async look() {}
+  /** Fetch the data and render it. @returns {Promise<void>} */
+  async load() {}
 
   async read() {
     clearTimeout(this.timer);
     try {
-      await this.look();
+      await this.load();
       this.failed.hidden = true;
     } catch (error) {
       this.fail(/** @type {Error} */ (error).message);
@@ -33,13 +33,13 @@ export class Reader {
     if (!this.closed && !document.hidden && this.everyMs) this.timer = setTimeout(() => this.read(), this.everyMs);
   }
 
-  /** Change something there, say what became of it, and look again. @param {() => Promise<unknown>} change @param {string} done */
+  /** Apply a change, show the result, and refresh. @param {() => Promise<unknown>} change @param {string} done */
   async change(change, done) {
     try {
       await change();
-      tell(done);
+      notify(done);
     } catch (error) {
-      tell(/** @type {Error} */ (error).message, true);
+      notify(/** @type {Error} */ (error).message, true);
     }
     await this.read();
   }

@@ -1,4 +1,4 @@
-/** The HTTP API, as its OpenAPI document describes it: each operation with its fields and a line for the shell. */
+/** The API page: every operation in the OpenAPI document, with its fields and a curl command. */
 
 import { h, named, put } from "./dom.js";
 import { several } from "./format.js";
@@ -24,9 +24,9 @@ export class Reference extends Polled {
     void this.read();
   }
 
-  async look() {
+  async load() {
     const answer = await fetch(FILE, { credentials: "omit" });
-    if (!answer.ok) throw new Error(`The node answered ${answer.status}`);
+    if (!answer.ok) throw new Error(`The node responded with ${answer.status}`);
     this.document = await answer.json();
     if (!this.closed) this.draw();
   }
@@ -36,14 +36,14 @@ export class Reference extends Polled {
     if (!document) return;
     const part = this.search.value.trim().toLowerCase();
     const rows = Object.entries(document.paths).filter(([path, { post }]) => !path.includes("{") && `${path} ${post.summary}`.toLowerCase().includes(part));
-    put(this.under, `${several(rows.length, "operation")}, each also as $admin.NAME for clients and as a command`);
+    put(this.under, `${several(rows.length, "operation")}. Each is also available on the command line, and to clients as $admin.NAME.`);
     /** @type {Map<string, HTMLElement[]>} */
     const groups = new Map();
     for (const [path, { post, get }] of rows) {
       const group = path.includes(".") ? post.tags[0] : "messages";
       groups.set(group, [...(groups.get(group) ?? []), operation(document, path, post, get !== undefined, rows.length === 1)]);
     }
-    put(this.list, ...[...groups].map(([name, each]) => h("section", { class: "card reference" }, h("h2", {}, name), ...each)), !rows.length && h("p", { class: "empty" }, "No operation fits."));
+    put(this.list, ...[...groups].map(([name, each]) => h("section", { class: "card reference" }, h("h2", {}, name), ...each)), !rows.length && h("p", { class: "empty" }, "No matching operations."));
   }
 }
 
@@ -54,9 +54,9 @@ function operation(document, path, post, reads, open) {
   const body = example ?? Object.fromEntries(required.map((each) => [each, "…"]));
   const line = `curl -H 'Authorization: Bearer KEY' -H 'Content-Type: application/json' \\\n  -d '${JSON.stringify(body)}' ${location.origin}/api/v1${path}`;
   return h("details", { open }, h("summary", {}, h("code", {}, path.slice(1)), " ", h("span", { class: "about" }, post.summary)),
-    h("p", { class: "about" }, post.description.replaceAll("`", ""), reads && " GET works, too, with the fields in the query."),
+    h("p", { class: "about" }, post.description.replaceAll("`", ""), reads && " Also accepts GET, with the fields in the query string."),
     h("dl", { class: "settings" }, ...Object.entries(properties).map(([name, each]) => h("div", {},
-      h("dt", {}, h("code", {}, name), required.includes(name) && h("small", {}, "needed")),
+      h("dt", {}, h("code", {}, name), required.includes(name) && h("small", {}, "required")),
       h("dd", {}, each.description?.replaceAll("`", ""), h("small", {}, kind(each)))))),
     h("pre", { class: "value code" }, named(line)));
 }

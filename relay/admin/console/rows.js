@@ -1,7 +1,7 @@
 /**
- * The rows of a long list, read from the node page by page and only as far as somebody looks.
+ * Loads the rows of a long list from the node, one page at a time and only as needed.
  *
- *     first look: 100 rows ─▶ further pages, a search, another order: 1000 at a time, until ROWS_MAX
+ * The first request fetches 100 rows. Later ones fetch 1000 at a time, up to ROWS_MAX.
  */
 
 const FIRST = 100;
@@ -30,7 +30,7 @@ export class Rows {
     this.from = {};
     this.ended = false;
     this.at = Date.now();
-    /** What is there is the answer to another question. */
+    /** Whether the rows are left over from the previous query. */
     this.old = false;
     this.wanted = 0;
     /** @type {Promise<void> | undefined} */
@@ -38,13 +38,13 @@ export class Rows {
     this.changed = () => {};
   }
 
-  /** Whether there is more than may be read. */
+  /** Whether loading stopped at ROWS_MAX with more rows remaining. */
   get full() {
     return !this.ended && !this.old && this.all.length >= ROWS_MAX;
   }
 
   /**
-   * Read until there are so many; `changed` is called after each page.
+   * Load at least `wanted` rows, calling `changed` after each page.
    * @param {number} wanted
    */
   until(wanted) {
@@ -66,7 +66,7 @@ export class Rows {
     }
   }
 
-  /** Read no more. */
+  /** Stop loading. */
   stop() {
     this.wanted = 0;
     this.old = false;

@@ -1,4 +1,4 @@
-/** Who is connected: the list of sessions, and one of them in detail. */
+/** The Sessions page: the list, and a session's details. */
 
 /**
  * @import {SessionSeen, SessionShown} from "./operations.js"
@@ -7,8 +7,8 @@
 
 import { ask, may, Problem } from "./api.js";
 import { confirm } from "./confirm.js";
-import { Detail, onlooker, Split } from "./detail.js";
-import { h, named, tell } from "./dom.js";
+import { Detail, readOnlyNotice, Split } from "./detail.js";
+import { h, named, notify } from "./dom.js";
 import { bytes, count, dateAndTime, duration, rate, several, since } from "./format.js";
 import { nodeColumn } from "./nodes.js";
 
@@ -20,16 +20,16 @@ const TRANSPORTS = ["tcp", "tls", "ws", "wss", "unix", "udp", "kcp", "quic", "se
 /** @param {SessionShown} session */
 const over = (session) => (session.transport ? `${session.transport} · ${session.dialect}` : "");
 
-/** Whether it has a connection. @param {{connected: boolean}} session */
+/** Render the dot that shows whether a session is connected. @param {{connected: boolean}} session */
 export const state = (session) =>
-  h("span", { class: session.connected ? "dot" : "dot away", title: session.connected ? "connected" : "waits to be resumed" },
-    h("span", { class: "unseen" }, session.connected ? "connected " : "away "));
+  h("span", { class: session.connected ? "dot" : "dot away", title: session.connected ? "connected" : "disconnected, can be resumed" },
+    h("span", { class: "unseen" }, session.connected ? "connected " : "disconnected "));
 
 /** @param {SessionShown} session */
 const user = (session) => named(session.user, "no user");
 
 /**
- * Sessions as a list of links.
+ * Render sessions as a list of links.
  * @param {readonly SessionShown[]} sessions
  * @param {(id: string) => string} address
  */
@@ -37,7 +37,7 @@ export const links = (sessions, address) => h("ul", { class: "others" }, ...sess
   h("li", {}, h("a", { href: address(each.session), "data-row": each.session }, state(each), named(each.device, each.session)),
     h("small", {}, over(each), " ", since(each.started_at_ms)))));
 
-/** What the node finds itself: whole names, an id, an address or a network. @param {string} term */
+/** Find sessions by an exact user name, session ID, address or network. @param {string} term */
 async function find(term) {
   /** @type {Promise<{sessions: readonly SessionShown[]}>[]} */
   const asked = [ask("session.list", { user: term, limit: 1000 })];
@@ -49,7 +49,7 @@ async function find(term) {
 
 /** @type {Listed<SessionShown>} */
 const KIND = {
-  path: "sessions", title: "Sessions", one: "session", order: "newest first", empty: "Nobody is connected.",
+  path: "sessions", title: "Sessions", one: "session", order: "newest first", empty: "No clients are connected.",
   read: async ({ search, order, filters }, limit, after) => {
     const state = /** @type {"" | "connected" | "away" | "slow"} */ (filters.state);
     const page = await ask("session.list", order
@@ -67,17 +67,17 @@ const KIND = {
     },
     { name: "device", title: "Device", kind: "wide", order: (each) => each.device, cell: (each) => named(each.device) },
     { name: "address", title: "Address", kind: "wide short", order: (each) => each.address, cell: (each) => named(each.address) },
-    { name: "over", title: "Over", kind: "wide short", order: over, cell: (each) => over(each) || h("span", { class: "none" }, "away") },
+    { name: "over", title: "Transport", kind: "wide short", order: over, cell: (each) => over(each) || h("span", { class: "none" }, "disconnected") },
     nodeColumn(),
-    { name: "since", title: "Since", kind: "time", order: (each) => each.started_at_ms, cell: (each) => since(each.started_at_ms) },
+    { name: "since", title: "Started", kind: "time", order: (each) => each.started_at_ms, cell: (each) => since(each.started_at_ms) },
     { name: "channels", title: "Channels", kind: "number wide extra", order: (each) => each.subscriptions, cell: (each) => count(each.subscriptions) },
     {
-      name: "waiting", title: "Waiting", kind: "number", largest: "waiting", order: (each) => each.queued_bytes,
+      name: "waiting", title: "Send buffer", kind: "number", largest: "waiting", order: (each) => each.queued_bytes,
       cell: (each) => h("span", { class: each.queued_bytes ? "" : "none" }, bytes(each.queued_bytes)),
     },
   ],
   filters: [
-    { name: "state", title: "Any state", choices: [["connected", "Connected"], ["away", "Waits to be resumed"], ["slow", "Something waits for it"]] },
+    { name: "state", title: "Any state", choices: [["connected", "Connected"], ["away", "Disconnected"], ["slow", "Slow (data buffered)"]] },
     { name: "transport", title: "Any transport", choices: TRANSPORTS.map((each) => [each, each]) },
   ],
 };
@@ -98,16 +98,16 @@ class SessionDetail extends Detail {
     /** @type {{received: number, sent: number, at: number} | undefined} */
     this.before = undefined;
     this.end = h("button", { type: "button", class: "bad", click: () => this.disconnect(), disabled: true }, "Disconnect …");
-    this.renew = h("button", { type: "button", click: () => this.refresh(), disabled: true }, "Ask for a new token …");
+    this.renew = h("button", { type: "button", click: () => this.refresh(), disabled: true }, "Request a new token …");
     const say = h("a", { class: "button", href: `#/try?what=push&session=${encodeURIComponent(id)}` }, "Send a message");
     this.actions.append(this.end, this.renew, say, h("a", { class: "button", href: `#/trace?session=${encodeURIComponent(id)}` }, "Trace"));
-    const note = onlooker();
+    const note = readOnlyNotice();
     if (note) this.actions.after(note);
     this.names = h("div");
     this.rest = h("div");
   }
 
-  async look() {
+  async load() {
     const found = await ask("session.list", { session: this.id });
     const [session] = found.sessions;
     if (!session && found.missing.length) throw new Problem(`Not found; no answer from node ${found.missing.map((each) => each.node).join(", ")}.`, 404);
@@ -119,7 +119,7 @@ class SessionDetail extends Detail {
     this.#draw(seen);
   }
 
-  /** It has ended: what was known of it stays in sight. */
+  /** Report that the session has ended, leaving its last known details visible. */
   #gone() {
     if (!this.session) this.title.textContent = this.id;
     this.end.disabled = this.renew.disabled = true;
@@ -132,33 +132,33 @@ class SessionDetail extends Detail {
     const { session } = seen;
     const now = performance.now();
     const { before } = this;
-    /** How many of them there are, and how many a second. @param {"received" | "sent"} what */
+    /** Render a message count and its rate. @param {"received" | "sent"} what */
     const many = (what) => {
       const each = before ? ((seen[what] - before[what]) * 1000) / (now - before.at) : 0;
-      return h("span", {}, count(seen[what]), each > 0 && h("small", {}, `${rate(each)} a second`));
+      return h("span", {}, count(seen[what]), each > 0 && h("small", {}, `${rate(each)} per second`));
     };
     if (this.title.textContent !== (session.user || "no user")) this.title.replaceChildren(session.user
       ? h("a", { href: `#/users/${encodeURIComponent(session.user)}` }, named(session.user)) : user(session));
     this.end.disabled = this.renew.disabled = !may("operate");
     this.show([
-      ["State", h("span", {}, state(session), session.connected ? "connected" : "waits to be resumed")],
-      ["Since", h("span", {}, `${dateAndTime(session.started_at_ms)}`, h("small", {}, duration(Date.now() - session.started_at_ms)))],
+      ["State", h("span", {}, state(session), session.connected ? "connected" : "disconnected, can be resumed")],
+      ["Started", h("span", {}, `${dateAndTime(session.started_at_ms)}`, h("small", {}, duration(Date.now() - session.started_at_ms)))],
       ["Device", named(session.device)],
       ["Client", session.client ? named(session.client) : null],
       ["Address", session.address || "–"],
-      ["Over", over(session) || "–"],
+      ["Transport", over(session) || "–"],
       ["Listener", named(session.listener)],
       ["Node", session.node || null],
-      ["Let in by", h("bdi", {}, session.method)],
+      ["Auth method", h("bdi", {}, session.method)],
       ["Token", session.token ? named(session.token) : null],
-      ["Runs out", session.expires_at_ms ? dateAndTime(session.expires_at_ms) : "never"],
+      ["Expires", session.expires_at_ms ? dateAndTime(session.expires_at_ms) : "never"],
       ["Realm", h("bdi", {}, session.realm)],
-      ["Messages from it", many("received")],
-      ["Messages to it", many("sent")],
-      ["Says nothing for", session.idle_s >= 1 ? duration(session.idle_s * 1000) : null],
-      ["Calls without answer", seen.calls + seen.pending ? `${count(seen.calls)} of its own, ${count(seen.pending)} for it` : "none"],
-      ["Waits for it", bytes(session.queued_bytes)],
-      ["Session", h("code", {}, session.session)],
+      ["Messages from client", many("received")],
+      ["Messages to client", many("sent")],
+      ["Idle for", session.idle_s >= 1 ? duration(session.idle_s * 1000) : null],
+      ["Pending calls", seen.calls + seen.pending ? `${count(seen.calls)} outgoing, ${count(seen.pending)} incoming` : "none"],
+      ["Send buffer", bytes(session.queued_bytes)],
+      ["Session ID", h("code", {}, session.session)],
     ]);
     this.before = { received: seen.received, sent: seen.sent, at: now };
     /** @param {string} title @param {readonly string[]} names @param {string} path @param {number} all */
@@ -177,20 +177,20 @@ class SessionDetail extends Detail {
     const text = await confirm(
       `Disconnect ${session.user || "this session"}?`,
       [
-        h("span", {}, "The session ", session.device && "on ", session.device && named(session.device), session.device && " ", "ends for good. Its client is told so, and does not come back by itself."),
-        session.subscriptions > 0 && `It leaves ${several(session.subscriptions, "channel or pattern", "channels and patterns")}.`,
+        h("span", {}, "The session ", session.device && "on ", session.device && named(session.device), session.device && " ", "ends permanently. Its client is notified and does not reconnect automatically."),
+        session.subscriptions > 0 && `It is unsubscribed from ${several(session.subscriptions, "channel or pattern", "channels and patterns")}.`,
         session.registrations > 0 && `${several(session.registrations, "procedure loses", "procedures lose")} a provider.`,
-        session.queued_bytes > 0 && `${bytes(session.queued_bytes)} that wait for it are not delivered.`,
-        this.others.length > 0 && `${several(this.others.length, "other session", "other sessions")} of this user ${this.others.length === 1 ? "stays" : "stay"}.`,
-        "Who still has a valid token may sign in again.",
+        session.queued_bytes > 0 && `${bytes(session.queued_bytes)} of buffered data will be discarded.`,
+        this.others.length > 0 && `${several(this.others.length, "other session", "other sessions")} of this user ${this.others.length === 1 ? "stays" : "stay"} connected.`,
+        "A client with a valid token can still sign in again.",
       ],
       "Disconnect",
-      "What the client is told (optional)",
+      "Reason sent to the client (optional)",
     );
     if (text === null) return;
     await this.change(async () => {
       const ended = await ask("session.end", { session: session.session, ...(text && { text }) });
-      tell(ended.sessions ? `${session.user || "The session"} was disconnected.` : "The session had ended before.");
+      notify(ended.sessions ? `${session.user || "The session"} was disconnected.` : "The session had already ended.");
     });
   }
 
@@ -199,13 +199,13 @@ class SessionDetail extends Detail {
     if (!session) return;
     const answer = await confirm(
       `Ask ${session.user || "this session"} for a new token?`,
-      ["The client has 60 seconds to prove again who it is.", "Clients that give no new token in time are disconnected."],
-      "Ask",
+      ["The client has 60 seconds to send a new token.", "If it does not, it is disconnected."],
+      "Request",
     );
     if (answer === null) return;
     await this.change(async () => {
       await ask("session.refresh", { session: session.session, within_s: 60 });
-      tell("The client was asked for a new token.");
+      notify("The client was asked for a new token.");
     });
   }
 }

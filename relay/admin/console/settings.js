@@ -1,11 +1,11 @@
-/** The configuration in force: each setting with its value and what it does. */
+/** The Configuration page: the active settings with their descriptions, and checking and reloading the file. */
 
 /** @import {ConfigChanges, SettingShown} from "./operations.js" */
 
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, put, tell } from "./dom.js";
+import { h, put, notify } from "./dom.js";
 import { several } from "./format.js";
 import { chooser } from "./nodes.js";
 import { Polled } from "./polled.js";
@@ -27,17 +27,17 @@ export class Settings extends Polled {
     this.other = h("details", { class: "card note" }, h("summary", {}, "Check another configuration"), h("form", { class: "form", submit: (/** @type {Event} */ event) => {
       event.preventDefault();
       void this.check(this.text.value);
-    } }, h("label", { for: "config-text" }, "Its text ", h("small", {}, "YAML, JSON or TOML; nothing is changed or kept")), this.text, h("div", { class: "actions" }, action("Check", null, { needs: "admin" }))));
-    this.element.append(this.notes, this.other, h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), h("label", { class: "tick", for: "changed" }, this.only, "Only what differs from the defaults")), this.body);
+    } }, h("label", { for: "config-text" }, "Configuration ", h("small", {}, "YAML, JSON or TOML; it is not applied or saved")), this.text, h("div", { class: "actions" }, action("Check", null, { needs: "admin" }))));
+    this.element.append(this.notes, this.other, h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), h("label", { class: "tick", for: "changed" }, this.only, "Show only changed settings")), this.body);
     void this.read();
   }
 
-  /** The one that is shown; '' for this one. */
+  /** The selected node, or '' for this one. */
   get node() {
     return this.state.get("node") ?? "";
   }
 
-  async look() {
+  async load() {
     const found = await ask("node.config", { node: this.node });
     if (this.closed) return;
     this.all = found.settings;
@@ -52,41 +52,41 @@ export class Settings extends Polled {
     history.replaceState(null, "", `#/settings${this.state.size ? `?${this.state}` : ""}`);
     const rows = this.all.filter((each) => (part || !this.only.checked || !each.default) && `${each.path} ${each.value} ${each.about}`.toLowerCase().includes(part));
     const changed = this.all.filter((each) => !each.default).length;
-    put(this.under, this.file ? h("span", {}, "from ", h("code", {}, this.file)) : "This node was started without a file", ` · ${several(changed, "setting")} of ${this.all.length} not as by default`);
+    put(this.under, this.file ? h("span", {}, "Loaded from ", h("code", {}, this.file)) : "This node was started without a configuration file", ` · ${changed} of ${several(this.all.length, "setting")} changed from the default`);
     /** @type {Map<string, SettingShown[]>} */
     const sections = new Map();
     for (const each of rows) {
       const section = /^[^.]+(?=\.)/.exec(each.path)?.[0] ?? "";
       sections.set(section, [...(sections.get(section) ?? []), each]);
     }
-    put(this.body, ...[...sections].map(([name, settings]) => h("section", { class: "card" }, h("h2", {}, name || "The node"), h("dl", { class: "settings" }, ...settings.map((each) => h("div", {},
+    put(this.body, ...[...sections].map(([name, settings]) => h("section", { class: "card" }, h("h2", {}, name || "General"), h("dl", { class: "settings" }, ...settings.map((each) => h("div", {},
       h("dt", {}, h("code", {}, name ? each.path.slice(name.length + 1) : each.path), each.about && h("small", {}, each.about.replaceAll("`", ""))),
-      h("dd", { class: each.default ? "none" : "" }, h("code", { dir: "auto" }, each.value))))))), !rows.length && h("p", { class: "empty" }, part ? "No setting fits." : "Everything is as by default."));
+      h("dd", { class: each.default ? "none" : "" }, h("code", { dir: "auto" }, each.value))))))), !rows.length && h("p", { class: "empty" }, part ? "No matching settings." : "All settings have their default values."));
   }
 
   /** @param {ConfigChanges} found @param {string} nothing */
-  #tell(found, nothing) {
+  #showChanges(found, nothing) {
     put(this.notes, h("div", { class: "card note" }, found.live.length + found.restart.length === 0 && h("p", {}, nothing),
-      found.live.length > 0 && h("p", {}, "Taken over by a reload: ", h("code", {}, found.live.join(", "))), found.restart.length > 0 && h("p", { class: "warn" }, "Only after a restart: ", h("code", {}, found.restart.join(", ")))));
+      found.live.length > 0 && h("p", {}, "Applied by a reload: ", h("code", {}, found.live.join(", "))), found.restart.length > 0 && h("p", { class: "warn" }, "Requires a restart: ", h("code", {}, found.restart.join(", ")))));
   }
 
-  /** @param {string} [text] in place of the file */
+  /** @param {string} [text] a configuration to check instead of the file */
   async check(text = "") {
     const format = /^\s*[\w.-]+\s*=/m.test(text) && !/^\s*[\w-]+:/m.test(text) ? "toml" : "yaml";
     try {
-      this.#tell(await ask("node.check", { node: this.node, text, format }), `The ${text ? "text" : "file"} is valid, and changes nothing.`);
+      this.#showChanges(await ask("node.check", { node: this.node, text, format }), `The ${text ? "text" : "file"} is valid and matches the active configuration.`);
     } catch (error) {
       put(this.notes, h("p", { class: "failed" }, /** @type {Error} */ (error).message));
     }
   }
 
   async reload() {
-    const sure = await confirm("Use the file as it is now?", ["What a running node can take over holds at once. Connections stay.", "With a mistake in the file nothing changes."], "Reload");
+    const sure = await confirm("Reload the configuration file?", ["Settings that need no restart apply immediately. Connections stay open.", "If the file has an error, nothing changes."], "Reload");
     if (sure === null) return;
     try {
       const found = await ask("node.reload", { node: this.node });
-      tell("The node uses the file as it is now.");
-      this.#tell(found, "Nothing had changed.");
+      notify("Configuration reloaded.");
+      this.#showChanges(found, "No settings changed.");
       await this.read();
     } catch (error) {
       put(this.notes, h("p", { class: "failed" }, /** @type {Error} */ (error).message));

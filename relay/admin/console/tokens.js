@@ -1,4 +1,4 @@
-/** Tokens: one for a test user, and what a token may do. */
+/** The Tokens page: creates tokens for test users and inspects existing tokens. */
 
 /**
  * @import {Page} from "./main.js"
@@ -7,7 +7,7 @@
 
 import { ask } from "./api.js";
 import { action } from "./detail.js";
-import { h, named, put, tell } from "./dom.js";
+import { h, named, put, notify } from "./dom.js";
 import { dateAndTime, duration } from "./format.js";
 
 const HOURS = { "10 minutes": 600, "1 hour": 3600, "1 day": 86_400, "30 days": 2_592_000 };
@@ -24,19 +24,19 @@ export class Tokens {
     this.token = h("textarea", { id: "token", rows: 5, spellcheck: "false", class: "code", dir: "ltr" });
     this.made = h("div", { role: "status" });
     this.seen = h("div", { role: "status" });
-    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Tokens"), h("p", { class: "under" }, "Clients that bring one are let in. Only issuers whose secret the configuration has can be stood in for."))),
+    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Tokens"), h("p", { class: "under" }, "Clients sign in with tokens (JWT). Creating one here requires an auth.jwt entry with a secret."))),
       h("div", { class: "cards low" },
         h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
           event.preventDefault();
           void this.make();
-        } }, h("h2", {}, "Make one for a user"), h("label", { for: "token-user" }, "User"), this.user, h("label", { for: "token-lasts" }, "Good for"), this.lasts,
-        h("details", {}, h("summary", {}, "What it may do"), h("p", { class: "about" }, "Names and patterns, parted by spaces. Without any the token may what the issuer's tokens may."),
+        } }, h("h2", {}, "Create a token"), h("label", { for: "token-user" }, "User"), this.user, h("label", { for: "token-lasts" }, "Lifetime"), this.lasts,
+        h("details", {}, h("summary", {}, "Permissions"), h("p", { class: "about" }, "Enter names or patterns, separated by spaces. Leave all fields empty to use the issuer's default permissions."),
           ...[...this.patterns].flatMap(([each, input]) => [h("label", { for: input.id }, each), input])),
-        h("div", { class: "actions" }, action("Make a token", null, { needs: "admin" })), this.made),
+        h("div", { class: "actions" }, action("Create token", null, { needs: "admin" })), this.made),
         h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
           event.preventDefault();
           void this.check();
-        } }, h("h2", {}, "Look into one"), h("label", { for: "token" }, "Token"), this.token, h("div", { class: "actions" }, action("Check", null)), this.seen)));
+        } }, h("h2", {}, "Inspect a token"), h("label", { for: "token" }, "Token"), this.token, h("div", { class: "actions" }, action("Check", null)), this.seen)));
   }
 
   close() {}
@@ -45,8 +45,8 @@ export class Tokens {
     const permissions = Object.fromEntries([...this.patterns].map(([each, input]) => [each, input.value.split(/[\s,]+/).filter(Boolean)]).filter(([, patterns]) => patterns.length));
     try {
       const made = await ask("token.issue", { user: this.user.value.trim(), lifetime_s: Number(this.lasts.value), permissions });
-      put(this.made, h("p", { class: "about" }, `Good until ${dateAndTime(made.expires_at_ms)}. It can be revoked by its id, `, h("code", {}, made.id), "."),
-        h("button", { type: "button", click: () => navigator.clipboard.writeText(made.token).then(() => tell("Copied."), () => tell("The browser does not let pages copy here.", true)) }, "Copy the token"));
+      put(this.made, h("p", { class: "about" }, `Valid until ${dateAndTime(made.expires_at_ms)}. To revoke it, use its ID, `, h("code", {}, made.id), "."),
+        h("button", { type: "button", click: () => navigator.clipboard.writeText(made.token).then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy token"));
       this.token.value = made.token;
       await this.check();
     } catch (error) {
@@ -65,13 +65,13 @@ export class Tokens {
 
 /** @param {TokenSeen} seen */
 function shown(seen) {
-  if (!seen.valid) return [h("p", { class: "failed" }, `Nobody is let in with it: ${seen.why}.`)];
+  if (!seen.valid) return [h("p", { class: "failed" }, `The token is not valid: ${seen.why}.`)];
   const may = Object.entries(seen.permissions).filter(([, patterns]) => patterns.length);
   /** @type {[string, import("./dom.js").Child][]} */
   const facts = [
-    ["Lets in", named(seen.user)], ["Realm", named(seen.realm)], ["Issuer", named(seen.issuer)], ["Id", seen.id ? h("code", {}, seen.id) : "none"],
-    ["Runs out", seen.expires_at_ms ? `${dateAndTime(seen.expires_at_ms)}, in ${duration(seen.expires_at_ms - Date.now())}` : "never"], ["HTTP API", seen.role || "no"],
-    ...may.map(([each, patterns]) => /** @type {[string, import("./dom.js").Child]} */ ([`May ${each}`, h("bdi", {}, patterns.join("  "))])),
+    ["User", named(seen.user)], ["Realm", named(seen.realm)], ["Issuer", named(seen.issuer)], ["ID", seen.id ? h("code", {}, seen.id) : "none"],
+    ["Expires", seen.expires_at_ms ? `${dateAndTime(seen.expires_at_ms)}, in ${duration(seen.expires_at_ms - Date.now())}` : "never"], ["API role", seen.role || "none"],
+    ...may.map(([each, patterns]) => /** @type {[string, import("./dom.js").Child]} */ ([`Permission: ${each}`, h("bdi", {}, patterns.join("  "))])),
   ];
-  return [h("dl", { class: "facts" }, ...facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))), may.length ? null : h("p", { class: "warn" }, "It may do nothing.")];
+  return [h("dl", { class: "facts" }, ...facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))), may.length ? null : h("p", { class: "warn" }, "This token has no permissions.")];
 }

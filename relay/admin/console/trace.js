@@ -1,4 +1,4 @@
-/** Messages as they go through the node: each with its way, and the time that every step takes. */
+/** The Trace page: a live stream of messages, with the steps each one takes and their durations. */
 
 /**
  * @import {Page} from "./main.js"
@@ -6,7 +6,7 @@
  */
 
 import { follow, may } from "./api.js";
-import { h, named, put, tell } from "./dom.js";
+import { h, named, put, notify } from "./dom.js";
 import { bytes, count, dateAndTime, micros, several, timeOfDay } from "./format.js";
 import { line, whole } from "./value.js";
 
@@ -15,11 +15,11 @@ const WHAT = { channel: "Channel", user: "User", session: "Session", procedure: 
 
 /** @typedef {keyof typeof WHAT} What */
 
-/** What is nothing is not sent. @type {Record<StepShown["step"], (step: StepShown) => string>} */
+/** A label for each kind of step. The node omits fields that are zero or empty. @type {Record<StepShown["step"], (step: StepShown) => string>} */
 const STEPS = {
-  accepted: () => "accepted", hook: (step) => `asked ${step.about}`, stored: (step) => (step.count ? `stored as number ${count(step.count)}` : "stored"),
-  nodes: (step) => `passed to ${several(step.count || 0, "other node")}`, delivered: (step) => (step.count ? `delivered to ${several(step.count, "session")}` : step.node ? `nobody on node ${step.node}` : "nobody on this node"),
-  sent: (step) => `sent to ${step.about || "a session"}`, answered: (step) => (step.count ? `answered: number ${count(step.count)}` : "answered"), refused: (step) => `refused: ${step.about}`,
+  accepted: () => "accepted", hook: (step) => `ran hook ${step.about}`, stored: (step) => (step.count ? `stored at offset ${count(step.count)}` : "stored"),
+  nodes: (step) => `forwarded to ${several(step.count || 0, "other node")}`, delivered: (step) => (step.count ? `delivered to ${several(step.count, "session")}` : step.node ? `no receivers on node ${step.node}` : "no receivers on this node"),
+  sent: (step) => `sent to ${step.about || "a session"}`, answered: (step) => (step.count ? `replied with offset ${count(step.count)}` : "replied"), refused: (step) => `rejected: ${step.about}`,
 };
 
 /** @implements {Page} */
@@ -37,17 +37,17 @@ export class Trace {
     this.skipped = 0;
     /** @type {number | undefined} */
     this.frame = undefined;
-    /** How many had come when somebody opened one: the others wait, so that nothing moves below the eyes. */
+    /** The message count when the user expanded a row. New rows are held back so that the list does not move. */
     this.held = 0;
     const names = /** @type {What[]} */ (Object.keys(WHAT));
     const chosen = names.find((each) => state.get(each)) ?? "channel";
-    this.what = h("select", { "aria-label": "What to follow", name: "what" }, ...names.map((each) => h("option", { value: each, selected: each === chosen }, WHAT[each])));
-    this.name = h("input", { name: "name", value: state.get(chosen) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Its name, or a pattern", placeholder: "name or pattern; empty: everything" });
-    this.search = h("input", { type: "search", class: "search", placeholder: "Filter what is shown", "aria-label": "Filter what is shown", dir: "auto", input: () => this.draw() });
-    this.button = h("button", { class: "main" }, "Follow");
-    this.status = h("p", { class: "under", role: "status" }, "Choose what to follow. While nobody does, this costs the node nothing.");
+    this.what = h("select", { "aria-label": "What to trace", name: "what" }, ...names.map((each) => h("option", { value: each, selected: each === chosen }, WHAT[each])));
+    this.name = h("input", { name: "name", value: state.get(chosen) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name or pattern", placeholder: "Name or pattern; empty for all" });
+    this.search = h("input", { type: "search", class: "search", placeholder: "Filter the results", "aria-label": "Filter the results", dir: "auto", input: () => this.draw() });
+    this.button = h("button", { class: "main" }, "Start");
+    this.status = h("p", { class: "under", role: "status" }, "Choose what to trace. Tracing has no overhead while it is off.");
     this.failed = h("p", { class: "failed", role: "alert", hidden: true });
-    this.list = h("ol", { class: "ways", "aria-label": "Messages, the newest first" });
+    this.list = h("ol", { class: "ways", "aria-label": "Messages, newest first" });
     this.element = h("div", { class: "trace" }, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Trace"), this.status)),
       h("form", { class: "tools", submit: (/** @type {Event} */ event) => {
         event.preventDefault();
@@ -65,7 +65,7 @@ export class Trace {
   stop() {
     this.under?.abort();
     this.under = undefined;
-    this.button.textContent = this.rows.length ? "Go on" : "Follow";
+    this.button.textContent = this.rows.length ? "Resume" : "Start";
     this.button.classList.add("main");
     this.what.disabled = this.name.disabled = false;
     this.#say();
@@ -100,22 +100,22 @@ export class Trace {
     this.rows.length = Math.min(this.rows.length, ROWS_MAX);
     this.seen += 1;
     this.skipped += row.skipped ?? 0;
-    // Many may come between two pictures.
+    // Many messages can arrive between two animation frames.
     this.frame ??= requestAnimationFrame(() => {
       this.frame = undefined;
       this.draw();
     });
   }
 
-  /** Whether somebody reads one of them. */
+  /** Whether the user has expanded a row. */
   get reading() {
     return this.list.querySelector("details[open]") !== null;
   }
 
   #say() {
-    const late = this.held && this.seen > this.held ? ` · ${count(this.seen - this.held)} more since you opened one` : "";
-    const left = this.skipped ? ` · ${count(this.skipped)} more came too fast to be shown` : "";
-    this.status.textContent = this.seen ? `${several(this.seen, "message")} followed${left}${late}${this.under ? "" : " · paused"}` : this.under ? "Waiting for messages …" : "Choose what to follow. While nobody does, this costs the node nothing.";
+    const late = this.held && this.seen > this.held ? ` · ${count(this.seen - this.held)} more since you expanded a row` : "";
+    const left = this.skipped ? ` · ${count(this.skipped)} skipped because the rate was too high` : "";
+    this.status.textContent = this.seen ? `${several(this.seen, "message")} traced${left}${late}${this.under ? "" : " · paused"}` : this.under ? "Waiting for messages …" : "Choose what to trace. Tracing has no overhead while it is off.";
   }
 
   draw() {
@@ -127,7 +127,7 @@ export class Trace {
     const part = this.search.value.trim().toLowerCase();
     const rows = part ? this.rows.filter((row) => JSON.stringify(row).toLowerCase().includes(part)) : this.rows;
     const known = new Map([...this.list.children].map((each) => [/** @type {HTMLElement} */ (each).dataset.row, each]));
-    // Those that are there stay as they are: open, with the focus.
+    // Reuse existing rows, so that they stay expanded and keep the focus.
     const focused = /** @type {HTMLElement | null} */ (document.activeElement);
     put(this.list, ...rows.map((row) => known.get(`${row.at_ms} ${row.number}`) ?? this.#row(row)));
     if (focused && this.list.contains(focused)) focused.focus({ preventScroll: true });
@@ -150,24 +150,24 @@ export class Trace {
   }
 }
 
-/** The end of its way, in a word. @param {TraceShown} row */
+/** Summarize a trace by its last significant step. @param {TraceShown} row */
 function end(row) {
   const last = [...row.steps].reverse().find((each) => !["accepted", "answered", "hook"].includes(each.step) && (each.step !== "delivered" || each.count)) ?? row.steps.at(-1);
-  return `${last ? STEPS[last.step](last) : ""}${row.outcome === "waiting" ? " · no answer yet" : ""}`;
+  return `${last ? STEPS[last.step](last) : ""}${row.outcome === "waiting" ? " · no reply yet" : ""}`;
 }
 
-/** All steps, as a table whose bars show when each was. @param {TraceShown} row */
+/** Render the steps as a table with a timeline. @param {TraceShown} row */
 function way(row) {
   const total = Math.max(1, row.took_us);
   let at = 0;
   const steps = row.steps.map((step) => {
     const took = step.took_us;
     const bar = h("span", { class: "bar-of" }, h("span", { class: step.step === "refused" ? "bad" : "" }));
-    // Set by script: a style attribute would be against the page's own policy.
+    // Set from script, because the Content-Security-Policy forbids style attributes.
     const inner = /** @type {HTMLElement} */ (bar.firstElementChild);
     inner.style.marginInlineStart = `${(at / total) * 100}%`;
     inner.style.width = `max(2px, ${(took / total) * 100}%)`;
-    // Other nodes do theirs meanwhile.
+    // Steps on other nodes run concurrently, so they do not advance the timeline.
     if (step.node === row.node) at += took;
     return h("tr", {}, h("th", { scope: "row" }, STEPS[step.step](step), step.node && step.node !== row.node && (step.count || step.step !== "delivered") && h("small", {}, ` on node ${step.node}`)), h("td", { class: "wide" }, bar), h("td", { class: "number" }, micros(took)));
   });
@@ -176,10 +176,10 @@ function way(row) {
   const query = new URLSearchParams(Object.entries({ ...again, value: line(row) }).filter(([, value]) => value));
   return [
     h("table", {}, h("tbody", {}, ...steps)), whole(row),
-    row.trace_id && h("p", {}, h("small", {}, "OpenTelemetry has it as "), h("code", {}, row.trace_id)),
+    row.trace_id && h("p", {}, h("small", {}, "OpenTelemetry trace ID: "), h("code", {}, row.trace_id)),
     h("p", { class: "actions" },
-      h("button", { type: "button", click: () => navigator.clipboard.writeText(JSON.stringify(row, null, 2)).then(() => tell("Copied."), () => tell("The browser does not let pages copy here.", true)) }, "Copy as JSON"),
-      ["publish", "push", "call"].includes(row.kind) && may("publish") && row.data === undefined && h("a", { class: "button", href: `#/try?${query}` }, "Send it again"),
+      h("button", { type: "button", click: () => navigator.clipboard.writeText(JSON.stringify(row, null, 2)).then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy as JSON"),
+      ["publish", "push", "call"].includes(row.kind) && may("publish") && row.data === undefined && h("a", { class: "button", href: `#/try?${query}` }, "Send again"),
       row.session && h("a", { class: "button", href: `#/sessions/${encodeURIComponent(row.session)}` }, "Session"), h("small", {}, bytes(row.size ?? 0))),
   ];
 }

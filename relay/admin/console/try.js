@@ -1,22 +1,22 @@
-/** Publish, push and call from here; with the curl, Python and JavaScript that do the same. */
+/** The Try page: publishes, pushes and calls, and shows the equivalent curl, Python and JavaScript. */
 
 /** @import {Page} from "./main.js" */
 
 import { ask, may } from "./api.js";
-import { h, put, tell } from "./dom.js";
+import { h, put, notify } from "./dom.js";
 import { micros } from "./format.js";
 import { typed, whole } from "./value.js";
 
 const KINDS = {
-  publish: { title: "Publish", name: "Channel", about: "to all who are subscribed to a channel" },
-  push: { title: "Push", name: "Name", about: "to a user, a session or a queue" },
-  call: { title: "Call", name: "Procedure", about: "and wait for the answer" },
+  publish: { title: "Publish", name: "Channel", about: "Send to all subscribers of a channel" },
+  push: { title: "Push", name: "Message name", about: "Send to a user or a session, or enqueue in a queue" },
+  call: { title: "Call", name: "Procedure", about: "Call a procedure and wait for the result" },
 };
 const TARGETS = { user: "User", session: "Session", queue: "Queue" };
 
 /** @typedef {keyof typeof KINDS} Kind */
 
-/** Text as the shell takes it. @param {string} text */
+/** Quote text for a POSIX shell. @param {string} text */
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** @type {Record<string, (url: string, kind: Kind, body: string) => string>} */
@@ -56,7 +56,7 @@ export class Try {
     this.name = h("input", { id: "try-name", value: state.get("name") ?? state.get("channel") ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", required: true, input: changed });
     this.nameLabel = h("label", { for: "try-name" });
     const target = /** @type {(keyof typeof TARGETS)[]} */ (Object.keys(TARGETS)).find((each) => state.get(each)) ?? "user";
-    this.target = h("select", { "aria-label": "To whom", change: changed }, ...Object.entries(TARGETS).map(([value, label]) => h("option", { value, selected: value === target }, label)));
+    this.target = h("select", { "aria-label": "Target", change: changed }, ...Object.entries(TARGETS).map(([value, label]) => h("option", { value, selected: value === target }, label)));
     this.to = h("input", { value: state.get(target) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name of the user, session or queue", input: changed });
     this.targets = h("div", { class: "pair" }, this.target, this.to);
     this.value = h("textarea", { id: "try-value", rows: 6, dir: "auto", spellcheck: "false", input: changed }, state.get("value") ?? '{"text": "hi"}');
@@ -64,23 +64,23 @@ export class Try {
     this.send = h("button", { class: "main", disabled: !may("publish") }, "Send");
     this.answer = h("div", { class: "answer", role: "status" });
     this.code = h("pre", { class: "value code", tabindex: 0 });
-    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Try"), h("p", { class: "under" }, "Send something as a program would that uses the HTTP API."))),
+    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Try"), h("p", { class: "under" }, "Send a message through the HTTP API."))),
       h("div", { class: "cards low" },
         h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
           event.preventDefault();
           void this.go();
         } }, this.#kinds(), this.nameLabel, this.name, this.targets, h("label", { for: "try-value" }, "Message"), this.value, this.codec,
-        h("div", { class: "actions" }, this.send), may("publish") ? null : h("p", { class: "about" }, "Your key may look only; to send something takes one of the role publish or operate."), this.answer),
-        h("section", { class: "card form" }, h("h2", {}, "The same from a program"), this.#languages(), this.code,
-          h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => tell("Copied."), () => tell("The browser does not let pages copy here.", true)) }, "Copy"),
-            h("small", { class: "about" }, "RELAY_KEY: a key from ", h("code", {}, "relay key api NAME"))))));
+        h("div", { class: "actions" }, this.send), may("publish") ? null : h("p", { class: "about" }, "Your key is read-only. Sending requires a key with the role publish or operate."), this.answer),
+        h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
+          h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
+            h("small", { class: "about" }, "Set RELAY_KEY to a key from ", h("code", {}, "relay key api NAME"))))));
     this.#written();
   }
 
   close() {}
 
   #kinds() {
-    return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "What to do"), ...Object.entries(KINDS).map(([kind, { title, about }]) =>
+    return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Operation"), ...Object.entries(KINDS).map(([kind, { title, about }]) =>
       h("label", { title: about }, h("input", { type: "radio", name: "kind", checked: kind === this.kind, change: () => {
         this.kind = /** @type {Kind} */ (kind);
         this.#written();
@@ -95,7 +95,7 @@ export class Try {
       } }), h("span", {}, language))));
   }
 
-  /** What the node is asked. @returns {Record<string, unknown>} */
+  /** Build the request from the form. @returns {Record<string, unknown>} */
   #request() {
     const name = this.name.value.trim();
     const to = this.to.value.trim();
@@ -104,12 +104,12 @@ export class Try {
     return { name, ...(this.kind === "push" && to && { [this.target.value]: to }), ...value };
   }
 
-  /** Something was typed or chosen. */
+  /** Update the labels and the code sample after the form changes. */
   #written() {
     this.nameLabel.textContent = KINDS[this.kind].name;
     this.targets.hidden = this.kind !== "push";
     const value = typed(this.value.value);
-    this.codec.textContent = "body" in value ? "is sent as JSON" : "text" in value ? "is sent as text" : "nothing is sent but the name";
+    this.codec.textContent = "body" in value ? "Sent as JSON" : "text" in value ? "Sent as text" : "Sent without a body";
     const url = new URL("./api/v1/", location.href.replace(/#.*/, "")).href;
     this.code.textContent = LANGUAGES[this.language](url, this.kind, JSON.stringify(this.#request()));
   }
@@ -121,7 +121,7 @@ export class Try {
     try {
       const reply = await ask(this.kind, /** @type {any} */ (request));
       const took = micros((performance.now() - began) * 1000);
-      put(this.answer, h("h3", {}, "Answer"), this.kind === "call" ? whole(/** @type {import("./value.js").Content} */ (reply)) : whole({ body: reply }), h("p", { class: "about" }, `${took}, the way to the node and back included`));
+      put(this.answer, h("h3", {}, "Response"), this.kind === "call" ? whole(/** @type {import("./value.js").Content} */ (reply)) : whole({ body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
     } catch (error) {
       put(this.answer, h("p", { class: "failed" }, /** @type {Error} */ (error).message));
     }

@@ -1,4 +1,4 @@
-/** Who is here, by user; and one user, here or not. */
+/** The Users page: the list of online users, and the details of any user. */
 
 /**
  * @import {UserSeen, UserShown} from "./operations.js"
@@ -7,8 +7,8 @@
 
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
-import { action, Detail, onlooker, Split } from "./detail.js";
-import { h, named, tell } from "./dom.js";
+import { action, Detail, readOnlyNotice, Split } from "./detail.js";
+import { h, named, notify } from "./dom.js";
 import { count, dateAndTime, several, since } from "./format.js";
 import { nodeColumn, total } from "./nodes.js";
 import { links } from "./sessions.js";
@@ -17,20 +17,20 @@ const SESSIONS_MAX = 50;
 
 /** @type {Listed<UserShown>} */
 const KIND = {
-  path: "users", title: "Users", one: "user", order: "by name", empty: "Nobody is here. Sessions without a user are under Sessions.",
+  path: "users", title: "Users", one: "user", order: "by name", empty: "No users are online. Anonymous clients are listed under Sessions.",
   read: async ({ search, order }, limit, after) => {
     const page = await ask("user.list", { search, order: order ? "sessions" : "name", limit, after });
     return { rows: page.users, next: page.next, from: page };
   },
-  other: (term) => `See when “${term}” was here last`,
+  other: (term) => `See when “${term}” was last online`,
   size: async () => total(await ask("node.show", { node: "all" }), "users"),
   id: (each) => each.user,
   columns: [
     {
       name: "user", title: "User", order: (each) => each.user,
-      cell: (each) => h("span", { class: "who" }, h("span", { class: each.connected ? "dot" : "dot away", title: each.connected ? "connected" : "may come back" }), named(each.user)),
+      cell: (each) => h("span", { class: "who" }, h("span", { class: each.connected ? "dot" : "dot away", title: each.connected ? "connected" : "disconnected" }), named(each.user)),
     },
-    { name: "since", title: "Since", kind: "time", order: (each) => each.since_at_ms, cell: (each) => since(each.since_at_ms) },
+    { name: "since", title: "Online since", kind: "time", order: (each) => each.since_at_ms, cell: (each) => since(each.since_at_ms) },
     nodeColumn(),
     { name: "connected", title: "Connected", kind: "number wide", order: (each) => each.connected, cell: (each) => count(each.connected) },
     { name: "sessions", title: "Sessions", kind: "number", largest: "sessions", order: (each) => each.sessions, cell: (each) => count(each.sessions) },
@@ -54,18 +54,18 @@ class UserDetail extends Detail {
       h("a", { class: "button", href: `#/trace?user=${encoded}` }, "Trace"),
       action("Disconnect …", () => this.disconnect(), { bad: true }), action("Revoke tokens …", () => this.revoke(), { bad: true }),
     );
-    const note = onlooker();
+    const note = readOnlyNotice();
     if (note) this.actions.after(note);
   }
 
-  async look() {
+  async load() {
     const [seen, page] = await Promise.all([ask("user.show", { user: this.id }), ask("session.list", { user: this.id, limit: SESSIONS_MAX })]);
     if (this.closed) return;
     this.show([
-      ["State", seen.online ? "here" : "away"],
-      ["Last here", seen.online ? "now" : seen.last_seen_at_ms ? dateAndTime(seen.last_seen_at_ms) : "not known"],
+      ["State", seen.online ? "online" : "offline"],
+      ["Last seen", seen.online ? "now" : seen.last_seen_at_ms ? dateAndTime(seen.last_seen_at_ms) : "unknown"],
       ["Sessions", count(seen.sessions)],
-      ["In the inbox", seen.inbox || seen.inbox_dead ? `${several(seen.inbox, "message")}${seen.inbox_dead ? `, ${count(seen.inbox_dead)} given up` : ""}` : "nothing"],
+      ["Inbox", seen.inbox || seen.inbox_dead ? `${several(seen.inbox, "message")}${seen.inbox_dead ? `, ${several(seen.inbox_dead, "dead letter")}` : ""}` : "empty"],
     ]);
     this.part(this.sessions, page.sessions, () => (page.sessions.length
       ? [h("h3", {}, "Sessions"), links(page.sessions, (each) => `#/sessions/${encodeURIComponent(each)}`)] : []));
@@ -75,37 +75,37 @@ class UserDetail extends Detail {
   /** @param {UserSeen} seen */
   #members(seen) {
     this.part(this.memberships, seen.memberships, () => (seen.memberships.length ? [
-      h("h3", {}, "Always a member of"),
+      h("h3", {}, "Server-side subscriptions"),
       h("ul", { class: "others" }, ...seen.memberships.map((each) => h("li", {},
         h("a", { href: `#/channels/${encodeURIComponent(each.channel)}`, "data-row": each.channel }, named(each.channel)),
         action("Remove", () => this.change(async () => {
           await ask("channel.unsubscribe", { channel: each.channel, user: this.id });
-          tell(`${this.id} is no longer always a member of ${each.channel}.`);
+          notify(`${this.id} was unsubscribed from ${each.channel}.`);
         }))))),
     ] : []));
   }
 
   async disconnect() {
     const text = await confirm(`Disconnect ${this.id}?`, [
-      "All sessions of this user end for good, on all devices. Their clients are told so, and do not come back by themselves.",
-      "Who still has a valid token may sign in again: revoke the tokens to prevent that.",
-    ], "Disconnect", "What the clients are told (optional)");
+      "All of this user's sessions end permanently, on all devices. Their clients are notified and do not reconnect automatically.",
+      "A client with a valid token can still sign in again. Revoke the user's tokens to prevent that.",
+    ], "Disconnect", "Reason sent to the clients (optional)");
     if (text === null) return;
     await this.change(async () => {
       const ended = await ask("session.end", { user: this.id, ...(text && { text }) });
-      tell(ended.sessions ? `${several(ended.sessions, "session")} of ${this.id} ended.` : `${this.id} had no session.`);
+      notify(ended.sessions ? `${several(ended.sessions, "session")} of ${this.id} ended.` : `${this.id} had no session.`);
     });
   }
 
   async revoke() {
     const sure = await confirm(`Revoke the tokens of ${this.id}?`, [
-      "No token that was issued for this user until now lets anybody in any more.",
-      "The sessions that came in with one end.", "New tokens work.",
+      "All tokens issued to this user so far stop working.",
+      "Sessions that signed in with them are closed.", "Tokens issued later are not affected.",
     ], "Revoke");
     if (sure === null) return;
     await this.change(async () => {
       const ended = await ask("token.revoke", { user: this.id });
-      tell(`The tokens of ${this.id} are revoked; ${several(ended.sessions, "session")} ended.`);
+      notify(`The tokens of ${this.id} are revoked; ${several(ended.sessions, "session")} ended.`);
     });
   }
 }

@@ -1,14 +1,14 @@
-/** What a message says, as people read it. */
+/** Displays message bodies, and parses the ones that users type. */
 
 import { h } from "./dom.js";
 import { bytes } from "./format.js";
 
-const LETTERS_MAX = 2000;
+const CHARS_MAX = 2000;
 
 /** @typedef {{body?: unknown, text?: string, data?: string, codec?: string}} Content as the node sends it; `data` is base64 */
 
 /**
- * In one line, as far as there is room.
+ * Format a body as a single line.
  * @param {Content} content
  */
 export function line(content) {
@@ -18,22 +18,22 @@ export function line(content) {
 }
 
 /**
- * In full; what is longer than a page is cut.
+ * Render a body in full, truncated after CHARS_MAX characters.
  * @param {Content} content
  */
 export function whole(content) {
   if (content.data !== undefined) return h("p", { class: "about" }, size(content));
   const text = content.text ?? (content.body === undefined ? "" : JSON.stringify(content.body, null, 2));
-  if (!text) return h("p", { class: "about" }, "Without a body.");
-  const cut = text.length > LETTERS_MAX;
-  return h("pre", { class: "value", dir: "auto", tabindex: 0 }, cut ? `${text.slice(0, LETTERS_MAX)} …` : text);
+  if (!text) return h("p", { class: "about" }, "No body.");
+  const cut = text.length > CHARS_MAX;
+  return h("pre", { class: "value", dir: "auto", tabindex: 0 }, cut ? `${text.slice(0, CHARS_MAX)} …` : text);
 }
 
 /** @param {Content} content */
-const size = ({ data = "", codec }) => `${bytes(Math.floor((data.length * 3) / 4) - (data.match(/=*$/)?.[0].length ?? 0))} of ${codec === "raw" || !codec ? "bytes" : codec}`;
+const size = ({ data = "", codec }) => `${bytes(Math.floor((data.length * 3) / 4) - (data.match(/=*$/)?.[0].length ?? 0))} of ${codec === "raw" || !codec ? "binary data" : codec}`;
 
 /**
- * What somebody typed: JSON where it reads as JSON, else text, as the node takes it from curl.
+ * Parse input as JSON if possible and as text otherwise, as the HTTP API does for curl.
  * @param {string} typed
  * @returns {{body: unknown} | {text: string} | {}}
  */

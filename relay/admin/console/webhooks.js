@@ -1,4 +1,4 @@
-/** Webhooks: who is told what happens, and how that goes. */
+/** The Webhooks page: the configured webhooks and their delivery state. */
 
 /**
  * @import {WebhookShown} from "./operations.js"
@@ -6,8 +6,8 @@
  */
 
 import { ask } from "./api.js";
-import { action, Detail, onlooker, Split } from "./detail.js";
-import { h, named, tell } from "./dom.js";
+import { action, Detail, readOnlyNotice, Split } from "./detail.js";
+import { h, named, notify } from "./dom.js";
 import { count, dateAndTime, duration, several } from "./format.js";
 
 /** @param {WebhookShown} each */
@@ -15,7 +15,7 @@ const state = (each) => h("span", { class: each.state === "up" ? "dot" : "dot ba
 
 /** @type {Listed<WebhookShown>} */
 const KIND = {
-  path: "webhooks", title: "Webhooks", one: "webhook", order: "as configured", empty: "None is configured: docs/presence.md says how URLs are told what happens.",
+  path: "webhooks", title: "Webhooks", one: "webhook", order: "in configuration order", empty: "No webhooks are configured. See docs/presence.md to set one up.",
   read: async ({ search }) => {
     const part = search.toLowerCase();
     const page = await ask("webhook.list", {});
@@ -25,7 +25,7 @@ const KIND = {
   columns: [
     { name: "webhook", title: "Webhook", order: (each) => each.webhook, cell: (each) => h("span", { class: "who" }, state(each), named(each.webhook)) },
     { name: "url", title: "URL", kind: "wide", order: (each) => each.url, cell: (each) => named(each.url) },
-    { name: "delivered", title: "Taken", kind: "number wide", order: (each) => each.delivered, cell: (each) => count(each.delivered) },
+    { name: "delivered", title: "Delivered", kind: "number wide", order: (each) => each.delivered, cell: (each) => count(each.delivered) },
     { name: "failures", title: "Failures", kind: "number", order: (each) => each.failures, cell: (each) => h("span", { class: each.failures ? "bad" : "none" }, count(each.failures)) },
     { name: "waiting", title: "Waiting", kind: "number", order: (each) => each.waiting, cell: (each) => count(each.waiting) },
   ],
@@ -42,23 +42,23 @@ class WebhookDetail extends Detail {
     super(id, list);
     this.actions.append(action("Send now", () => void this.change(async () => {
       const { waiting } = await ask("webhook.retry", { webhook: id });
-      tell(waiting ? `${several(waiting, "event")} on the way.` : "Nothing waits.");
+      notify(waiting ? `Sending ${several(waiting, "event")}.` : "No events are waiting.");
     })));
-    const note = onlooker();
+    const note = readOnlyNotice();
     if (note) this.actions.after(note);
   }
 
-  async look() {
+  async load() {
     const found = (await ask("webhook.list", {})).webhooks.find((each) => each.webhook === this.id);
     if (this.closed) return;
     if (!found) throw new Error("There is no such webhook in the configuration.");
     const left = found.next_at_ms - Date.now();
     this.show([
-      ["State", h("span", {}, state(found), found.state === "up" ? "takes events" : `takes nothing now; asked again ${left > 0 ? `in ${duration(left + 999)}` : "now"}`)],
-      ["URL", h("bdi", {}, found.url)], ["Waiting", count(found.waiting)], ["Taken", count(found.delivered)],
-      ["Last taken", found.taken_at_ms ? dateAndTime(found.taken_at_ms) : "never"], ["Failed requests", count(found.failures)],
+      ["State", h("span", {}, state(found), found.state === "up" ? "up" : `down; retrying ${left > 0 ? `in ${duration(left + 999)}` : "now"}`)],
+      ["URL", h("bdi", {}, found.url)], ["Waiting", count(found.waiting)], ["Delivered", count(found.delivered)],
+      ["Last delivery", found.taken_at_ms ? dateAndTime(found.taken_at_ms) : "never"], ["Failed requests", count(found.failures)],
       ["Last failure", found.error ? h("span", { class: "bad" }, found.error, h("small", {}, dateAndTime(found.error_at_ms))) : "none"],
-      ["Dropped", count(found.dropped)], ["Events", found.events.join(", ")], ["Of channels", h("bdi", {}, found.channels.join(", "))], ["Realm", h("bdi", {}, found.realm)],
+      ["Dropped", count(found.dropped)], ["Events", found.events.join(", ")], ["Channels", h("bdi", {}, found.channels.join(", "))], ["Realm", h("bdi", {}, found.realm)],
     ]);
   }
 }

@@ -1,5 +1,5 @@
-// The page at "/": people, channels, direct messages and procedures, on relay.js alone. It is also the example of how
-// to use that module; nothing here is needed by it.
+// The demo app served at "/": a chat with presence, channels, direct messages and procedure calls. It doubles as an
+// example of how to use relay.js, which is its only dependency.
 
 import { connect, RelayError } from "./relay.js";
 
@@ -8,14 +8,14 @@ const FRAMES_MAX = 300;
 const MESSAGES_MAX = 2000;
 const HISTORY = 50;
 const HEARTBEAT_MS = 5000;
-const PATIENCE_MS = 2000; // after that without any answer the status says so
+const REPLY_TIMEOUT_MS = 2000; // how long to wait for a reply before the status shows a warning
 const DENIED = 21;
 const UNSUPPORTED = 12;
 const $ = (id) => document.getElementById(id);
 
 let relay = null;
 let current = null;
-let place = null; // the channel whose people are shown
+let presenceChannel = null; // the channel whose presence list is shown
 const talks = new Map(); // "channel:lobby" or "user:ann" -> {kind, name, messages, unread, people: user -> Set of ids}
 let frames = 0;
 let listing = null;
@@ -27,14 +27,14 @@ function element(tag, text, className) {
   return made;
 }
 
-/** A text of somebody, in its own direction. */
+/** Create an element for user-supplied text, which may be right-to-left. */
 function written(tag, text, className) {
   const made = element(tag, text, className);
   made.dir = "auto";
   return made;
 }
 
-// --- talks -----------------------------------------------------------------------------------------------------------
+// --- conversations ---------------------------------------------------------------------------------------------------
 
 function talkOf(kind, name) {
   const key = `${kind}:${name}`;
@@ -44,7 +44,7 @@ function talkOf(kind, name) {
 
 function show(talk) {
   current = talk;
-  if (talk.kind === "channel") place = talk;
+  if (talk.kind === "channel") presenceChannel = talk;
   talk.unread = 0;
   title();
   if (talk.kind === "user") watch(talk);
@@ -64,12 +64,12 @@ function title() {
 
 const label = ({ kind, name }) => (kind === "channel" ? `# ${name}` : `@ ${name}`);
 
-/** Whether the other one is here, and when last; where that may not be known, nothing is shown. */
+/** Show the other user's online status or last-seen time, if we have permission to see it. */
 async function watch(talk) {
   if (talk.watched) return;
   talk.watched = true;
   const set = ({ online, last_seen }) => {
-    talk.state = online ? "here" : last_seen ? `last seen ${new Date(last_seen).toLocaleString()}` : "not seen yet";
+    talk.state = online ? "online" : last_seen ? `last seen ${new Date(last_seen).toLocaleString()}` : "not seen yet";
     if (talk === current) title();
   };
   try {
@@ -112,7 +112,7 @@ function add(talk, who, text, className, at = new Date()) {
   }
 }
 
-/** A line of the page itself: in the open talk, or in the empty place where one will be. */
+/** Show a system notice in the current conversation, or in the empty message list if there is none. */
 function note(text, bad = false) {
   const className = bad ? "note bad" : "note";
   if (current) add(current, "", text, className);
@@ -141,7 +141,7 @@ function lists() {
   const focused = document.activeElement?.dataset.talk;
   const all = [...talks.values()];
   $("channels").replaceChildren(...all.filter(({ kind }) => kind === "channel").map((talk) => entry(talk, label(talk))));
-  const here = place?.people ?? new Map();
+  const here = presenceChannel?.people ?? new Map();
   const users = [...here.keys()].filter((user) => user !== relay.user).sort();
   const own = element("li", undefined, "self");
   own.append(written("span", `${relay.user || "guest"} (you)`));
@@ -151,11 +151,11 @@ function lists() {
   $("others").replaceChildren(...others.map((talk) => entry(talk, talk.name)));
   $("others-section").hidden = others.length === 0;
   $("procedures").replaceChildren(...users.map((user) => Object.assign(element("option"), { value: `hello.${user}` })));
-  // Somebody came or went while the keyboard was in a list: it stays where it was.
+  // Restore the keyboard focus, which re-rendering the lists would otherwise lose.
   if (focused) document.querySelector(`[data-talk="${CSS.escape(focused)}"]`)?.focus();
 }
 
-/** Many may come and go at once: the lists are made once for all of them. */
+/** Re-render the lists shortly, once for a whole burst of presence changes. */
 function listsSoon() {
   listing ??= setTimeout(() => {
     listing = null;
@@ -170,12 +170,12 @@ function present(talk, member, here) {
   else sessions.delete(member.id ?? member.session);
   if (sessions.size) talk.people.set(user, sessions);
   else talk.people.delete(user);
-  if (talk === place) listsSoon();
+  if (talk === presenceChannel) listsSoon();
 }
 
 async function join(name) {
   const talk = talkOf("channel", name);
-  const heard = (event) => {
+  const onMessage = (event) => {
     const at = event.message.accepted_at;
     add(talk, event.from.user || event.from.session || "server", textOf(event.value), isOwn(event) ? "own" : "", at ? new Date(at) : new Date());
   };
@@ -188,10 +188,10 @@ async function join(name) {
   try {
     let found;
     try {
-      found = await relay.subscribe(name, heard, watching);
+      found = await relay.subscribe(name, onMessage, watching);
     } catch (error) {
       if (error.code !== DENIED && error.code !== UNSUPPORTED) throw error;
-      found = await relay.subscribe(name, heard, { last: HISTORY }); // who is there may not be known
+      found = await relay.subscribe(name, onMessage, { last: HISTORY }); // retry without presence, which is not available
     }
     for (const member of found.members) present(talk, member, true);
   } catch (error) {
@@ -202,18 +202,18 @@ async function join(name) {
   return talk;
 }
 
-/** Tells why a channel was not joined: in the talk, and beside the field where a narrow screen hides the talk. */
+/** Show a join error in the conversation, and also next to the input, because narrow screens hide the conversation. */
 function notJoined(text) {
   note(text, Boolean(current));
   $("join-error").textContent = text;
   $("join-name").focus();
 }
 
-/** Why a channel cannot be joined, and which ones can. */
+/** Explain why a channel cannot be joined, and which channels are allowed. */
 function refusal(name, error) {
   const [, allowed] = error.code === DENIED ? error.message.split("; allowed: ") : [];
   if (!allowed) return `cannot join ${name}: ${error.message}`;
-  if (allowed === "nothing") return `You may not join ${name}, nor any other channel.`;
+  if (allowed === "nothing") return `You may not join ${name} or any other channel.`;
   $("join-name").placeholder = `such as ${allowed.split(", ")[0].replace(/\*+/g, "1")}`;
   return `You may not join ${name}; join one of ${allowed}.`;
 }
@@ -223,7 +223,7 @@ async function joinWritten(event) {
   const name = $("join-name").value.trim();
   if (!name) return;
   if (name.split(".").some((part) => part === "*" || part === "**")) {
-    notJoined(`${name} stands for many channels; join one of them, such as ${name.replace(/\*+/g, "1")}.`);
+    notJoined(`${name} is a pattern; join a single channel, such as ${name.replace(/\*+/g, "1")}.`);
     return;
   }
   try {
@@ -234,7 +234,7 @@ async function joinWritten(event) {
   }
 }
 
-/** On a narrow screen the lists are a page of their own. */
+/** Show or hide the lists, which fill the whole page on a narrow screen. */
 function open(shown) {
   $("app").classList.toggle("with-lists", shown);
   $("show-lists").setAttribute("aria-expanded", String(shown));
@@ -243,7 +243,7 @@ function open(shown) {
 // --- the wire --------------------------------------------------------------------------------------------------------
 
 const SECRET = /"(password|token|secret)":"(?:[^"\\]|\\.)*"/g;
-let following = true; // the newest frame
+let following = true; // whether to scroll to the newest frame
 
 function frame(direction, text) {
   watchSilence(direction, text);
@@ -278,27 +278,27 @@ function connected() {
   $("status").append(element("span", ` to node ${relay.welcome.node}`, "node"));
 }
 
-/** Frames that are answered at once: when nothing comes, the connection is probably lost, long before that is sure. */
+/** Warn if a frame that is normally answered at once gets no reply, long before the heartbeat detects a lost connection. */
 function watchSilence(direction, text) {
   if (direction === "in") {
     clearTimeout(silence);
     silence = 0;
     if ($("status").classList.contains("silent")) connected();
   } else if (!silence && /"kind":"(ping|publish|push)"/.test(text)) {
-    silence = setTimeout(() => relay.state === "open" && status("no answer, waiting …", "away silent"), PATIENCE_MS);
+    silence = setTimeout(() => relay.state === "open" && status("no response, waiting …", "away silent"), REPLY_TIMEOUT_MS);
   }
 }
 
 function follow(client) {
-  const told = (name, action) => client.addEventListener(name, (event) => action(event.detail));
-  told("away", () => {
-    status("connection lost, coming back …", "away");
+  const on = (name, action) => client.addEventListener(name, (event) => action(event.detail));
+  on("away", () => {
+    status("connection lost, reconnecting …", "away");
   });
-  told("resumed", () => {
+  on("resumed", () => {
     connected();
-    note("back again: nothing was missed");
+    note("reconnected: nothing was missed");
   });
-  told("reset", () => {
+  on("reset", () => {
     connected();
     const channels = [...talks.values()].filter(({ kind }) => kind === "channel");
     for (const talk of channels) {
@@ -307,23 +307,23 @@ function follow(client) {
         members.forEach((member) => present(talk, member, true));
       }, () => talk.people.clear());
     }
-    note("back again with a new session");
+    note("reconnected with a new session");
     for (const talk of channels) {
-      if (!client.position(talk.name)) add(talk, "", "messages in between may be missing", "note bad");
+      if (!client.position(talk.name)) add(talk, "", "messages sent while you were offline may be missing", "note bad");
     }
   });
-  told("recovered", ({ channel, recovered }) => {
+  on("recovered", ({ channel, recovered }) => {
     const talk = talkOf("channel", channel);
     if (recovered) add(talk, "", "nothing was missed", "note");
-    else add(talk, "", "messages in between are missing: they are not kept any more", "note bad");
+    else add(talk, "", "messages sent while you were offline are missing: they are no longer stored", "note bad");
   });
-  told("closed", (bye) => {
+  on("closed", (bye) => {
     status(bye.text || bye.name, "closed");
     note(`the session has ended: ${bye.text || bye.name}`, true);
     $("text").disabled = true;
   });
-  told("gap", ({ frames: count }) => note(`${count} messages were left out: newer ones replaced them, or this page was too slow`, true));
-  told("trouble", ({ error }) => note(error.message, true));
+  on("gap", ({ frames: count }) => note(`${count} messages were dropped: newer ones replaced them, or this page was too slow`, true));
+  on("trouble", ({ error }) => note(error.message, true));
   client.onPush("dm", (event) => {
     const own = isOwn(event);
     const talk = talkOf("user", (own && event.value?.to) || event.from.user || event.from.session);
@@ -361,7 +361,7 @@ async function signIn(event) {
   if (!relay.user) return;
   try {
     await relay.register(`hello.${relay.user}`, (value, call) => {
-      note(`${call.from.user || "somebody"} called hello.${relay.user}`);
+      note(`${call.from.user || "a guest"} called hello.${relay.user}`);
       return { hello: call.from.user, from: relay.user, value: value ?? null };
     }, { policy: "round_robin" });
   } catch (error) {
@@ -369,7 +369,7 @@ async function signIn(event) {
   }
 }
 
-/** Into the lobby, and the channels that the server chose; who may not is told where to go instead. */
+/** Join the lobby and any server-side subscriptions. If the lobby is not allowed, suggest other channels. */
 async function enter() {
   $("compose").hidden = true;
   const given = (relay.welcome.subscriptions ?? []).filter((name) => !name.includes("*") && !name.startsWith("$"));
@@ -384,7 +384,7 @@ async function enter() {
   }
   lists();
   if (!refused) {
-    note("You are in the lobby. Pick somebody from the list to write to them alone.");
+    note("You are in the lobby. Select a user in the list to send a direct message.");
     return;
   }
   if (current) {
@@ -413,7 +413,7 @@ async function send(event) {
       else add(talk, "you", text, "own");
     }
   } catch (error) {
-    const what = error.outcome === "not_done" ? "not sent" : "perhaps not sent";
+    const what = error.outcome === "not_done" ? "not sent" : "possibly not sent";
     add(talk, "", `${what}: ${error.message} (“${text.slice(0, 80)}”)`, "note bad");
   }
 }

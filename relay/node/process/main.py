@@ -199,7 +199,7 @@ class Node(MultiService):
             if terminal is not None and terminal.isatty():
                 # Never write the ticket to a file, where anyone who read it later could sign in.
                 keys = self.parts[AdminService].api.keys
-                ticket = "#" + keys.issue(Caller(who="the terminal"), CONSOLE_LINK_S, once=True)
+                ticket = "#" + keys.issue(Caller(who="the start-up link"), CONSOLE_LINK_S, once=True)
             print(banner(self.config, ticket, self.path or ""), file=terminal, flush=True)
         if self._reload_pending:
             self._reload()

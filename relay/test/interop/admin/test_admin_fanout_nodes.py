@@ -162,13 +162,13 @@ class NodesTests(SynchronousTestCase):
         tab = browsers.Tab()
         self.addCleanup(tab.close)
         sign_in(tab, nodes[follower], "cluster")
-        self.change(tab, "Add …", "without a vote", "learner")
-        self.change(tab, "Let it vote …", "Then 4 nodes vote, and writes need 3 of them.", "voter")
+        self.change(tab, "Add …", "non-voting member", "learner")
+        self.change(tab, "Promote …", "will have 4 voters, and writes will need 3 of them.", "voter")
         follower = until(self.leader_at_rest) % 3 + 1
         sign_in(tab, nodes[follower], "cluster")
         # A learner has that button, too, with another dialog: the page must know of the vote.
-        tab.wait(lambda: "votes" in tab.texts("tbody tr:has([data-row='4']) td.node"))
-        self.change(tab, "Remove …", "Then 3 nodes vote, and writes need 2 of them.", "")
+        tab.wait(lambda: "voter" in tab.texts("tbody tr:has([data-row='4']) td.node"))
+        self.change(tab, "Remove …", "will have 3 voters, and writes will need 2 of them.", "")
         done = 'cluster.remove {"node":4}: done'  # written after the first node may show it
         nodes[follower].wait_until(lambda: done in nodes[follower].log)
         until(lambda: any(f"via another node: {done}" in nodes[each].log for each in USERS))  # who leads by now

@@ -31,7 +31,7 @@ CHECKED = (
 )  # fmt: skip
 SESSIONS = int(os.environ.get("RELAY_TEST_SESSIONS", "800"))
 """Among which one is looked for; the limit of open files has to allow them."""
-PLACES = {"settings": "Configuration", "api": "API"}
+PLACES = {"settings": "Configuration", "api": "API", "refusals": "Rejections"}
 STRANGE = "<img src=x onerror=alert(1)> שרה"
 
 
@@ -116,7 +116,7 @@ class Console(SynchronousTestCase):
 
         tab.wait(lambda: tab.one(".actions .bad").is_enabled())
         tab.one(".actions .bad").send_keys(Keys.ENTER)
-        tab.wait(lambda: "does not come back by itself" in tab.one("dialog").text)
+        tab.wait(lambda: "does not reconnect automatically" in tab.one("dialog").text)
         tab.one("dialog input").send_keys("closing time", Keys.ENTER)
         tab.wait(lambda: "has ended" in tab.one(".detail").text)
         self.assertEqual(tab.texts(".sheet tbody tr"), [])
@@ -137,7 +137,7 @@ class Console(SynchronousTestCase):
         tab.one(".pages button:last-child").send_keys(Keys.ENTER)
         tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == ["user100", "user101"])
         tab.one(".sheet tbody a").click()
-        tab.wait(lambda: "may look only" in tab.one(".detail").text)
+        tab.wait(lambda: "is read-only" in tab.one(".detail").text)
         self.assertFalse(tab.one(".actions .bad").is_enabled())
 
     def test_drain(self):
@@ -231,7 +231,7 @@ class Console(SynchronousTestCase):
         self.assertEqual(tab.texts(".ways .kind")[0], "publish")
         tab.one(".ways summary").send_keys(Keys.ENTER)
         tab.wait(lambda: bool(tab.texts(".way th")))
-        steps = ["accepted", "stored as number 1", "delivered to 1 session", "answered: number 1"]
+        steps = ["accepted", "stored at offset 1", "delivered to 1 session", "replied with offset 1"]
         self.assertEqual(tab.texts(".way th"), steps)
 
         tab.driver.get(node.page + "console#/tokens")

@@ -87,7 +87,7 @@ class Talking(SynchronousTestCase):
         bob.wait(lambda: bob.said() == ["for python only", "for bob only"])
 
         ann.one('[data-talk="user:bob"]').click()
-        ann.wait(lambda: ann.texts("#title .state") == ["here"])
+        ann.wait(lambda: ann.texts("#title .state") == ["online"])
         ann.one('[data-talk="channel:lobby"]').click()
 
         bob.one('[data-talk="channel:lobby"]').click()
@@ -101,7 +101,7 @@ class Talking(SynchronousTestCase):
         bob.wait(lambda: "said while away" in bob.said())
         self.assertEqual([text for text in bob.said() if text.startswith("meanwhile")], meanwhile)
         ann.wait(lambda: ann.said().count("said while away") == 1)
-        self.assertIn("back again: nothing was missed", bob.texts("#messages li.note .text"))
+        self.assertIn("reconnected: nothing was missed", bob.texts("#messages li.note .text"))
 
         bob.one("#show-frames").click()
         self.assertTrue(any('"resumed":true' in frame for frame in bob.texts("#frames li")))

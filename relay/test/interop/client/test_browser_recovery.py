@@ -75,7 +75,7 @@ def absence(away_s: float, window_s: float | None) -> tuple[list[str], list[str]
         loop.run(say(node.tcp, ["after"]))
         tab.wait(lambda: "after" in tab.said())
         notes = tab.texts("#messages li.note .text")
-        assert "back again with a new session" in notes, notes
+        assert "reconnected with a new session" in notes, notes
         assert "nothing was missed" in notes, notes
         return tab.said(), ["before", *meanwhile, "after"]
     finally:

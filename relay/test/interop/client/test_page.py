@@ -200,7 +200,7 @@ class PageTests(SynchronousTestCase):
         node.signal(signal.SIGSTOP)
         self.addCleanup(node.signal, signal.SIGCONT)
         tab.say("into the silence")
-        tab.wait(lambda: tab.one("#status").text == "no answer, waiting …", 5)
+        tab.wait(lambda: tab.one("#status").text == "no response, waiting …", 5)
         node.signal(signal.SIGCONT)
         tab.wait(lambda: tab.said() == ["into the silence"])
         tab.wait(lambda: "connected" in tab.one("#status").text)
