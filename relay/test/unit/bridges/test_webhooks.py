@@ -342,8 +342,8 @@ class ConfigurationTests(SynchronousTestCase):
         self.assertEqual(problems(Config(webhooks=(webhook(), webhook(name="x")))), [])
 
     def test_documented(self):
-        """The examples of ``docs/presence.md`` are configurations without a mistake."""
-        text = (DOCS / "guides/presence.md").read_text("utf-8")
+        """The configurations in the presence and webhook guides are valid."""
+        text = "".join((DOCS / "guides" / page).read_text("utf-8") for page in ("presence.md", "webhooks.md"))
         examples = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)
         self.assertEqual(len(examples), 2)
         for number, example in enumerate(examples):

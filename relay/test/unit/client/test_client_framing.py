@@ -239,6 +239,6 @@ class PageTests(unittest.TestCase):
         page = DOCS / "guides/clients.md"
         require("docs")
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
-        self.assertEqual(len(programs), 3)
+        self.assertEqual(len(programs), 2)
         for program in programs:
             compile(program, "docs/clients.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
