@@ -32,7 +32,7 @@ from relay.test.support.servers.node_process import NodeProcess, inherited
 BROWSER: Final = ROOT / "relay" / "client" / "browser"
 STRICT: Final = (
     "--strict", "--noEmit", "--target", "es2022", "--module", "es2022", "--moduleResolution", "bundler",
-    "--lib", "es2023,dom,dom.iterable",
+    "--lib", "es2023,dom,dom.iterable", "--moduleDetection", "force",
 )  # fmt: skip
 SAMPLE_S: Final = 60
 IMPORT_MODULE: Final = """
@@ -113,13 +113,13 @@ class WordTests(SampleCase):
             for types in BROWSER.glob("*.d.ts"):
                 (Path(folder) / types.name).write_text(types.read_text("utf-8"))
             for sample in self.of("js"):
-                if re.search(r'from "(?!/relay)', sample.code):
+                code = re.sub(r'from "(https?://[^/"]+)?/relay', 'from "./relay', sample.code)
+                if re.search(r'from "(?!\./relay)', code):
                     continue  # uses a third-party client
-                code = sample.code.replace('from "/relay', 'from "./relay')
                 (Path(folder) / f"{identifier(sample.place)}.ts").write_text(code)
             command = ["node", str(compiler), *STRICT, *map(str, sorted(Path(folder).glob("*.ts")))]
             found = subprocess.run(command, capture_output=True, text=True, check=False)
-        self.assertEqual(found.stdout + found.stderr, "")
+        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
 
 
 class ReadmeTests(SampleCase):
