@@ -1,17 +1,14 @@
-"""Many nodes as one: links between them, replicated groups, and the keys, elections and procedures built on those.
+"""Clustering: links between nodes, Raft replication, coordination and message routing.
 
-    service ─┬─▶ links ◀─▶ the other nodes
-             ├─▶ groups ─▶ raft (the algorithm) ─▶ the write-ahead log
-             └─▶ api ─▶ keyvalue ─▶ kv (the state machine)
-
-===================================  ==================================================================================
-service, identity, membership        the cluster's part of a node; who a data directory is; former members
-links                                sealed connections between nodes, and the frames on them
-groups                               many replicated groups on one clock, one log and one set of links
-api, keyvalue, timekeeper            keys with revisions, leases and watches for code in this node
-mesh, discovery                      nodes that find each other and exchange messages, without groups
-elections, election_beats            one candidate on duty, with a fencing token; ``candidacy``
-procedures                           ``$raft.…``: the cluster for clients and ``relay raft``
-raft, kv                             the algorithm and the state machine: no I/O, no clock
-===================================  ==================================================================================
+    service       starts and stops the cluster on this node
+    identity      the persistent identity of a data directory
+    mesh          nodes that discover each other and exchange messages, without Raft
+    links         encrypted TCP connections between nodes, and their frames
+    membership    peer discovery, join tokens and non-voting members
+    raft          the Raft algorithm, without I/O or a clock
+    multiraft     runs many Raft groups on one clock, one log and one set of links
+    kv            the replicated key-value state machine
+    coordination  the key-value client, elections, shared tables and the ``$raft`` procedures
+    slots         shards that replicate histories, queues, last values and sessions
+    routing       forwards publications, calls and presence between nodes
 """

@@ -1,25 +1,23 @@
-"""Who a data directory is: the file that makes a node the same one after a restart, and another one after its disk was
-emptied.
+"""The persistent identity of a node's data directory.
 
-``identity.json`` in the cluster's directory::
+It lets the cluster distinguish a restarted node from one whose disk was wiped. It is stored in ``identity.json`` in the
+cluster directory::
 
     {"version": 1, "cluster": "…", "node": 3, "incarnation": "32 hexadecimal digits",
      "founders": [1, 2, 3], "used": true, "known": {"1": "…", "2": "…"}}
 
-==============  ======================================================================================================
-incarnation     random, made with the directory; said in every handshake
-known           the incarnation of every node met, kept for ever: whoever comes back under its id with another one has
-                lost its disk, and with it votes and acknowledgements, and is refused
-used            the node's log was begun: if it is empty now, it was removed
-founders        the voters that founded the cluster; known when that is done, or when the node has joined
-==============  ======================================================================================================
+    incarnation  Generated at random with the directory, and sent in every handshake.
+    known        The incarnation of every node ever seen. A node that returns with a different one has lost its
+                 disk, including its votes and acknowledgements, and is refused.
+    used         The log has been written to. If it is empty now, it was deleted.
+    founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
 
-The names of all directories that lead to it are synced before the file is first written: what is in a directory whose
-own name is lost with the power is lost, too.
+All parent directories are synced before the file is first written, because a power failure that loses a directory entry
+also loses its contents.
 
-**Founding.** A voter of the configuration file with an empty directory takes part in nothing until it has shaken hands
-with all other voters of the file. So if it is an emptied one, somebody who knew it refuses it; if they all are new,
-each remembers all others from now on, and the cluster begins.
+**Bootstrap.** A configured voter with an empty directory does not participate until it has completed a handshake with
+all other configured voters. If its disk was wiped, a node that knew it refuses it. If all are new, they record each
+other and the cluster starts.
 """
 
 from __future__ import annotations
@@ -38,12 +36,12 @@ FILE: Final = "identity.json"
 VERSION: Final = 1
 INCARNATION_BYTES: Final = 16
 KNOWN_MAX: Final = 256
-"""Nodes ever met. A cluster has a few; ids of emptied disks are not used again."""
+"""The maximum number of nodes ever seen. Clusters are small, but the IDs of wiped nodes are never reused."""
 
 
 @attrs.define
 class NodeIdentity:
-    """See the module. ``meet`` and ``found`` write the file before they return."""
+    """The contents of ``identity.json``. Methods that change it save the file before they return."""
 
     path: Path
     cluster: str
@@ -55,11 +53,11 @@ class NodeIdentity:
 
     @property
     def number(self) -> int:
-        """The incarnation as a number of 128 bits."""
+        """The incarnation as a 128-bit integer."""
         return int.from_bytes(self.incarnation, "big")
 
     def refusal(self, node: int, incarnation: bytes) -> str:
-        """Why a node that says this of itself is not let in, or ''."""
+        """Return the reason to refuse a node with this ID and incarnation, or '' to accept it."""
         known = self.known.get(node)
         if known is not None and known != incarnation:
             before, now = known.hex()[:8], incarnation.hex()[:8]
@@ -72,18 +70,18 @@ class NodeIdentity:
         return ""
 
     def meet(self, node: int, incarnation: bytes) -> None:
-        """A node shook hands: remember it."""
+        """Record the incarnation of a node after a handshake."""
         if self.known.get(node) != incarnation:
             self.known[node] = incarnation
             self.save()
 
     def found(self, founders: Iterable[int]) -> None:
-        """The cluster begins, as all ``founders`` know one another, or this node joins theirs."""
+        """Record the founding voters, when the cluster is bootstrapped or this node joins it."""
         self.founders = tuple(sorted(founders))
         self.save()
 
     def use(self) -> None:
-        """The log begins."""
+        """Record that the log is in use."""
         if not self.used:
             self.used = True
             self.save()
@@ -103,8 +101,11 @@ class NodeIdentity:
 
 
 def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callable[[int], bytes]) -> NodeIdentity:
-    """The identity of ``directory``, made when it is new. Raises ConfigError when the file says that it is
-    another's."""
+    """Load the identity of ``directory``, or create one if it has none.
+
+    Raises:
+        ConfigError: The file is unreadable, or belongs to another cluster or node.
+    """
     path = directory / FILE
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)

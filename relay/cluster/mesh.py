@@ -1,7 +1,7 @@
-"""Nodes that find each other and exchange messages: links as between the nodes of a cluster, without groups.
+"""A mesh of nodes that discover each other and exchange messages over cluster links, without Raft.
 
-A node draws its number at each start, so nobody has to give it one, and nobody waits for one that does not come back.
-``relay.cluster.membership.peer_finder`` says whom it dials.
+Each node picks a random ID at start-up, so IDs need no configuration and the mesh never waits for a node to return.
+``relay.cluster.membership.peer_finder`` decides which nodes to dial.
 """
 
 from __future__ import annotations
@@ -30,8 +30,12 @@ LOOK_S: Final = 1.0
 
 
 class Mesh:
-    """One node. ``node``: a number that no other has. Frames of messages go through ``links``. ``direct_max``:
-    as in ``PeerFinderOptions``; 0: this node links to all."""
+    """One node's membership in a mesh. Message frames are sent through ``links``.
+
+    Args:
+        node: This node's unique ID.
+        direct_max: The size of the full mesh (see ``PeerFinderOptions``), or 0 to link to every node.
+    """
 
     def __init__(
         self,
@@ -64,7 +68,7 @@ class Mesh:
         self._looks.clock = reactor
 
     def start(self, port: int) -> None:
-        """Look for others. ``port``: where this node takes links."""
+        """Start discovering other nodes, and announce that this node accepts links on ``port``."""
         self._port = port
         self.links.start()
         self._looks.start(LOOK_S, now=False)
@@ -99,7 +103,7 @@ class Mesh:
 
 
 def link_options(room: int, frame_bytes_max: int, nodes_max: int) -> LinkOptions:
-    """Room for ``nodes_max`` nodes, and for some that come at once."""
+    """Return link options for ``nodes_max`` nodes plus some pending handshakes, with ``room`` bytes per queue."""
     return LinkOptions(
         frame_bytes_max=frame_bytes_max, lane_bytes_max=(room,) * LANES, links_max=nodes_max + 2 * WAITING_MAX
     )

@@ -1,17 +1,13 @@
-"""A candidate in an election, as whoever wants the duty sees it; both kinds of elections give the same.
+"""A candidate's handle on a leader election, used by both Raft and heartbeat elections.
 
     campaign ─▶ busy ──▶ standby ──▶ on-duty ──give_up──▶ out
                  ▲          │           │
-                 └──────────┴───────────┘  it cannot tell: the lease is not renewed, nobody is heard
+                 └──────────┴───────────┘  the leader is unknown: the lease was not renewed, or heartbeats stopped
 
-=======  =============================================================================================================
-state    meaning
-=======  =============================================================================================================
-busy     it is being found out who is on duty; this candidate is not
-standby  another one is on duty
-on-duty  this one is
-out      it gave up, or was never in
-=======  =============================================================================================================
+    busy     the leader is being determined; this candidate must not act as leader
+    standby  another candidate is the leader
+    on-duty  this candidate is the leader
+    out      this candidate has resigned, or never joined
 """
 
 from __future__ import annotations
@@ -39,7 +35,7 @@ Token = tuple[int, int]
 
 @implementer(ICandidacy)
 class Candidacy:
-    """The base: state, and who is told. ``leave`` does what giving up takes."""
+    """Holds a candidate's state and reports each change to ``changed``. ``give_up`` resigns by calling ``leave``."""
 
     def __init__(
         self, election: str, value: bytes, changed: Callable[[ICandidacy], object],
@@ -57,11 +53,11 @@ class Candidacy:
         return self._leave(self)
 
     def become(self, state: State, duty: str = "", token: Token | None = None) -> None:
-        """Change, and tell; nothing when it is so already. A candidate that is out stays out."""
+        """Change the state and call ``changed``, unless nothing differs. ``OUT`` is final."""
         if self.state == OUT or (state, duty, token) == (self.state, self.duty, self.token):
             return
         self.state, self.duty, self.token = state, duty, token
         try:
             self._changed(self)
-        except MISTAKES:  # theirs: the other candidates have to hear of it all the same
+        except MISTAKES:  # a bug in one callback must not keep the other candidates from being notified
             log.failure("who campaigns in {election!r} met an error as {state}", election=self.election, state=state)

@@ -1,14 +1,13 @@
-"""Elections by heartbeats: light, without a log, and weaker.
+"""Best-effort leader elections based on heartbeats, without a replicated log.
 
-    every ``interval_s`` each candidate tells all nodes:  [version, election, candidate, epoch, state]
-    nobody heard on duty for ``timeout_s`` ─▶ the first living candidate by name is on duty, with the next epoch
-    two on duty hear one another           ─▶ the one with the lower epoch (or later name) steps back
-    give_up                                ─▶ tells so at once; the next does not wait for a time-out
+Every ``interval_s``, each candidate broadcasts ``[version, election, candidate, epoch, state]``. If no leader is seen
+for three intervals, the first live candidate by name becomes leader with the next epoch. When two leaders see each
+other, the one with the lower epoch (or the later name) steps down. A resignation is broadcast immediately, so the
+successor does not wait for the timeout.
 
-**Two candidates may be on duty at once**, as long as they do not hear one another: under a partition each side has its
-own, for its whole length, and after a loss of messages for as long as it lasts. The token ``(epoch, 0)`` mostly grows,
-but two may have the same: it is no fence. Use it where two at once are a waste and not a damage; else use
-``relay.cluster.coordination.raft_elections``.
+**There can be two leaders at once** for as long as a partition or message loss lasts. The token ``(epoch, 0)`` usually
+increases, but two leaders can hold the same one, so it is not a fencing token. Use these elections where a second
+leader is wasteful but harmless. Otherwise use ``relay.cluster.coordination.raft_elections``.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ from relay.interfaces import ICandidacy, IElections
 VERSION: Final = 1
 INTERVAL_S: Final = 0.5
 TIMEOUTS: Final = 3
-"""Intervals of silence after which a candidate is taken to be gone."""
+"""The number of silent intervals after which a candidate is considered gone."""
 CANDIDACIES_MAX: Final = 1000
 OTHERS_MAX: Final = 1000
-"""Candidates of one election that are remembered; further ones are not heard."""
+"""The maximum number of other candidates tracked per election. Further ones are ignored."""
 
 
 class CandidateHeartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a candidate tells."""
+    """The message that each candidate broadcasts periodically."""
 
     version: Literal[1]
     election: str
@@ -47,7 +46,7 @@ class CandidateHeartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_un
 
 
 class _Other:
-    """Another candidate as it was heard last."""
+    """The last known state of another candidate."""
 
     __slots__ = ("epoch", "heard_at_s", "on_duty")
 
@@ -58,12 +57,12 @@ class _Other:
 
 
 class _Race:
-    """One election: this node's candidacy and the others."""
+    """The state of one election: this node's candidacy and the other candidates."""
 
     def __init__(self, candidacy: Candidacy, now_s: float) -> None:
         self.candidacy = candidacy
         self.others: dict[str, _Other] = {}
-        self.epoch = 0  # the highest that was heard or taken
+        self.epoch = 0  # the highest epoch seen or used
         self.listening_since_s = now_s
 
 
@@ -72,7 +71,11 @@ _decoder: Final = msgspec.msgpack.Decoder(CandidateHeartbeat)
 
 @implementer(IElections)
 class HeartbeatElections:
-    """``send`` brings bytes to all other nodes, or loses them; they call ``receive`` there."""
+    """Runs this node's candidacies in heartbeat elections.
+
+    Args:
+        send: Broadcasts bytes, unreliably, to the ``receive`` method on every other node.
+    """
 
     def __init__(
         self,
@@ -94,7 +97,7 @@ class HeartbeatElections:
     # --- IElections -----------------------------------------------------------------------------------------------
 
     def campaign(self, election: str, changed: Callable[[ICandidacy], object], value: bytes = b"") -> Candidacy:
-        """As ``IElections``; others do not see ``value``."""
+        """Join an election. Unlike in Raft elections, other nodes do not see ``value``."""
         mistake = check_election(election, self.candidate)
         if mistake:
             raise BadName(mistake)
@@ -128,7 +131,7 @@ class HeartbeatElections:
     # --- beats ----------------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """What another node sent. Raises ``RemoteProtocolError``."""
+        """Handle a heartbeat from another node. Raises ``RemoteProtocolError`` if it is malformed."""
         try:
             beat = _decoder.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -159,7 +162,7 @@ class HeartbeatElections:
         )
 
     def _judge(self, race: _Race) -> None:
-        """Who is on duty by what was heard."""
+        """Determine the leader from the heartbeats received, and update the candidacy."""
         now_s = self._clock.seconds()
         candidacy = race.candidacy
         for name in [name for name, each in race.others.items() if now_s - each.heard_at_s >= self._timeout_s]:
@@ -168,12 +171,12 @@ class HeartbeatElections:
         if candidacy.token is not None:
             claims.append((-candidacy.token[0], self.candidate))
         if claims:
-            # The highest epoch, then the first name: all who hear the same judge the same.
+            # The highest epoch wins, then the first name, so nodes with the same heartbeats agree.
             first = min(claims)[1]
             if first != self.candidate:
                 candidacy.become(STANDBY, first)
         elif now_s - race.listening_since_s < self._timeout_s:
-            candidacy.become(BUSY)  # somebody on duty may not have been heard yet
+            candidacy.become(BUSY)  # there may be a leader whose heartbeat has not arrived yet
         elif min([self.candidate, *race.others]) == self.candidate:
             race.epoch += 1
             candidacy.become(ON_DUTY, self.candidate, (race.epoch, 0))

@@ -1,12 +1,12 @@
-"""The key-value state as code in this node uses it, on any member of the group: writes, linearizable reads, watches.
+"""The in-process client of the replicated key-value store: writes, linearizable reads and watches.
 
-    execute(operation) ─▶ IRaftGroup.propose ─▶ the leader's log ─▶ KeyValueMachine on every node ─▶ the result here
-    barrier()          ─▶ IRaftGroup.read_index ─▶ a look at ``state`` is linearizable
-    watch(prefix, revision) ─▶ the history of this node's state, then what comes
+    execute(operation) ─▶ IRaftGroup.propose ─▶ the leader's log ─▶ KeyValueMachine on every node ─▶ local result
+    barrier()          ─▶ IRaftGroup.read_index ─▶ reading ``state`` is now linearizable
+    watch(prefix, revision) ─▶ past events from the local history, then new ones
 
-A write ends in one of three ways: a ``Result``; a ``RelayError`` whose outcome is ``not_done``; or one whose outcome is
-``unknown``. Before it says unknown it proposes the command again, under the same number of this node's session, until
-``write_timeout_s`` is over: the state does it once.
+It works on any member of the Raft group. A write returns a ``Result``, or raises a ``RelayError`` whose outcome is
+``not_done`` or ``unknown``. Before reporting ``unknown``, the client retries until ``write_timeout_s`` has passed.
+Retries reuse the sequence number in this node's session, so the command is applied at most once.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from relay.interfaces import IRaftGroup, IStateMachine
 from relay.util.backoff import Backoff
 from relay.util.coroutines import MISTAKES
 
-classImplements(KeyValueMachine, IStateMachine)  # said here: the machine is below the interfaces
+classImplements(KeyValueMachine, IStateMachine)  # declared here because ``kv`` must not import the interfaces
 
 log = Logger(namespace="relay.cluster.keyvalue")
 
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 0.32
-"""Between two attempts of a write that found no leader, doubled each time: from a tenth of the shortest election on."""
+"""The backoff for a write that finds no leader. It starts at a tenth of the shortest election and doubles."""
 
 _ERRORS: Final[dict[str, type[errors.RelayError]]] = {
     "invalid": errors.BadBody,
@@ -50,13 +50,16 @@ _ERRORS: Final[dict[str, type[errors.RelayError]]] = {
 _NOT_REMEMBERED: Final = ("no_session", "full")
 
 Listener = Callable[[list[Event] | None], None]
-"""Called with events of keys below its prefix; None: the state was replaced, look at all of it."""
+"""Called with the events for keys under its prefix, or with None if a snapshot replaced the whole state."""
 
 
 def check(result: Result, repeated: bool = False) -> Result:
-    """``result``. Raises the ``RelayError`` for its error: nothing was done, or it is not known: ``forgotten``, or
-    ``repeated`` (an earlier proposal ended as unknown) and an error that the state does not remember, as the earlier
-    one may have been done, or be done yet."""
+    """Return ``result``, or raise the ``RelayError`` that corresponds to its error.
+
+    The outcome is ``not_done``, except in two cases where it is ``unknown``: the error is ``forgotten``, or
+    ``repeated`` is set and sessions do not record this error. ``repeated`` means that an earlier attempt had an unknown
+    outcome, so it may have been applied, or may still be.
+    """
     if result.error:
         unknown = result.error == "forgotten" or (repeated and result.error in _NOT_REMEMBERED)
         raise _ERRORS[result.error](result.text, outcome="unknown" if unknown else "not_done")
@@ -64,7 +67,12 @@ def check(result: Result, repeated: bool = False) -> Result:
 
 
 class KeyValueClient:
-    """One per group and node. ``writes_max``: writes under way; ``watches_max``: listeners and watches."""
+    """Reads, writes and watches the key-value store of one Raft group.
+
+    Args:
+        writes_max: The maximum number of writes in flight.
+        watches_max: The maximum number of listeners and watches.
+    """
 
     def __init__(
         self,
@@ -84,30 +92,30 @@ class KeyValueClient:
         self._watches_max = watches_max
         self._session: _Session | None = None
         self._opening = False
-        self._opened: dict[Deferred[None], None] = {}  # who waits for the session that is being opened
+        self._opened: dict[Deferred[None], None] = {}  # writes waiting for the session to open
         self._writes = 0
         self._listeners: dict[Listener, str] = {}
         machine.changed = self._changed
 
     @property
     def state(self) -> KeyValueState:
-        """What this node has applied; to be looked at, not to be changed or kept over a wait."""
+        """The locally applied state. Do not modify it, or hold on to it across an ``await``."""
         return self._machine.state
 
     def range(self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int) -> tuple[list[Pair], str]:
-        """As ``KeyValueMachine.range``."""
+        """Return a page of local pairs, and the key to continue from ('' at the end)."""
         return self._machine.range(prefix, start, end, pairs_max, bytes_max)
 
     # --- writing --------------------------------------------------------------------------------------------------
 
     async def execute(self, operation: Operation) -> Result:
-        """Have it done once, under a number of this node's session; the result has no error. Raises ``RelayError``."""
+        """Apply ``operation`` once, using this node's session, and return its result. Raises ``RelayError``."""
         until_s = self.clock.seconds() + self._write_timeout_s
         while True:
             session = self._session or await self._open_session(until_s)
             if session.kept >= self.state.limits.session_results_max:
-                # A write that waits long keeps the results of all behind it, and the state would refuse more. The
-                # session ends with the writes that are under way.
+                # One slow write forces the state to retain all later results, and it would reject more. Switch to a new
+                # session; the writes in flight finish on the old one.
                 if self._session is session:
                     self._session = None
                 continue
@@ -118,15 +126,14 @@ class KeyValueClient:
                 session.answered(seq)
             if result.error != "no_session":
                 return check(result, repeated)
-            # The state has let this node's session go. The command was not done by this proposal, but perhaps by one
-            # before it.
+            # This node's session was evicted. This attempt was not applied, but an earlier one may have been.
             if self._session is session:
                 self._session = None
             if repeated:
                 raise errors.Unavailable("the session of this node has ended", outcome="unknown")
 
     async def execute_for(self, operation: Operation, client: int, seq: int, ack: int) -> Result:
-        """Have it done once under a number that a client gave in its own session, as ``execute``."""
+        """Apply ``operation`` like ``execute``, but with a client's own session and sequence number."""
         until_s = self.clock.seconds() + self._write_timeout_s
         result, repeated = await self._command(operation, client, seq, lambda: ack, until_s)
         return check(result, repeated)
@@ -134,9 +141,9 @@ class KeyValueClient:
     async def _command(
         self, operation: Operation, client: int, seq: int, ack: Callable[[], int], until_s: float
     ) -> tuple[Result, bool]:
-        """Have a command done; its result, and whether it was proposed before with an unknown end.
+        """Propose a command, with retries. Return its result and whether an earlier attempt had an unknown outcome.
 
-        ``client`` 0: without a number, then what ends as unknown is not tried again.
+        If ``client`` is 0, the command is not deduplicated, so it is not retried after an unknown outcome.
         """
         if self._writes >= self._writes_max:
             raise errors.Full(
@@ -151,7 +158,7 @@ class KeyValueClient:
                     return await self._propose(encode(Command(operation, client, seq, ack()))), unknown
                 except errors.RelayError as error:
                     unknown = unknown or error.outcome == "unknown"
-                    # A session too many does no harm: the state lets the idle ones go.
+                    # Opening an extra session is harmless, because idle ones are evicted.
                     may_repeat = error.temporary and (client or not unknown or isinstance(operation, OpenSession))
                     if not may_repeat or self.clock.seconds() + backoff.delay_s >= until_s:
                         if unknown and error.outcome != "unknown":
@@ -168,7 +175,7 @@ class KeyValueClient:
                     raise errors.Full(
                         f"{self._writes_max} writes wait for this node's session, the limit (cluster.keys.writes_max)"
                     )
-                # Whoever opens it began earlier, with the same patience: this wait ends in time.
+                # The write that is opening it started earlier with the same timeout, so this wait is bounded.
                 opened: Deferred[None] = Deferred(self._forget)
                 self._opened[opened] = None
                 await opened
@@ -188,7 +195,7 @@ class KeyValueClient:
         return self._session
 
     def _forget(self, opened: Deferred[None]) -> None:
-        """Who waited for the session was cancelled."""
+        """Remove a cancelled waiter."""
         self._opened.pop(opened, None)
 
     def _propose(self, data: bytes) -> Deferred[Result]:
@@ -196,7 +203,7 @@ class KeyValueClient:
 
         def done(result: Result, error: errors.RelayError | None) -> None:
             if waiting.called:
-                return  # cancelled: nobody waits any more
+                return  # cancelled
             if error is None:
                 waiting.callback(result)
             else:
@@ -208,14 +215,16 @@ class KeyValueClient:
     def propose_unnumbered(
         self, operation: Operation, done: Callable[[Result, errors.RelayError | None], None]
     ) -> None:
-        """Propose once and be told; for what may be done twice."""
+        """Propose ``operation`` without deduplication or retries. Use this only for idempotent operations."""
         self.group.propose(encode(Command(operation)), done)
 
     # --- reading --------------------------------------------------------------------------------------------------
 
     def barrier(self) -> Deferred[None]:
-        """Fires when this node shows all that was acknowledged before this call; a look at ``state`` is linearizable
-        then, and only before the next wait. Fails with ``RelayError``."""
+        """Return a Deferred that fires once this node has applied every write acknowledged before the call.
+
+        Reading ``state`` is then linearizable until the next ``await``. The Deferred fails with ``RelayError``.
+        """
         waiting: Deferred[None] = Deferred()
 
         def done(_: None, error: errors.RelayError | None) -> None:
@@ -232,8 +241,11 @@ class KeyValueClient:
     # --- watching -------------------------------------------------------------------------------------------------
 
     def listen(self, prefix: str, listener: Listener) -> Callable[[], None]:
-        """Have ``listener`` told of changes of keys that begin with ``prefix``; the result ends it. It is called while
-        entries are applied: it may look and note, not wait. Raises ``LimitExceeded``."""
+        """Call ``listener`` when keys under ``prefix`` change, and return a function that unregisters it.
+
+        The listener runs while entries are being applied, so it may read the state but must not wait. Raises
+        ``LimitExceeded`` if there are too many listeners.
+        """
         if len(self._listeners) >= self._watches_max:
             raise errors.LimitExceeded(
                 f"at most {self._watches_max} watches per node (cluster.keys.watches_max)", temporary=True
@@ -246,7 +258,7 @@ class KeyValueClient:
         return end
 
     def watch(self, prefix: str, revision: int) -> Watch:
-        """Changes of keys that begin with ``prefix`` from ``revision`` on (0: from now on). Raises as ``listen``."""
+        """Watch the keys under ``prefix``, starting at ``revision`` (0 means now). Raises ``LimitExceeded``."""
         return Watch(self, prefix, revision or self.state.keys.revision + 1)
 
     def _changed(self, events: list[Event] | None) -> None:
@@ -256,12 +268,12 @@ class KeyValueClient:
                 continue
             try:
                 listener(found)
-            except MISTAKES:  # theirs: the entries are applied, and the others have to hear of them
+            except MISTAKES:  # the entries are already applied, and the other listeners must still be called
                 log.failure("who listens to keys with {prefix!r} met an error", prefix=prefix)
 
 
 class _Session:
-    """This node's session in the state, and its numbers."""
+    """This node's client session, which assigns sequence numbers to its commands."""
 
     def __init__(self, id_: int) -> None:
         self.id = id_
@@ -270,41 +282,45 @@ class _Session:
 
     @property
     def kept(self) -> int:
-        """How many results the state may have to keep when the next command comes: those it has not heard of as
-        acknowledged."""
+        """The number of unacknowledged results that the state may have to retain when the next command arrives."""
         return self._seq - self.acknowledged()
 
     def next_seq(self) -> int:
-        """The next command's number."""
+        """Allocate the sequence number for a new command."""
         self._seq += 1
         self._unanswered[self._seq] = None
         return self._seq
 
     def answered(self, seq: int) -> None:
-        """Nobody waits for that command's result any more."""
+        """Record that the result of command ``seq`` is no longer needed."""
         del self._unanswered[seq]
 
     def acknowledged(self) -> int:
-        """All numbers up to this one are answered."""
+        """Return the highest sequence number up to which all commands have finished."""
         return next(iter(self._unanswered), self._seq + 1) - 1
 
 
 class Watch:
-    """A place in the history. What is not read yet stands there, not in a queue: a slow reader costs no memory, and
-    hears ``Gone`` when the history has gone on without it."""
+    """A cursor into the history of key changes.
+
+    Unread events stay in the shared history, so a slow reader uses no extra memory. It gets ``Gone`` if the history is
+    compacted past its position.
+    """
 
     def __init__(self, keys: KeyValueClient, prefix: str, revision: int) -> None:
         self.revision = revision
-        """To go on from: the first that was not read to its end."""
-        self._skip = 0  # so many of its events were read
+        """The revision to resume from: the first one that has not been read completely."""
+        self._skip = 0  # the number of events of that revision already read
         self._keys = keys
         self._prefix = prefix
         self._waiting: Deferred[None] | None = None
         self._end = keys.listen(prefix, self._wake)
 
     async def read(self, events_max: int, bytes_max: int = WHOLE_BYTES) -> list[Event]:
-        """The next events within both limits, but at least one; those of one revision may come in several pieces.
-        Raises ``Gone``."""
+        """Wait for the next events, and return at least one, then as many as fit both limits.
+
+        The events of one revision may be split over several reads. Raises ``Gone`` if they were compacted.
+        """
         while True:
             history = self._keys.state.keys.history
             found, self.revision, self._skip = history.since(
@@ -316,7 +332,7 @@ class Watch:
             await self._waiting
 
     def close(self) -> None:
-        """Watch no more."""
+        """Stop watching."""
         self._end()
 
     def _wake(self, events: list[Event] | None) -> None:

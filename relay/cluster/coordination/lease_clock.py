@@ -1,9 +1,11 @@
-"""What only the leader proposes for the key-value state: its time, and the limits of its configuration.
+"""The leader's clock for lease expiry in the key-value store.
 
-While this node leads it looks ten times a second whether a lease waits for the time, and proposes it then. Its time
-goes on from the latest that was proposed and counts by its own monotonic clock: no two nodes' clocks are compared, and
-no lease ends early because one of them is wrong. Nor because one that led before had not noticed: its time is of a term
-that is over, and does not count.
+While this node is the leader, it checks ten times a second whether a lease needs the current time, and proposes it if
+so. It also proposes its configured limits when they differ from the replicated ones.
+
+The time continues from the last replicated value and advances with the local monotonic clock. Clocks of different nodes
+are never compared, so a wrong clock cannot expire a lease early. Neither can a deposed leader, because a time from an
+earlier term is ignored.
 """
 
 from __future__ import annotations
@@ -24,32 +26,32 @@ log = Logger(namespace="relay.cluster.timekeeper")
 
 
 class LeaseClock:
-    """``limits``: what the state may hold by this node's configuration."""
+    """Proposes the current time and this node's configured ``limits`` while it leads the Raft group."""
 
     def __init__(self, machine: KeyValueMachine, keys: KeyValueClient, clock: IReactorTime, limits: Limits) -> None:
         self._machine = machine
         self._keys = keys
         self._clock = clock
         self._limits = limits
-        self._term = 0  # in which this node leads
-        self._ahead_ms = 0.0  # the group's time less this node's clock
+        self._term = 0  # the term in which this node leads, or 0
+        self._ahead_ms = 0.0  # the group's time minus the local clock
         self._proposed: Operation | None = None
         self._look_at: IDelayedCall | None = None
         machine.led = self._led
 
     def stop(self) -> None:
-        """Propose no more."""
+        """Stop proposing."""
         self._machine.led = None
         self._led(0)
 
     def now_ms(self) -> int:
-        """The time that this node would propose."""
+        """Return the time that this node would propose."""
         own_ms = self._clock.seconds() * 1000
         self._ahead_ms = max(self._ahead_ms, self._machine.state.leases.time_ms - own_ms)
         return int(own_ms + self._ahead_ms)
 
     def _led(self, term: int) -> None:
-        """This node leads in ``term``; 0: it does not."""
+        """Start polling as the leader of ``term``, or stop if ``term`` is 0."""
         self._term = term
         if self._look_at is not None:
             self._look_at.cancel()
@@ -74,7 +76,7 @@ class LeaseClock:
         self._proposed = operation
 
         def done(result: Result, error: RelayError | None) -> None:
-            # What failed is proposed again at the next look, if it is still wanted.
+            # A failed proposal is repeated at the next poll if it is still needed.
             if self._proposed is operation:
                 self._proposed = None
 

@@ -1,27 +1,32 @@
-"""The procedures ``$raft.…``: what clients and the command ``relay raft`` may ask of the cluster, on any node.
+"""The ``$raft.…`` procedures, through which clients and ``relay raft`` use the key-value store and manage the cluster.
 
-======================================  ==============================================================================
-procedure                               arguments (an object) ─▶ answer
-======================================  ==============================================================================
-put                                     key, value or data, lease, absent or revision or equals ─▶ revision, previous
-get                                     key, stale ─▶ a pair, or ``not_found``
-range                                   prefix, start, end, limit, stale ─▶ revision, pairs, next
-delete                                  key or prefix, revision ─▶ revision, deleted
-txn                                     compare, then, otherwise ─▶ revision, succeeded, outputs
-watch                                   prefix, revision ─▶ answers of many: revision, events; ends with the deadline
-lease_grant / lease_keep / lease_revoke ttl_s / leases / lease ─▶ lease / lost / deleted
-session_open / session_close            - / session ─▶ session
-campaign / resign / election            election, candidate, lease, value / … / election ─▶ candidate, token, state
-status                                  - ─▶ node, leader, term, members …
-member_add / _promote / _remove         node ─▶ members: voters, learners, outgoing
-transfer                                node (0: the best) ─▶ leader
-snapshot                                - ─▶ index
-======================================  ==============================================================================
+They can be called on any node. Each takes an object as its argument:
 
-Values: ``value`` is text, ``data`` bytes (base64 in JSON). Answers give ``value`` when the bytes are UTF-8 without
-control characters (but tab and newline), else ``data``. Writes take ``client``, ``seq`` and ``ack`` of a session
-(``session_open``): then the same command again, also on another node, is done once. Reads are linearizable; with
-``stale`` they show what this node has, at once.
+    put                  key, value or data, lease, absent or revision or equals ─▶ revision, previous
+    get                  key, stale ─▶ a pair, or ``not_found``
+    range                prefix, start, end, limit, stale ─▶ revision, pairs, next
+    delete               key or prefix, revision ─▶ revision, deleted
+    txn                  compare, then, otherwise ─▶ revision, succeeded, outputs
+    watch                prefix, revision ─▶ a stream of (revision, events), until the call's deadline
+    lease_grant          ttl_s ─▶ lease
+    lease_keep           leases ─▶ lost
+    lease_revoke         lease ─▶ deleted
+    session_open         ─▶ session
+    session_close        session ─▶ session
+    campaign             election, candidate, lease, value ─▶ candidate, token, state
+    resign, election     election, candidate ─▶ candidate, token, state
+    status               ─▶ node, leader, term, members, …
+    member_add, member_promote, member_remove
+                         node ─▶ members: voters, learners, outgoing
+    transfer             node (0 picks the best) ─▶ leader
+    snapshot             ─▶ index
+
+``value`` is text and ``data`` is bytes (base64 in JSON). Responses use ``value`` for UTF-8 without control characters
+other than tab and newline, and ``data`` otherwise.
+
+Writes accept the ``client``, ``seq`` and ``ack`` of a session (see ``session_open``). A repeated command is then
+applied only once, even if it is sent to another node. Reads are linearizable unless ``stale`` is set, which returns the
+local state immediately.
 """
 
 from __future__ import annotations
@@ -42,13 +47,13 @@ from relay.cluster.kv import elections
 from relay.cluster.raft.types import ConfState
 
 PAIRS_MAX: Final = 1000
-"""That one answer to ``range`` lists; ``next`` says where to go on."""
+"""The maximum number of pairs in one ``range`` response."""
 ANSWER_BYTES_MAX: Final = 262_144
-"""Of keys and values in one answer, if there is more than one: with escapes and base64, half of the default frame."""
+"""The limit on keys and values in a multi-item response. With escapes and base64, it is half the default frame size."""
 EVENTS_MAX: Final = 256
-"""In one answer to ``watch``."""
+"""The maximum number of events in one ``watch`` response."""
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f]")
-"""What makes a value no text: JSON would write each of them as six bytes."""
+"""Control characters that make a value count as binary, because JSON needs six bytes for each."""
 PREFIX: Final = "$raft"
 
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -56,7 +61,7 @@ Text = Annotated[str, Meta(max_length=4096)]
 
 
 class PairResponse(msgspec.Struct, omit_defaults=True):
-    """A pair in an answer."""
+    """A key-value pair in a response."""
 
     key: str
     revision: int
@@ -68,7 +73,7 @@ class PairResponse(msgspec.Struct, omit_defaults=True):
 
 
 class EventResponse(msgspec.Struct, omit_defaults=True):
-    """A change in an answer."""
+    """A key change in a ``watch`` response."""
 
     type: Literal["put", "delete"]
     key: str
@@ -80,7 +85,7 @@ class EventResponse(msgspec.Struct, omit_defaults=True):
 
 
 class CompareRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """A condition of ``txn``: ``what`` of ``key`` compared with ``number``, or with ``value`` or ``data``."""
+    """A ``txn`` condition, which compares the field ``what`` of ``key`` with ``number``, ``value`` or ``data``."""
 
     key: Text
     what: Literal["create", "mod", "version", "lease", "value"]
@@ -101,44 +106,44 @@ class TxnStepRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class LeaseRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Which lease."""
+    """The argument of ``lease_revoke``."""
 
     lease: Number
 
 
 class LeasesRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Which leases."""
+    """The argument of ``lease_keep``."""
 
     leases: list[Number]
 
 
 class TtlRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """How long a lease lasts."""
+    """The argument of ``lease_grant``."""
 
     ttl_s: Annotated[float, Meta(gt=0, le=1e6)]
 
 
 class SessionRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Which session."""
+    """The argument of ``session_close``."""
 
     session: Number
 
 
 class NodeRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Which node of the cluster."""
+    """The argument of the ``member_…`` procedures."""
 
     node: Number
 
 
 class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Which node is to lead; 0: the best of the others."""
+    """The argument of ``transfer``: the new leader, or 0 to pick the best of the other nodes."""
 
     node: Number = 0
 
 
 @app.route(PREFIX)
 class KeyValueProcedures:
-    """The key-value state."""
+    """The procedures for keys, leases, sessions and elections."""
 
     def __init__(self, keys: KeyValueClient) -> None:
         self._keys = keys
@@ -159,8 +164,13 @@ class KeyValueProcedures:
         seq: Number = 0,
         ack: Number = 0,
     ) -> dict[str, int]:
-        """Set a key. ``absent``: only a new one; ``revision``: only when last changed there; ``equals``: only when it
-        holds this text. Raises ``Conflict`` when that is not so."""
+        """Set a key. Raises ``Conflict`` if one of the conditions does not hold.
+
+        Args:
+            absent: Require that the key does not exist.
+            revision: Require that the key was last modified at this revision.
+            equals: Require that the key holds this text.
+        """
         compare = []
         if absent:
             compare.append(c.Compare(key, "create", "=", 0))
@@ -189,7 +199,7 @@ class KeyValueProcedures:
         seq: Number = 0,
         ack: Number = 0,
     ) -> dict[str, int]:
-        """Remove a key (``revision``: only when last changed there), or all that begin with ``prefix``."""
+        """Delete a key, or all keys under ``prefix``. With ``revision``, the key must be last modified at it."""
         if (key is None) == (prefix is None):
             raise errors.BadBody("give either key or prefix")
         step: c.Step = c.Delete(key) if key is not None else c.DeletePrefix(prefix or "")
@@ -211,7 +221,7 @@ class KeyValueProcedures:
         seq: Number = 0,
         ack: Number = 0,
     ) -> dict[str, object]:
-        """Several steps together: ``then`` when all of ``compare`` hold, else ``otherwise``."""
+        """Atomically run the steps ``then`` if every condition in ``compare`` holds, and ``otherwise`` if not."""
         operation = c.Txn(
             tuple(map(_step, then)), tuple(map(_compare, compare or ())), tuple(map(_step, otherwise or ()))
         )
@@ -230,7 +240,7 @@ class KeyValueProcedures:
 
     @app.pull
     async def get(self, key: Text, stale: bool = False) -> PairResponse:
-        """One key. Raises ``NotFound``."""
+        """Return a key and its value. Raises ``NotFound``."""
         if not stale:
             await self._keys.barrier()
         pair = self._keys.state.keys.get(key)
@@ -247,7 +257,7 @@ class KeyValueProcedures:
         limit: Annotated[int, Meta(ge=1, le=PAIRS_MAX)] = PAIRS_MAX,
         stale: bool = False,
     ) -> dict[str, object]:
-        """Keys in order. ``next``: the key to go on from (as ``start``), '' at the end."""
+        """List keys in order. Pass the response's ``next`` as ``start`` for the next page; it is '' at the end."""
         if not stale:
             await self._keys.barrier()
         pairs, following = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX)
@@ -255,42 +265,45 @@ class KeyValueProcedures:
 
     @app.pull
     async def watch(self, prefix: Text = "", revision: Number = 0) -> AsyncGenerator[dict[str, object], None]:
-        """Changes from ``revision`` on (0: from now on), without a gap. The first answer has no events and says that
-        the watch has begun. Raises ``Gone`` when the history begins later."""
+        """Stream every change, starting at ``revision`` (0 means now).
+
+        The first response has no events and confirms that the watch has started. Raises ``Gone`` if the revision has
+        been compacted.
+        """
         if not revision:
             await self._keys.barrier()
         with closing(self._keys.watch(prefix, revision)) as watch:
             yield {"revision": watch.revision, "events": []}
             while True:
                 events = await watch.read(EVENTS_MAX, ANSWER_BYTES_MAX)
-                # ``revision``: from where to watch to go on behind these.
+                # ``revision`` is where a new watch would resume after these events.
                 yield {"revision": watch.revision, "events": [*map(_event, events)]}
 
     # --- leases and sessions --------------------------------------------------------------------------------------
 
     @app.pull
     async def lease_grant(self, asked: TtlRequest) -> dict[str, int]:
-        """A lease: its keys go when it is not renewed for ``ttl_s``."""
+        """Create a lease. Its keys are deleted if it is not renewed within ``ttl_s``."""
         return {"lease": (await self._write(c.Grant(int(asked.ttl_s * 1000)))).ids[0]}
 
     @app.pull
     async def lease_keep(self, asked: LeasesRequest) -> dict[str, object]:
-        """Renew leases; ``lost``: those that do not exist any more."""
+        """Renew leases. The response's ``lost`` lists those that no longer exist."""
         return {"lost": list((await self._write(c.KeepAlive(tuple(asked.leases)))).ids)}
 
     @app.pull
     async def lease_revoke(self, asked: LeaseRequest) -> dict[str, object]:
-        """End a lease; how many keys went with it."""
+        """Revoke a lease, and return the number of keys deleted with it."""
         return {"deleted": (await self._write(c.Revoke(asked.lease))).outputs[0]}
 
     @app.pull
     async def session_open(self) -> dict[str, int]:
-        """A session for commands that are numbered: its id is ``client`` in them."""
+        """Open a session for deduplicated writes. Pass its ID as ``client`` in each write."""
         return {"session": (await self._write(c.OpenSession())).ids[0]}
 
     @app.pull
     async def session_close(self, asked: SessionRequest) -> dict[str, int]:
-        """End it."""
+        """Close a session."""
         await self._write(c.CloseSession(asked.session))
         return {"session": asked.session}
 
@@ -300,19 +313,19 @@ class KeyValueProcedures:
     async def campaign(
         self, election: Text, candidate: Text, lease: Number, value: str | None = None, data: bytes | None = None
     ) -> dict[str, object]:
-        """Become a candidate for as long as ``lease`` lasts; who is on duty. Watch ``$election/NAME/`` for changes."""
+        """Join an election while ``lease`` lasts, and return the leader. Watch ``$election/NAME/`` for changes."""
         await self._write(c.Campaign(election, candidate, lease, _bytes(value, data, optional=True)))
         return self._duty(election, candidate)
 
     @app.pull
     async def resign(self, election: Text, candidate: Text, lease: Number = 0) -> dict[str, object]:
-        """Give up: the next candidate is on duty when this is answered."""
+        """Leave an election. The next candidate is already the leader when this returns."""
         await self._write(c.Resign(election, candidate, lease))
         return self._duty(election, candidate)
 
     @app.pull
     async def election(self, election: Text, candidate: Text = "", stale: bool = False) -> dict[str, object]:
-        """Who is on duty, and what ``candidate`` is."""
+        """Return the leader of an election and the state of ``candidate``."""
         if not stale:
             await self._keys.barrier()
         return self._duty(election, candidate)
@@ -341,7 +354,7 @@ class KeyValueProcedures:
 
 @app.route(PREFIX)
 class ClusterProcedures:
-    """The group itself. ``status`` gives what is to be shown of the node."""
+    """The procedures that inspect and administer the Raft group. ``status`` builds this node's status report."""
 
     def __init__(self, keys: KeyValueClient, status: Callable[[], dict[str, object]]) -> None:
         self._group = keys.group
@@ -349,33 +362,33 @@ class ClusterProcedures:
 
     @app.pull
     async def status(self) -> dict[str, object]:
-        """How this node sees the group."""
+        """Return this node's view of the Raft group."""
         return self._status()
 
     @app.pull
     async def member_add(self, asked: NodeRequest) -> dict[str, object]:
-        """Make a node a learner: it gets the log, without a vote."""
+        """Add a node as a learner, which receives the log but does not vote."""
         return _members(await told(lambda done: self._group.add_learner(asked.node, done)))
 
     @app.pull
     async def member_promote(self, asked: NodeRequest) -> dict[str, object]:
-        """Make a learner that has caught up a voter."""
+        """Promote a learner that has caught up to a voter."""
         return _members(await told(lambda done: self._group.promote(asked.node, done)))
 
     @app.pull
     async def member_remove(self, asked: NodeRequest) -> dict[str, object]:
-        """Take a node out for good."""
+        """Remove a node permanently."""
         return _members(await told(lambda done: self._group.remove(asked.node, done)))
 
     @app.pull
     async def transfer(self, asked: TransferRequest) -> dict[str, int]:
-        """Hand the leadership to a node, or to the best of the others."""
+        """Transfer leadership to the given node, or to the best of the others."""
         await told(lambda done: self._group.transfer(asked.node, done))
         return {"leader": self._group.leader}
 
     @app.pull
     async def snapshot(self) -> dict[str, object]:
-        """Snapshot on this node now."""
+        """Take a snapshot on this node now."""
         return {"index": await told(self._group.take_snapshot)}
 
 
@@ -384,7 +397,7 @@ def _members(found: ConfState) -> dict[str, object]:
 
 
 def told(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], object]) -> Deferred[Any]:
-    """What ``ask`` tells the callback that it is given. Any: its result."""
+    """Call ``ask`` with a ``done(result, error)`` callback, and return the outcome as a Deferred."""
     waiting: Deferred[Any] = Deferred()
 
     def done(result: Any, error: errors.RelayError | None) -> None:
@@ -403,7 +416,7 @@ def told(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], obje
 
 
 def shown(pair: c.Pair) -> PairResponse:
-    """A pair as answers have it."""
+    """Convert a stored pair to its response form."""
     text, data = _value(pair.value)
     return PairResponse(pair.key, pair.mod_revision, pair.create_revision, pair.version, text, data, pair.lease)
 

@@ -1,13 +1,14 @@
-"""Elections by the replicated state: at most one candidate of each is on duty, with a fencing token.
+"""Leader elections backed by the replicated key-value store, with fencing tokens.
 
-    one lease for all candidacies of this node, renewed three times in its life
-    grant ─▶ campaign … ─▶ the state settles who is on duty ─▶ every node sees the key change ─▶ on-duty / standby
-    give_up ─▶ resign: the same entry of the log makes the next one on duty
+    grant ─▶ campaign ─▶ the state machine picks the leader ─▶ every node sees the key change ─▶ on-duty / standby
+    give_up ─▶ resign: the same log entry makes the next candidate the leader
 
-A candidate claims to be on duty only while its lease surely lasts: ``ttl``, less what clocks may differ, from when the
-last successful renewal was *sent*. A node that is cut off becomes busy by its own clock before the state gives the duty
-to another, and one that was suspended as soon as it wakes up: the time that it slept counts.
-What remains is a process that is stopped between looking at its state and acting: for that there is the token.
+Each election has at most one leader. All of a node's candidacies share one lease, which is renewed three times per TTL.
+A candidate claims leadership only while that lease is certain to be valid: for the TTL, minus an allowance for clock
+drift, from when the last successful renewal was *sent*. A partitioned node therefore steps down by its own clock before
+a successor is chosen. A suspended node steps down as soon as it resumes, because suspended time counts.
+
+A process can still be paused between checking its state and acting on it. The fencing token covers that case.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.monotonic_clock import asleep
 
 TTL_S: Final = 5.0
-"""How long a crashed candidate keeps its duty at least: ten elections of the group's leader."""
+"""The minimum time for which a crashed leader stays in office: about ten Raft elections."""
 RENEWALS: Final = 3
 DRIFT: Final = 0.05
-"""By so much of its length a candidate ends its lease early: its clock and the leader's may differ so much in rate."""
+"""A candidate treats its lease as shorter by this fraction, to allow for clock drift against the Raft leader."""
 AGAIN_S: Final = 0.2
-"""After something failed: about the shortest election of the group's leader."""
+"""The delay before a retry: about the shortest Raft election."""
 LOOK_S: Final = 0.25
-"""The lease is looked at so often: timers stand still while the machine is suspended."""
+"""The interval for checking the lease. Polling is needed because timers stop while the host is suspended."""
 CANDIDACIES_MAX: Final = 1000
 
 log = Logger(namespace="relay.cluster.elections")
@@ -46,8 +47,12 @@ log = Logger(namespace="relay.cluster.elections")
 
 @implementer(IElections)
 class RaftElections:
-    """The candidacies of one candidate, for instance a node. ``candidate``: its name, one of each name in a cluster.
-    ``asleep`` gives the seconds that the machine was suspended so far."""
+    """Runs the candidacies of one candidate, typically a node.
+
+    Args:
+        candidate: The candidate's name, which must be unique in the cluster.
+        asleep: Returns the total seconds for which the host has been suspended.
+    """
 
     def __init__(
         self,
@@ -90,7 +95,7 @@ class RaftElections:
         return candidacy
 
     def stop(self) -> Deferred[None]:
-        """As ``IElections``; the lease ends too."""
+        """Resign from every election and revoke the lease."""
         leaving = gatherResults([each.give_up() for each in list(self._candidacies.values())], consumeErrors=True)
 
         def over(_: object) -> Deferred[None]:
@@ -106,7 +111,7 @@ class RaftElections:
     # --- the lease ------------------------------------------------------------------------------------------------
 
     async def _grant(self) -> None:
-        """Have a lease, and with it all candidacies."""
+        """Acquire a lease, then join every pending election with it."""
         if self._granting:
             return
         self._granting = True
@@ -126,7 +131,7 @@ class RaftElections:
             self._background(self._join(candidacy))
 
     def _renewed(self, sent_at_s: float) -> None:
-        """The lease lasts for ``ttl`` from ``sent_at_s`` on; that may be over, then the next renewal is due now."""
+        """Extend the lease to one TTL after ``sent_at_s`` and schedule its renewal, immediately if already expired."""
         self._stop_timers()
         self._valid_until_s = sent_at_s + self._ttl_s * (1 - DRIFT)
         left_s = self._valid_until_s - self._now()
@@ -135,7 +140,7 @@ class RaftElections:
         self._watch_lease()
 
     def _watch_lease(self) -> None:
-        """At its end the lease may be over; whether it is only the state can tell."""
+        """Poll the lease, and mark all candidacies busy once it may have expired."""
         left_s = self._valid_until_s - self._now()
         if left_s > 0:
             self._expiry = self._clock.callLater(min(left_s, LOOK_S), self._watch_lease)
@@ -146,7 +151,7 @@ class RaftElections:
 
     async def _renew(self, lease: int) -> None:
         if not self._candidacies:
-            # Nobody needs it any more; the next candidacy gets another.
+            # The lease is no longer needed. The next candidacy acquires a new one.
             self._forget_lease()
             await self._revoke(lease)
             return
@@ -167,7 +172,7 @@ class RaftElections:
             return
 
     def _lost(self) -> None:
-        """The lease is over in the state, and with it all candidacies: begin anew, at the end of every queue."""
+        """Handle an expired lease: acquire a new one and rejoin every election at the back of its queue."""
         self._forget_lease()
         for candidacy in list(self._candidacies.values()):
             candidacy.become(BUSY)
@@ -202,7 +207,7 @@ class RaftElections:
         finally:
             self._joining.discard(election)
         if candidacy.state == OUT and election not in self._candidacies:
-            # It gave up while it joined, and the resignation may have come first.
+            # It resigned while joining, and the resignation may have been applied first.
             await self._resign(election, self._lease)
         else:
             self._look(election)
@@ -230,7 +235,7 @@ class RaftElections:
         return Deferred.fromCoroutine(self._resign(candidacy.election, self._lease))
 
     async def _resign(self, election: str, lease: int) -> None:
-        """Leave for certain: until then, or until the lease is over, the others wait."""
+        """Resign, retrying until it succeeds. The other candidates wait until then or until the lease expires."""
         while lease and lease == self._lease:
             try:
                 await self._keys.execute(Resign(election, self.candidate, lease))
@@ -244,7 +249,7 @@ class RaftElections:
     # --- what the state says --------------------------------------------------------------------------------------
 
     def _seen(self, events: list[Event] | None) -> None:
-        """Keys of elections have changed. ``changed`` of an application is called in a later turn."""
+        """Handle changed election keys. Application callbacks run in a later reactor iteration."""
         if events is None:
             self._clock.callLater(0, self._look_at_all)
             return
@@ -264,7 +269,7 @@ class RaftElections:
         duty = duty_of(keys, election)
         own = keys.get(candidate_key(election, self.candidate))
         if own is None:
-            # Not yet, or no more: an earlier resignation from the same election came late.
+            # It has not joined yet, or a delayed earlier resignation removed it.
             candidacy.become(BUSY)
             self._background(self._join(candidacy))
         elif duty is None or own.lease != self._lease or self._now() >= self._valid_until_s:
@@ -287,4 +292,4 @@ class RaftElections:
 
 
 async def _nothing() -> None:
-    """Done already."""
+    """Complete immediately."""

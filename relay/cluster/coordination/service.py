@@ -1,4 +1,4 @@
-"""The cluster's keys on one node, joined: the group's machine, access, time, elections, procedures and their door."""
+"""Sets up the key-value store, elections and ``$raft`` procedures on one node."""
 
 from __future__ import annotations
 
@@ -25,17 +25,22 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 GROUP: Final = 1
-"""The number of the group that replicates the keys."""
+"""The number of the Raft group that replicates the key-value store."""
 NOT_YET: Final = "the cluster has not started yet: this node waits for all other founding voters"
 
 
 class CoordinationService:
-    """``machines``: what the groups replicate. The others are there from ``start`` on."""
+    """Owns the key-value state machine and everything built on it.
+
+    Attributes:
+        machines: The state machines to replicate, by Raft group.
+        keys, elections, heartbeat_elections: None until ``start`` is called.
+    """
 
     def __init__(self, config: Cluster, hub: Hub, shared: ReplicatedTables | None = None) -> None:
         self._shared = shared
         self.machine = KeyValueMachine()
-        # Any: that it is one is declared where the type checker does not see it, in ``keyvalue``.
+        # Typed as Any because ``kv_client`` declares the interface at run time, where mypy cannot see it.
         self.machines: dict[int, Any] = {GROUP: self.machine}
         self.keys: KeyValueClient | None = None
         self.elections: RaftElections | None = None
@@ -46,7 +51,7 @@ class CoordinationService:
         self._door(NOT_YET)
 
     def start(self, groups: MultiRaft, clock: IReactorTime, application: Application) -> None:
-        """The groups are there: let code and clients use them."""
+        """Make the store available to applications and clients, once the Raft groups are running."""
         group = groups.groups[GROUP]
         settings = self._config.keys
         keys = self.keys = KeyValueClient(
@@ -67,7 +72,7 @@ class CoordinationService:
         self._door("")
 
     def stop(self) -> Deferred[None]:
-        """Give up the node's candidacies; before the group stops. Fires when that is done or cannot be."""
+        """Resign from all elections. Call this before the Raft group stops; the result fires when it is done."""
         self._door("the node is stopping")
         if self._shared is not None:
             self._shared.stop()
@@ -78,11 +83,11 @@ class CoordinationService:
         return succeed(None) if self.elections is None else self.elections.stop()
 
     def _door(self, closed: str) -> None:
-        """Let clients in to the procedures, or say why not."""
+        """Allow calls to the procedures, or reject them with the reason ``closed`` if it is not empty."""
         self._hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:
-        """How this node sees the cluster."""
+        """Build the response to ``$raft.status``."""
         found: dict[str, object] = attrs.asdict(group.status())
         found["role"] = str(found["role"]).removeprefix("State").lower()
         state = self.machine.state

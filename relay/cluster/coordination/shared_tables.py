@@ -1,10 +1,10 @@
-"""Small tables that every node has, as users' memberships and revoked tokens: kept in the key-value state.
+"""Small tables replicated to every node through the key-value store, such as user memberships and revoked tokens.
 
-    put(table, name, value) ─▶ a write that a majority has ─▶ ``changed(value, before)`` on every node, this one too
-    want(table, name, value) ─▶ the same behind the caller's back, again and again until it is done
+    put(table, name, value)  ─▶ committed by a majority ─▶ ``changed(value, before)`` on every node, including this
+    want(table, name, value) ─▶ written in the background, and retried until it succeeds
 
-A node that was away hears what has changed when its state has caught up. Names may be long: a key is their hash, so
-values say for what they are.
+A node that was offline gets the changes when it catches up. Names can be long, so the key is a hash of the name, and
+each value must identify what it belongs to.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from relay.interfaces.cluster import ISharedTables
 log = Logger(namespace="relay.cluster.shared")
 
 PREFIX: Final = "relay.shared."
-"""Not with a $ before it: those keys are the state machine's own, and writes to them are refused."""
+"""The key prefix. It has no leading $, because such keys are reserved for the state machine."""
 AGAIN_S: Final = 1.0
-"""Between two attempts of a write that nobody waits for."""
+"""The delay between attempts of a background write."""
 WANTED_MAX: Final = 100_000
-"""Writes that nobody waits for and that are not done."""
+"""The maximum number of pending background writes."""
 PAGE: Final = 1000
 PAGE_BYTES: Final = 1_048_576
 
 Changed = Callable[[bytes | None, bytes | None], object]
-"""Hears the value of a name, and the one before; None: there is none."""
+"""Called with a row's new and previous values. None means that the row does not exist."""
 
 
 @implementer(ISharedTables)
 class ReplicatedTables:
-    """One per node. ``tables``: who hears of the changes of each."""
+    """Reads and writes the shared tables on one node. ``tables`` maps each table to its change callback."""
 
     def __init__(self, clock: IReactorTime, tables: Mapping[str, Changed]) -> None:
         self._clock = clock
         self._tables = tables
         self.on_changed: list[Callable[[str, str, bytes | None], object]] = []
-        """Hear table, key and value of each change in the state, while entries are applied."""
+        """Called with the table, key and value of each replicated change, while entries are being applied."""
         self._keys: KeyValueClient | None = None
         self._known: dict[str, bytes] = {}
         self._wanted: dict[str, bytes | None] = {}
@@ -58,14 +58,14 @@ class ReplicatedTables:
     # --- life -----------------------------------------------------------------------------------------------------
 
     def start(self, keys: KeyValueClient) -> None:
-        """The key-value state is there."""
+        """Load the tables from the key-value store and start following changes."""
         self._keys = keys
         self._end = keys.listen(PREFIX, self._changed)
         self._changed(None)
         self._write()
 
     def stop(self) -> None:
-        """The opposite."""
+        """Stop following changes, and cancel the background write."""
         if self._end is not None:
             self._end()
         if self._writing is not None:
@@ -74,13 +74,13 @@ class ReplicatedTables:
     # --- IShared --------------------------------------------------------------------------------------------------
 
     async def put(self, table: str, name: str, value: bytes) -> None:
-        """Have it on a majority. Raises ``RelayError``."""
+        """Write a row and wait until a majority has it. Raises ``RelayError``."""
         if self._keys is None:
             raise errors.Unavailable("the cluster has not started yet")
         await self._keys.execute(Txn((Put(_key(table, name), value),)))
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
-        """The same behind the caller's back; None: remove it. Raises ``Full``."""
+        """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""
         key = _key(table, name)
         if len(self._wanted) >= WANTED_MAX and key not in self._wanted:
             raise errors.Full(f"{WANTED_MAX} changes wait for a majority of the cluster")
@@ -89,7 +89,7 @@ class ReplicatedTables:
         self._write()
 
     def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
-        """``want`` of a worker: this process has not got it yet."""
+        """Queue a write on behalf of a worker process, and notify this process of it too."""
         key = _key(table, name)
         before = self._wanted.get(key, self._known.get(key))
         self.want(table, name, value)
@@ -116,7 +116,7 @@ class ReplicatedTables:
                 if key in self._wanted and self._wanted[key] == value:
                     del self._wanted[key]
                     if self._known.get(key) != value:
-                        self._tell(key, self._known.get(key), value)  # another node was later
+                        self._tell(key, self._known.get(key), value)  # a later write from another node won
 
     def _written(self, result: object) -> None:
         self._writing = None
@@ -130,7 +130,7 @@ class ReplicatedTables:
             for event in events:
                 self._set(event.pair.key, None if event.deleted else event.pair.value)
             return
-        # The state was replaced, or this is the beginning: compare all.
+        # At start-up, or after a snapshot replaced the state, compare everything.
         assert self._keys is not None
         there: dict[str, bytes] = {}
         start = PREFIX
@@ -152,13 +152,13 @@ class ReplicatedTables:
             self._known[key] = value
         for each in self.on_changed:
             each(key.split(".")[2], key, value)
-        if key not in self._wanted:  # else this node has something newer
+        if key not in self._wanted:  # otherwise this node has a newer write pending
             self._tell(key, value, before)
 
     def _tell(self, key: str, value: bytes | None, before: bytes | None) -> None:
         changed = self._tables.get(key.split(".")[2])
-        if changed is not None:  # else it is of a later version
-            # Not now: this is called while entries are applied.
+        if changed is not None:  # otherwise the table belongs to a newer version of relay
+            # Deferred, because entries are being applied right now.
             self._clock.callLater(0, changed, value, before)
 
 

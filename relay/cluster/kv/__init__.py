@@ -1,10 +1,10 @@
-"""The replicated key-value state: keys with revisions, leases, elections and client sessions, as a pure state machine.
+"""The replicated key-value store as a pure state machine: keys with revisions, leases, elections and client sessions.
 
-    entry ─▶ commands.decode ─▶ machine ─┬─▶ sessions   was this command done already?
-                                         ├─▶ keyspace   keys, revisions, ranges ─▶ history (what watches read)
-                                         ├─▶ leases     keys that go when nobody renews
-                                         └─▶ ballots    who of the candidates is on duty
-    machine ─▶ snapshot: chunks, and back
+    entry ─▶ commands.decode ─▶ machine ─┬─▶ sessions      deduplicates commands
+                                         ├─▶ transactions  ─▶ keyspace ─▶ watch_history
+                                         ├─▶ leases        expires keys that are not renewed
+                                         └─▶ elections     picks the leader among candidates
+    state ◀─▶ snapshot
 
-Nothing here has a clock: time comes in as a replicated command. The same commands give the same bytes on every node.
+This package has no clock; time arrives as a replicated command. The same commands produce the same bytes on every node.
 """

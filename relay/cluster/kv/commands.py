@@ -1,23 +1,19 @@
-"""What is replicated: the commands of the key-value state, their results, and their encoding.
+"""The commands of the key-value state machine, their results and their encoding.
 
-An entry is a version byte and a MessagePack array ``[operation, client, seq, ack]``, an operation an array that begins
-with its name. Nodes of one group must read the same commands: an entry that this node cannot read stops it
-(:class:`UnreadableCommand`), for a state that leaves commands out is not the others' state any more.
+A log entry is a version byte followed by the MessagePack array ``[operation, client, seq, ack]``. An operation is an
+array that starts with its name. A node stops with :class:`UnreadableCommand` if it cannot decode an entry, because
+skipping it would make its state diverge.
 
-=========  ===========================================================================================================
-operation  meaning
-=========  ===========================================================================================================
-txn        if all ``compare`` hold do ``then``, else ``otherwise``; one revision for all of it
-grant      a lease of ``ttl_ms``; its id is the entry's index
-keep       leases are renewed: their time begins anew at the next ``time``
-revoke     a lease ends, its keys are deleted
-time       the leader's clock has reached ``now_ms``: leases end
-campaign   a candidate joins an election; the first becomes on duty
-resign     a candidate leaves it
-open       a client session begins; its id is the entry's index, of a node's own session its negative
-close      it ends
-limits     the limits of the state from here on
-=========  ===========================================================================================================
+    txn       Run ``then`` if all of ``compare`` hold, else ``otherwise``, as one revision.
+    grant     Create a lease of ``ttl_ms``. Its ID is the entry's index.
+    keep      Renew leases. Their TTL restarts at the next ``time``.
+    revoke    End a lease and delete its keys.
+    time      Advance the clock to the leader's ``now_ms``, and expire leases.
+    campaign  Add a candidate to an election. The first one becomes the leader.
+    resign    Remove a candidate from an election.
+    open      Open a client session. Its ID is the entry's index, negated for a node's own session.
+    close     Close a client session.
+    limits    Replace the limits.
 """
 
 from __future__ import annotations
@@ -33,45 +29,51 @@ _PREFIX: Final = bytes((VERSION,))
 
 
 class UnreadableCommand(InternalError):
-    """An entry of a newer version, or none of ours: this node cannot follow and has to stop."""
+    """An entry is from a newer version or is not a command at all, so this node must stop."""
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The base of what is sent as an array."""
+    """The base class for immutable values that are encoded as arrays."""
 
 
 class Limits(_Value, frozen=True, array_like=True):
-    """What the state may hold. Part of the state, because nodes that judged by their own settings would differ."""
+    """Size limits of the store. They are replicated, because nodes that applied their own settings would diverge."""
 
     keys_max: int = 100_000
     bytes_max: int = 67_108_864
-    """Of keys and values together."""
+    """The total size of keys and values."""
     key_bytes_max: int = 512
     value_bytes_max: int = 131_072
     txn_operations_max: int = 128
-    """Also of comparisons."""
+    """The number of steps and comparisons in one transaction."""
     delete_keys_max: int = 10_000
-    """That one ``delete_prefix`` removes."""
+    """The number of keys that one ``delete_prefix`` may remove."""
     result_bytes_max: int = 262_144
-    """Of the values that one transaction reads."""
+    """The size of the values that one transaction may read."""
     leases_max: int = 10_000
     lease_ttl_ms_min: int = 100
     lease_ttl_ms_max: int = 86_400_000
     candidates_max: int = 1000
-    """Of one election."""
+    """The number of candidates per election."""
     sessions_max: int = 1000
-    """The one that was idle longest makes room."""
+    """At this limit, the least recently used session is evicted."""
     session_results_max: int = 1024
-    """Unacknowledged results that one session may have."""
+    """The number of unacknowledged results per session."""
     session_bytes_max: int = 16_777_216
-    """Of the values in results that all sessions keep."""
+    """The size of the values in the results retained by all sessions."""
     history_events_max: int = 10_000
     history_bytes_max: int = 8_388_608
 
 
 class Pair(_Value, frozen=True, array_like=True):
-    """A key with its value. ``create_revision`` and ``mod_revision``: when it was made and last changed; ``version``:
-    how often since it was made, from 1; ``lease``: the lease it goes with, 0 for none."""
+    """A key and its value.
+
+    Attributes:
+        create_revision: The revision that created the key.
+        mod_revision: The revision that last modified it.
+        version: The number of writes since it was created, starting at 1.
+        lease: The lease that it is attached to, or 0.
+    """
 
     key: str
     value: bytes
@@ -82,18 +84,17 @@ class Pair(_Value, frozen=True, array_like=True):
 
 
 def pair_bytes(pair: Pair) -> int:
-    """What a pair counts for the limits of results and of the history."""
+    """Return the size that a pair counts for in the result and history limits."""
     return len(pair.key) + len(pair.value)
 
 
 def utf8_bytes(text: str) -> int:
-    """The length of ``text`` in UTF-8."""
+    """Return the length of ``text`` in UTF-8."""
     return len(text) if text.isascii() else len(text.encode())
 
 
 class Compare(_Value, frozen=True, array_like=True):
-    """A condition on one key. Of a key that does not exist all numbers are 0 and no comparison of values holds but
-    ``!=``."""
+    """A condition on one key. For a missing key, all numbers are 0 and ``!=`` is the only true value comparison."""
 
     key: str
     what: Literal["create", "mod", "version", "lease", "value"]
@@ -102,7 +103,7 @@ class Compare(_Value, frozen=True, array_like=True):
 
 
 class Put(_Value, frozen=True, array_like=True, tag="put"):
-    """Set a key. Gives the revision at which it was changed before, 0 when it is new."""
+    """Sets a key. The output is its previous modification revision, or 0 if it is new."""
 
     key: str
     value: bytes
@@ -110,19 +111,19 @@ class Put(_Value, frozen=True, array_like=True, tag="put"):
 
 
 class Delete(_Value, frozen=True, array_like=True, tag="delete"):
-    """Remove a key. Gives how many were removed."""
+    """Deletes a key. The output is the number of keys deleted."""
 
     key: str
 
 
 class DeletePrefix(_Value, frozen=True, array_like=True, tag="delete_prefix"):
-    """Remove all keys that begin with ``prefix``. Gives how many were removed."""
+    """Deletes all keys under ``prefix``. The output is the number of keys deleted."""
 
     prefix: str
 
 
 class Get(_Value, frozen=True, array_like=True, tag="get"):
-    """Read a key as it was before the transaction. Gives a ``Pair`` or None."""
+    """Reads a key as it was before the transaction. The output is a ``Pair`` or None."""
 
     key: str
 
@@ -131,7 +132,7 @@ Step = Put | Delete | DeletePrefix | Get
 
 
 class Txn(_Value, frozen=True, array_like=True, tag="txn"):
-    """Several steps that happen together or not at all. No key is written by two of them."""
+    """An atomic transaction. No two of its steps may write the same key."""
 
     then: tuple[Step, ...]
     compare: tuple[Compare, ...] = ()
@@ -139,34 +140,37 @@ class Txn(_Value, frozen=True, array_like=True, tag="txn"):
 
 
 class Grant(_Value, frozen=True, array_like=True, tag="grant"):
-    """A new lease."""
+    """Creates a lease."""
 
     ttl_ms: int
 
 
 class KeepAlive(_Value, frozen=True, array_like=True, tag="keep"):
-    """Renew leases; ``Result.ids`` names those that do not exist."""
+    """Renews leases. ``Result.ids`` lists those that do not exist."""
 
     leases: tuple[int, ...]
 
 
 class Revoke(_Value, frozen=True, array_like=True, tag="revoke"):
-    """End a lease now."""
+    """Ends a lease immediately."""
 
     lease: int
 
 
 class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
-    """The leader's time; it never goes back. It counts only in an entry of ``term``, that of the leader who says it (0:
-    in any, as before there was this field): what a former leader says late, and has forwarded, is ahead by as long as
-    nobody led."""
+    """Advances the replicated clock, which never moves backwards.
+
+    The command is ignored unless its entry has the proposer's ``term``. A deposed leader's time, forwarded late, would
+    be ahead by the time spent without a leader. Entries written before this field existed have 0, which matches any
+    term.
+    """
 
     now_ms: int
     term: int = 0
 
 
 class Campaign(_Value, frozen=True, array_like=True, tag="campaign"):
-    """Join an election. The same candidate with the same lease again: nothing changes; with another: it joins anew."""
+    """Joins an election. Repeating it with the same lease does nothing; with another lease, the candidate rejoins."""
 
     election: str
     candidate: str
@@ -175,7 +179,7 @@ class Campaign(_Value, frozen=True, array_like=True, tag="campaign"):
 
 
 class Resign(_Value, frozen=True, array_like=True, tag="resign"):
-    """Leave an election; with ``lease`` only the candidacy that goes with it."""
+    """Leaves an election. If ``lease`` is set, only a candidacy attached to that lease is removed."""
 
     election: str
     candidate: str
@@ -183,19 +187,19 @@ class Resign(_Value, frozen=True, array_like=True, tag="resign"):
 
 
 class OpenSession(_Value, frozen=True, array_like=True, tag="open"):
-    """A new client session. ``own``: a node's, whose id is negative, so that no client's command can come under it."""
+    """Opens a client session. A node's ``own`` session gets a negative ID, which clients cannot use."""
 
     own: bool = False
 
 
 class CloseSession(_Value, frozen=True, array_like=True, tag="close"):
-    """The end of one."""
+    """Closes a client session."""
 
     session: int
 
 
 class SetLimits(_Value, frozen=True, array_like=True, tag="limits"):
-    """Proposed by a leader whose configuration says otherwise than the state."""
+    """Replaces the limits. A leader proposes this when its configuration differs from the state."""
 
     limits: Limits
 
@@ -204,8 +208,12 @@ Operation = Txn | Grant | KeepAlive | Revoke | AdvanceTime | Campaign | Resign |
 
 
 class Command(_Value, frozen=True, array_like=True):
-    """An operation and who wants it. ``client`` 0: nobody who would ask again. ``ack``: results up to this ``seq`` have
-    arrived and need not be kept (thesis 6.3)."""
+    """An operation, with the session fields that deduplicate it (Raft thesis, section 6.3).
+
+    Attributes:
+        client: The session ID, or 0 if the command will not be retried.
+        ack: The client has received all results up to this ``seq``, so they can be discarded.
+    """
 
     operation: Operation
     client: int = 0
@@ -217,30 +225,33 @@ ErrorLabel = Literal["", "invalid", "limit", "full", "no_lease", "no_session", "
 
 
 class Result(_Value, frozen=True, array_like=True):
-    """What became of a command. With ``error`` nothing has changed. ``forgotten``: it was done before, or was not;
-    its result is not kept any more."""
+    """The outcome of a command.
+
+    If ``error`` is set, nothing changed. The error ``forgotten`` means that the command may have been applied earlier,
+    but its result has been discarded.
+    """
 
     revision: int
-    """Of the state afterwards."""
+    """The store's revision after the command."""
     error: ErrorLabel = ""
     text: str = ""
     succeeded: bool = True
     """Whether the comparisons of a transaction held."""
     outputs: tuple[Pair | int | None, ...] = ()
-    """Of the steps, in their order."""
+    """The output of each step, in order."""
     ids: tuple[int, ...] = ()
-    """The new lease or session; the leases that ``keep`` did not find."""
+    """The ID of the new lease or session, or the leases that ``keep`` did not find."""
 
 
 class Event(_Value, frozen=True, array_like=True):
-    """A change of one key. Of a deleted one ``pair`` has an empty value, version 0 and the revision of the deletion."""
+    """A change to one key. For a deletion, ``pair`` has an empty value, version 0 and the revision of the deletion."""
 
     pair: Pair
     deleted: bool = False
 
     @property
     def revision(self) -> int:
-        """When it happened."""
+        """The revision of the change."""
         return self.pair.mod_revision
 
 
@@ -249,12 +260,12 @@ _decoder: Final = msgspec.msgpack.Decoder(Command)
 
 
 def encode(command: Command) -> bytes:
-    """The entry for ``command``."""
+    """Encode ``command`` as the data of a log entry."""
     return _PREFIX + _encoder.encode(command)
 
 
 def decode(data: bytes) -> Command:
-    """The command in an entry. Raises ``UnreadableCommand``."""
+    """Decode the data of a log entry. Raises ``UnreadableCommand``."""
     if data[:1] != _PREFIX:
         raise UnreadableCommand(f"an entry of version {data[0] if data else 'none'}, this node reads {VERSION}")
     try:

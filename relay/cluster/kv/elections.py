@@ -1,17 +1,14 @@
-"""Elections as keys: who are the candidates of each, and who of them is on duty.
+"""Represents leader elections as keys in the key-value store.
 
-======================================  ==============================================================================
-key                                     value
-======================================  ==============================================================================
-``$election/NAME/candidate/CANDIDATE``  the candidate's own value; goes with its lease
-``$election/NAME/duty``                 JSON ``{"candidate", "term", "index", "value"}`` (value in base64): who is on
-                                        duty and its fencing token
-======================================  ==============================================================================
+    $election/NAME/candidate/CANDIDATE   the candidate's own value, attached to its lease
+    $election/NAME/duty                  the leader and its fencing token, as JSON:
+                                         {"candidate", "term", "index", "value"}, with the value in base64
 
-On duty is the candidate who joined first. It stays until its key goes: it resigns, or its lease ends; then the next is
-on duty by the same entry of the log. The token ``(term, index)`` is that entry's place and grows with every change: who
-guards something refuses a token lower than one that it has seen. Other commands cannot write keys that begin with
-``$``. Watches see all of it.
+The leader is the candidate that joined first. It leads until it resigns or its lease ends, and the same log entry then
+makes the next candidate the leader. The fencing token ``(term, index)`` is the position of that entry, so it increases
+with every change. A guarded resource should reject any token lower than one it has already seen.
+
+Other commands cannot write keys that start with ``$``, but watches can see them.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ PREFIX: Final = "$election/"
 
 
 class Leadership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Who is on duty. ``(term, index)`` is the fencing token."""
+    """The leader of an election. ``(term, index)`` is its fencing token."""
 
     candidate: str
     term: Annotated[int, Meta(ge=0)]
@@ -38,12 +35,12 @@ class Leadership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def token(self) -> tuple[int, int]:
-        """The fencing token: compare as a whole, the larger is the later."""
+        """The fencing token. Compare the whole tuple; a greater one is newer."""
         return self.term, self.index
 
 
 def check_election(election: str, candidate: str) -> str:
-    """Why these cannot be names of an election and a candidate; '' when they can."""
+    """Return an error message if either name is invalid, or '' if both are valid."""
     try:
         check_name(election)
         check_name(candidate)
@@ -53,41 +50,40 @@ def check_election(election: str, candidate: str) -> str:
 
 
 def candidates_prefix(election: str) -> str:
-    """How the keys of an election's candidates begin."""
+    """Return the prefix of an election's candidate keys."""
     return f"{PREFIX}{election}/candidate/"
 
 
 def candidate_key(election: str, candidate: str) -> str:
-    """The key of one candidate."""
+    """Return the key of one candidate."""
     return f"{PREFIX}{election}/candidate/{candidate}"
 
 
 def duty_key(election: str) -> str:
-    """The key that says who is on duty."""
+    """Return the key that records an election's leader."""
     return f"{PREFIX}{election}/duty"
 
 
 def election_of(key: str) -> str:
-    """The election that a key belongs to, '' for other keys."""
+    """Return the election that ``key`` belongs to, or '' for other keys."""
     return key[len(PREFIX) :].partition("/")[0] if key.startswith(PREFIX) else ""
 
 
 def decode_duty(value: bytes) -> Leadership:
-    """Read the value of a duty key."""
+    """Decode the value of a leader key."""
     return msgspec.json.decode(value, type=Leadership)
 
 
 def duty_of(keys: KeySpace, election: str) -> Leadership | None:
-    """Who is on duty, None when nobody is."""
+    """Return the leader of an election, or None if it has none."""
     pair = keys.get(duty_key(election))
     return None if pair is None else decode_duty(pair.value)
 
 
 def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
-    """Candidates of ``election`` came or went by the entry at ``(term, index)``: see who is on duty now.
+    """Update the leader of ``election`` after the entry at ``(term, index)`` added or removed candidates.
 
-    A candidate that went and came again in this very entry is another one, told by ``create_revision``: it is not among
-    those who were there before, for its key is as new as this entry.
+    A candidate that left and rejoined within this entry counts as a new one, which its ``create_revision`` shows.
     """
     key = duty_key(election)
     before = keys.get(key)

@@ -1,8 +1,7 @@
-"""Keys in order, with revisions.
+"""A sorted map of keys to values, with revision numbers.
 
-A revision is the number of a change of the state; a transaction that changes several keys makes one. ``commit``
-ends the changes of one command: the revision moves, and the history gets its events, only when a key
-has changed.
+``commit`` ends the changes of one command. If any key changed, it increments the revision once and appends the events
+to the watch history.
 """
 
 from __future__ import annotations
@@ -15,7 +14,12 @@ from relay.cluster.kv.watch_history import WatchHistory
 
 
 class KeySpace:
-    """``revision``: of the last change, 0 before the first. ``bytes``: of keys and values together."""
+    """The keys and values of the store.
+
+    Attributes:
+        revision: The revision of the latest change, or 0 before the first.
+        bytes: The total size of keys and values.
+    """
 
     def __init__(self) -> None:
         self.revision = 0
@@ -31,15 +35,15 @@ class KeySpace:
     # --- reading --------------------------------------------------------------------------------------------------
 
     def get(self, key: str) -> Pair | None:
-        """The pair of a key, None when there is none."""
+        """Return the pair for ``key``, or None."""
         return self._pairs.get(key)
 
     def pairs(self) -> list[Pair]:
-        """All of them in order of their keys."""
+        """Return all pairs in key order."""
         return [self._pairs[key] for key in self._order]
 
     def between(self, start: str, end: str | None) -> Iterator[Pair]:
-        """Pairs with ``start`` <= key < ``end`` (None: to the last) in order. Not while something is changed."""
+        """Yield the pairs with ``start <= key < end`` in order. Do not modify the keys while iterating."""
         for place in range(bisect_left(self._order, start), len(self._order)):
             key = self._order[place]
             if end is not None and key >= end:
@@ -47,7 +51,7 @@ class KeySpace:
             yield self._pairs[key]
 
     def with_prefix(self, prefix: str, start: str = "") -> Iterator[Pair]:
-        """Pairs whose key begins with ``prefix``, from ``start`` on, in order. Not while something is changed."""
+        """Yield the pairs under ``prefix`` in order, from ``start``. Do not modify the keys while iterating."""
         for pair in self.between(max(prefix, start), None):
             if not pair.key.startswith(prefix):
                 return
@@ -56,7 +60,7 @@ class KeySpace:
     # --- changing -------------------------------------------------------------------------------------------------
 
     def put(self, key: str, value: bytes, lease: int) -> Pair | None:
-        """Set a key; the pair that it replaces."""
+        """Set a key, and return the pair that it replaces, if any."""
         before = self._pairs.get(key)
         revision = self.revision + 1
         if before is None:
@@ -71,7 +75,7 @@ class KeySpace:
         return before
 
     def delete(self, key: str) -> Pair | None:
-        """Remove a key; the pair that it had, None when there was none."""
+        """Delete a key, and return its pair, if any."""
         before = self._pairs.pop(key, None)
         if before is not None:
             del self._order[bisect_left(self._order, key)]
@@ -81,11 +85,11 @@ class KeySpace:
         return before
 
     def changing(self) -> list[str]:
-        """The keys that were changed since the last ``commit``, one that was changed twice twice."""
+        """Return the keys changed since the last ``commit``, once for each change."""
         return [event.pair.key for event in self._changes]
 
     def commit(self, limits: Limits) -> list[Event]:
-        """End the changes of one command; its events, none when nothing has changed."""
+        """End the changes of one command, and return its events."""
         events = self._changes
         if events:
             self._changes = []
@@ -94,7 +98,7 @@ class KeySpace:
         return events
 
     def load(self, revision: int, pairs: list[Pair], history: WatchHistory) -> None:
-        """Become what a snapshot holds; ``pairs`` are in order of their keys."""
+        """Replace the contents with those of a snapshot. ``pairs`` must be in key order."""
         self.revision = revision
         self.history = history
         self._pairs = {pair.key: pair for pair in pairs}

@@ -1,11 +1,11 @@
-"""Leases: keys that go when nobody renews them, by time that the leader proposes.
+"""Leases, which delete their keys unless they are renewed in time.
 
-    grant, keep ─▶ unset ──time(now)──▶ deadline = now + ttl ──time(now >= deadline)──▶ ended, its keys deleted
+    grant, keep ─▶ unset ──time(now)──▶ deadline = now + ttl ──time(now >= deadline)──▶ expired, keys deleted
 
-No node compares a lease with its own clock. A grant or renewal carries no time, because who proposes it need not be the
-leader; the leader sees a lease without deadline and proposes its time soon. So a lease lasts at least its ``ttl`` from
-when it was granted or renewed, and longer by what a change of leader takes. While there is no lease, no time is
-proposed and an idle group stays quiet.
+Only the time that the leader proposes counts; no node compares a lease with its own clock. A grant or renewal carries
+no time, because any node may propose it. The leader notices a lease without a deadline and proposes the time shortly
+afterwards. A lease therefore lasts at least its TTL, and longer if the leader changes. While there are no leases, no
+time is proposed and an idle Raft group stays quiet.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 DEADLINES_PER_LEASE: Final = 8
-"""Deadlines that have been moved are swept out when there are more of them than this."""
+"""The heap is rebuilt without its stale deadlines when it has more than this many items per lease."""
 
 
 class Lease:
-    """``deadline_ms``: None until the next time; ``keys``: those that go with it."""
+    """A lease and its attached keys. ``deadline_ms`` is None until the next time update."""
 
     __slots__ = ("deadline_ms", "id", "keys", "ttl_ms")
 
@@ -31,13 +31,13 @@ class Lease:
 
 
 class Leases:
-    """``time_ms``: the latest that was proposed; it counts from the group's beginning, not from any epoch."""
+    """The table of leases. ``time_ms`` is the replicated clock, counted from the creation of the Raft group."""
 
     def __init__(self, time_ms: int = 0, leases: Iterable[Lease] = ()) -> None:
         self.time_ms = time_ms
         self._leases = {lease.id: lease for lease in leases}
         self._unset = {lease.id for lease in self._leases.values() if lease.deadline_ms is None}
-        # Deadlines, and those that have since been moved: what is found there is compared with the lease.
+        # A heap that can contain stale deadlines, so each item is checked against its lease.
         self._deadlines = [
             (lease.deadline_ms, lease.id) for lease in self._leases.values() if lease.deadline_ms is not None
         ]
@@ -47,21 +47,20 @@ class Leases:
         return len(self._leases)
 
     def get(self, lease: int) -> Lease | None:
-        """The lease with that id."""
         return self._leases.get(lease)
 
     def all(self) -> list[Lease]:
-        """By id."""
+        """Return all leases, ordered by ID."""
         return [self._leases[each] for each in sorted(self._leases)]
 
     def grant(self, lease: int, ttl_ms: int) -> None:
-        """A new one."""
+        """Create a lease."""
         assert lease not in self._leases
         self._leases[lease] = Lease(lease, ttl_ms)
         self._unset.add(lease)
 
     def keep(self, lease: int) -> bool:
-        """Renew; False when it does not exist."""
+        """Renew a lease. Return False if it does not exist."""
         found = self._leases.get(lease)
         if found is None:
             return False
@@ -70,26 +69,26 @@ class Leases:
         return True
 
     def end(self, lease: int) -> list[str]:
-        """Remove it; its keys, sorted."""
+        """Remove a lease and return its keys, sorted."""
         found = self._leases.pop(lease)
         self._unset.discard(lease)
         return sorted(found.keys)
 
     def attach(self, key: str, lease: int, before: int) -> None:
-        """``key`` goes with ``lease`` and no longer with ``before`` (0: none)."""
+        """Move ``key`` from the lease ``before`` to ``lease``. Either may be 0 for none."""
         if before != lease:
             self.detach(key, before)
         if lease:
             self._leases[lease].keys.add(key)
 
     def detach(self, key: str, lease: int) -> None:
-        """``key`` is gone, or goes with another lease."""
+        """Detach ``key`` from ``lease``."""
         found = self._leases.get(lease)
         if found is not None:
             found.keys.discard(key)
 
     def advance(self, now_ms: int) -> list[int]:
-        """The time is ``now_ms``; the ids of leases whose time is over, sorted. They still exist."""
+        """Advance the clock to ``now_ms``, and return the sorted IDs of expired leases without removing them."""
         self.time_ms = max(self.time_ms, now_ms)
         if len(self._deadlines) > DEADLINES_PER_LEASE * len(self._leases):
             self._deadlines = [
@@ -110,7 +109,7 @@ class Leases:
         return sorted(over)
 
     def wants_time(self, now_ms: int) -> bool:
-        """Whether a leader whose time is ``now_ms`` should propose it: a lease has no deadline, or is over."""
+        """Return whether the leader should propose ``now_ms``, because a lease has no deadline or has expired."""
         if self._unset:
             return True
         while self._deadlines:

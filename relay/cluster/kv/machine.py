@@ -1,8 +1,8 @@
-"""The key-value state machine: entries of the log in, results out.
+"""The key-value state machine, which applies log entries and returns their results.
 
-An entry that cannot be read stops the node; everything else has a result, errors too, and a command that fails changes
-nothing. All that decides is in the state and the entry: two nodes that applied the same entries have the same snapshot,
-byte for byte. That goes for the texts of errors, too, which sessions keep: other words would need another version.
+An unreadable entry stops the node. Every other entry produces a result, and a failed command changes nothing. Results
+depend only on the state and the entry, so nodes that applied the same entries have byte-identical snapshots. That
+includes error messages, which sessions store: rewording one requires a new format version.
 """
 
 from __future__ import annotations
@@ -40,8 +40,12 @@ from relay.cluster.raft.types import Entry
 
 
 class KeyValueMachine:
-    """``changed``, when it is not None, is called with the events of each batch, in order; with None when a snapshot
-    has replaced the state. ``led`` is told the term in which this node leads, 0 when it does not."""
+    """Applies commands to a ``KeyValueState``.
+
+    Attributes:
+        changed: Called with the events of each batch in order, or with None when a snapshot replaces the state.
+        led: Called with the term in which this node leads, or 0 if it is not the leader.
+    """
 
     def __init__(self) -> None:
         self.state = KeyValueState()
@@ -63,7 +67,7 @@ class KeyValueMachine:
     # --- IStateMachine --------------------------------------------------------------------------------------------
 
     def apply(self, entries: Sequence[Entry]) -> list[Result]:
-        """Entries in order; their results. Raises ``UnreadableCommand``."""
+        """Apply entries in order and return their results. Raises ``UnreadableCommand``."""
         events: list[Event] = []
         results = [self._command(entry.term, entry.index, decode(entry.data), events) for entry in entries]
         if events and self.changed is not None:
@@ -71,24 +75,24 @@ class KeyValueMachine:
         return results
 
     def snapshot(self) -> Iterator[bytes]:
-        """The state as it is now, in chunks. Equal states give equal bytes."""
+        """Return a snapshot of the current state, in chunks. Equal states produce equal bytes."""
         return write_snapshot(self.state)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Become what a snapshot holds. Raises ``BadSnapshot``; then nothing has changed."""
+        """Replace the state with a snapshot. Raises ``BadSnapshot`` and changes nothing if it is invalid."""
         self.state = read_snapshot(chunks)
         if self.changed is not None:
             self.changed(None)
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
-        """The group has another leader or term: whoever proposes the time is told."""
+        """Report a change of leader or term to ``led``."""
         if self.led is not None:
             self.led(term if leading else 0)
 
     # --- one command ----------------------------------------------------------------------------------------------
 
     def _command(self, term: int, index: int, command: Command, events: list[Event]) -> Result:
-        # Fast path: nobody would ask again.
+        # Fast path: a command without a session needs no deduplication.
         if not command.client:
             return self._do(term, index, command.operation, events)
         session = self.state.sessions.use(command.client, index)
@@ -104,12 +108,12 @@ class KeyValueMachine:
         if refusal is not None:
             return refusal
         result = self._do(term, index, command.operation, events)
-        if self.state.sessions.has(session):  # it may have ended itself
+        if self.state.sessions.has(session):  # the command may have closed its own session
             self.state.sessions.keep(session, command.seq, result)
         return result
 
     def _no_room(self, session: Session, operation: Operation) -> Result | None:
-        """An error that is not remembered, so the same command may succeed once results are acknowledged."""
+        """Return an error if the session is full. It is not recorded, so a retry can succeed after acknowledgements."""
         limits = self.state.limits
         if len(session.results) >= limits.session_results_max:
             return self._error("full", f"{limits.session_results_max} results of the session are not acknowledged")
@@ -190,7 +194,7 @@ class KeyValueMachine:
                 raise CommandRejected("full", f"{limits.candidates_max} candidates are the limit")
         if self.state.keys.bytes + 2 * (len(key.encode()) + len(campaign.value)) > limits.bytes_max:
             raise CommandRejected("full", f"{limits.bytes_max} bytes of keys and values are the limit")
-        # A candidate with another lease is another one that begins at the end of the queue.
+        # A candidate with a new lease rejoins at the back of the queue.
         self.state.delete((key,))
         self.state.put(key, campaign.value, campaign.lease)
         return Result(0)
@@ -222,7 +226,7 @@ class KeyValueMachine:
     # --- reading --------------------------------------------------------------------------------------------------
 
     def range(self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int) -> tuple[list[Pair], str]:
-        """Pairs in order, and the key to go on from ('' at the end). At least one, then within both limits."""
+        """Return at least one pair, then as many as fit both limits, and the key to continue from ('' at the end)."""
         found: list[Pair] = []
         size = 0
         for pair in self.state.keys.with_prefix(prefix, start):

@@ -1,10 +1,10 @@
-"""Client sessions: a command that is proposed twice is done once (thesis 6.3).
+"""Client sessions, which ensure that a retried command is applied only once (Raft thesis, section 6.3).
 
-    forgotten  ──── floor ────  results kept, or not seen  ───▶ seq
+    discarded  ──── floor ────  result stored, or not seen yet  ───▶ seq
 
-A client numbers its commands and says with each up to where it has the results. A command whose number is in
-``results`` is answered from there; one at or below ``floor`` cannot be told from one that was done, and is refused. All
-of it is part of the snapshot.
+A client numbers its commands, and each command acknowledges the results received so far. A command whose number is in
+``results`` gets the stored result. One at or below ``floor`` may already have been applied, and is rejected. Sessions
+are included in snapshots.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from relay.cluster.kv.commands import Limits, Pair, Result, pair_bytes
 
 
 def result_bytes(result: Result) -> int:
-    """What of a result counts for ``session_bytes_max``."""
+    """Return the size that a result counts for in ``session_bytes_max``."""
     size = 0
     for each in result.outputs:
         if isinstance(each, Pair):
@@ -24,7 +24,7 @@ def result_bytes(result: Result) -> int:
 
 
 class Session:
-    """``used``: index of the entry that used it last."""
+    """The stored results of one client. ``used`` is the index of the last entry that used the session."""
 
     __slots__ = ("floor", "id", "results", "used")
 
@@ -36,7 +36,7 @@ class Session:
 
 
 class Sessions:
-    """All sessions, the one that was used least recently first."""
+    """The table of sessions, in least recently used order."""
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
         self._sessions = {each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))}
@@ -46,17 +46,17 @@ class Sessions:
         return len(self._sessions)
 
     def all(self) -> list[Session]:
-        """The least recently used first."""
+        """Return all sessions, least recently used first."""
         return list(self._sessions.values())
 
     def open(self, session: int, index: int, limits: Limits) -> None:
-        """A new one, by the entry at ``index``; the one that was idle longest makes room."""
+        """Open a session for the entry at ``index``, evicting the least recently used one if necessary."""
         while len(self._sessions) >= max(1, limits.sessions_max):
             self.close(next(iter(self._sessions)))
         self._sessions[session] = Session(session, index)
 
     def close(self, session: int) -> bool:
-        """End one; False when there is none."""
+        """Close a session. Return False if it does not exist."""
         found = self._sessions.pop(session, None)
         if found is None:
             return False
@@ -64,7 +64,7 @@ class Sessions:
         return True
 
     def use(self, session: int, index: int) -> Session | None:
-        """The session with that id, used by the entry at ``index``."""
+        """Return a session, if it exists, and mark it as used by the entry at ``index``."""
         found = self._sessions.pop(session, None)
         if found is not None:
             self._sessions[session] = found
@@ -72,11 +72,11 @@ class Sessions:
         return found
 
     def has(self, session: Session) -> bool:
-        """Whether ``session`` has not ended."""
+        """Return whether ``session`` is still open."""
         return self._sessions.get(session.id) is session
 
     def acknowledge(self, session: Session, ack: int) -> None:
-        """Results up to ``ack`` have arrived."""
+        """Discard the results up to ``ack``, which the client has received."""
         if ack <= session.floor:
             return
         if ack - session.floor <= len(session.results):
@@ -90,6 +90,6 @@ class Sessions:
         session.floor = ack
 
     def keep(self, session: Session, seq: int, result: Result) -> None:
-        """Remember what became of command ``seq``."""
+        """Store the result of command ``seq``."""
         session.results[seq] = result
         self.bytes += result_bytes(result)

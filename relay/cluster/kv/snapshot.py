@@ -1,20 +1,16 @@
-"""Snapshots of the state: a stream of records, the same bytes for the same state.
+"""The snapshot format of the key-value store: a deterministic stream of records.
 
     magic "RLYKV" · version u8 · ( length u32 · MessagePack [kind, content] )…
 
-=========  ===========================================================================================================
-kind       content
-=========  ===========================================================================================================
-head       ``[revision, time_ms, compacted, limits]``
-pairs      some of the pairs, in order of their keys
-leases     ``[[id, ttl_ms, deadline_ms or nil], …]`` by id; their keys are known from the pairs
-sessions   one session: ``[id, used, floor, [[seq, result], …]]``, the least recently used first
-events     some of the history, in order
-end        ``[records before, SHA-256 of everything before]``
-=========  ===========================================================================================================
+    head      [revision, time_ms, compacted, limits]
+    pairs     a batch of pairs, in key order
+    leases    [[id, ttl_ms, deadline_ms or nil], …] by ID; their keys are derived from the pairs
+    sessions  one session, [id, used, floor, [[seq, result], …]], least recently used first
+    events    a batch of the watch history, in order
+    end       [number of preceding records, SHA-256 of all preceding bytes]
 
-The stream may be cut anywhere. It is written bit by bit while the state goes on: what it needs is copied first, and
-pairs, events and results never change.
+The stream may be split into chunks at any byte. It is written incrementally while the state keeps changing. That is
+safe because the containers are copied first, and pairs, events and results are immutable.
 """
 
 from __future__ import annotations
@@ -36,7 +32,7 @@ from relay.errors import InternalError
 MAGIC: Final = b"RLYKV"
 VERSION: Final = 1
 RECORD_BYTES: Final = 65_536
-"""A record ends when it has so much; one large pair may make it longer."""
+"""The target size of a record. One large pair can exceed it."""
 RECORD_BYTES_MAX: Final = 64 << 20
 CHUNK_BYTES_MAX: Final = 262_144
 
@@ -46,7 +42,7 @@ T = TypeVar("T")
 
 
 class BadSnapshot(InternalError):
-    """A snapshot of another version, or damaged."""
+    """A snapshot is corrupt or has an unsupported version."""
 
 
 class _Head(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -73,7 +69,7 @@ class _Session(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 
 def write_snapshot(state: KeyValueState) -> Iterator[bytes]:
-    """``state`` as it is now, in chunks of at most 256 KiB, made when they are taken."""
+    """Capture ``state`` now, and return an iterator that lazily encodes it in chunks of at most 256 KiB."""
     head = _Head(state.keys.revision, state.leases.time_ms, state.keys.history.compacted, state.limits)
     leases = [_Lease(each.id, each.ttl_ms, each.deadline_ms) for each in state.leases.all()]
     sessions = [_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]
@@ -94,7 +90,7 @@ def _records(
 
 
 def _batches(values: list[T], sizes: list[int]) -> Iterator[list[T]]:
-    """``values`` in pieces of about ``RECORD_BYTES``."""
+    """Split ``values`` into batches of about ``RECORD_BYTES``."""
     first = size = 0
     for place, value_bytes in enumerate(sizes):
         size += value_bytes
@@ -131,7 +127,7 @@ def _framed(record: tuple[str, object]) -> bytes:
 
 
 def read_snapshot(chunks: Iterable[bytes]) -> KeyValueState:
-    """The state in a snapshot. Raises ``BadSnapshot``."""
+    """Decode a snapshot. Raises ``BadSnapshot``."""
     found = _Found()
     for kind, content in _parsed(chunks):
         try:
@@ -142,7 +138,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> KeyValueState:
 
 
 class _Found:
-    """What the records so far say."""
+    """Accumulates the records of a snapshot."""
 
     def __init__(self) -> None:
         self.head: _Head | None = None
@@ -152,7 +148,7 @@ class _Found:
         self.events: list[Event] = []
 
     def take(self, kind: str, content: Any) -> None:
-        """One record."""
+        """Add one record."""
         match kind:
             case "head":
                 self.head = msgspec.convert(content, _Head)
@@ -168,7 +164,7 @@ class _Found:
                 raise BadSnapshot(f"a snapshot has a record {kind!r}")
 
     def state(self) -> KeyValueState:
-        """All of it."""
+        """Build the state from the records."""
         if self.head is None:
             raise BadSnapshot("a snapshot without its head")
         keys: dict[int, list[str]] = {}
@@ -187,7 +183,7 @@ class _Found:
 
 
 def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
-    """The records of a whole stream, but the last; each is checked for its length, all by the digest at the end."""
+    """Yield every record except ``end``, checking each length and finally the digest."""
     digest = hashlib.sha256()
     buffer = bytearray()
     begun = False
@@ -223,7 +219,7 @@ def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
 
 
 def _whole(buffer: bytearray) -> Iterator[bytes]:
-    """The records, with their length, that ``buffer`` begins with."""
+    """Yield the complete records at the start of ``buffer``, including their length prefixes."""
     place = 0
     while len(buffer) - place >= _LENGTH.size:
         (length,) = _LENGTH.unpack_from(buffer, place)

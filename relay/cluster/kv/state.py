@@ -1,4 +1,4 @@
-"""All that the machine keeps, and the two changes of keys that leases have to know of."""
+"""The complete state of the key-value store: keys, leases, sessions and limits."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from relay.cluster.kv.leases import Leases
 from relay.cluster.kv.sessions import Sessions
 
 RESERVED: Final = "$"
-"""What the keys begin with that only the state itself writes."""
+"""The prefix of keys that only the state machine itself may write."""
 
 
 class CommandRejected(Exception):
-    """A command that cannot be done, raised before anything has changed."""
+    """A command is invalid or exceeds a limit. Raised before anything has changed."""
 
     def __init__(self, label: ErrorLabel, text: str) -> None:
         super().__init__(text)
@@ -24,7 +24,7 @@ class CommandRejected(Exception):
 
 
 class KeyValueState:
-    """Replaced as a whole by a snapshot."""
+    """Holds the state, and keeps leases consistent when keys change. Restoring a snapshot replaces the whole object."""
 
     def __init__(self) -> None:
         self.keys = KeySpace()
@@ -33,13 +33,13 @@ class KeyValueState:
         self.limits = Limits()
 
     def put(self, key: str, value: bytes, lease: int) -> int:
-        """Set a key; the revision at which it was changed before, 0 when it is new."""
+        """Set a key, and return its previous modification revision, or 0 if it is new."""
         before = self.keys.put(key, value, lease)
         self.leases.attach(key, lease, 0 if before is None else before.lease)
         return 0 if before is None else before.mod_revision
 
     def delete(self, keys: Iterable[str]) -> int:
-        """Remove keys; how many there were."""
+        """Delete keys, and return how many existed."""
         count = 0
         for key in keys:
             before = self.keys.delete(key)

@@ -1,7 +1,7 @@
-"""Transactions: conditions, then steps that happen together or not at all.
+"""Atomic, conditional transactions on the key-value store.
 
-What cannot be done as a whole is refused before any of it is: sizes, numbers and leases are looked at first. Reads see
-the state before the transaction.
+Sizes, counts and leases are validated before any step runs, so a rejected transaction changes nothing. Reads see the
+state from before the transaction.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from relay.cluster.kv.state import RESERVED, CommandRejected, KeyValueState
 
 
 def transact(state: KeyValueState, txn: Txn) -> Result:
-    """Do a transaction. Raises ``CommandRejected``."""
+    """Run a transaction. Raises ``CommandRejected``."""
     if len(txn.then) + len(txn.otherwise) + len(txn.compare) > state.limits.txn_operations_max:
         raise CommandRejected("limit", f"a transaction has at most {state.limits.txn_operations_max} operations")
     succeeded = True
@@ -35,7 +35,7 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
             break
     steps = txn.then if succeeded else txn.otherwise
     _check(state, steps)
-    # Reads first: they see the state before.
+    # Reads run first, so that they see the state from before the transaction.
     get = state.keys.get
     outputs: list[Pair | int | None] = [get(step.key) if isinstance(step, Get) else None for step in steps]
     for place, step in enumerate(steps):
@@ -72,7 +72,7 @@ def _holds(state: KeyValueState, compare: Compare) -> bool:
 
 
 def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
-    """Refuse what cannot be done as a whole, before any of it is."""
+    """Raise ``CommandRejected`` unless all steps can succeed."""
     limits = state.limits
     get = state.keys.get
     written: set[str] = set()
@@ -120,7 +120,7 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
 
 
 def _count(state: KeyValueState, prefix: str, enough: int) -> int:
-    """How many keys begin with ``prefix``; counting ends beyond ``enough``. The state's own do not count."""
+    """Count the unreserved keys under ``prefix``, stopping once the count exceeds ``enough``."""
     count = 0
     for pair in state.keys.with_prefix(prefix):
         count += not pair.key.startswith(RESERVED)
@@ -130,7 +130,7 @@ def _count(state: KeyValueState, prefix: str, enough: int) -> int:
 
 
 def read_bytes(state: KeyValueState, steps: Iterable[Step]) -> int:
-    """How much the values are that these steps would read."""
+    """Return the size of the pairs that ``steps`` would read."""
     size = 0
     for step in steps:
         if isinstance(step, Get):

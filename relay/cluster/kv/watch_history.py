@@ -1,9 +1,9 @@
-"""The changes of late, for watches that begin in the past.
+"""The history of recent key changes, which lets a watch start at a past revision.
 
-    compacted ◀── gone ──┤ revision r … revision n ├── now
+    compacted ◀── discarded ──┤ revision r … revision n ├── now
 
-All events of a revision are kept or none, so that a watch from ``compacted + 1`` on has no gap. Bounded by number and
-by bytes.
+The history is bounded by count and by size. The events of a revision are discarded together, so a watch that starts at
+``compacted + 1`` has no gaps.
 """
 
 from __future__ import annotations
@@ -17,38 +17,38 @@ from relay.cluster.kv.commands import Event, Limits, pair_bytes
 from relay.errors import Gone
 
 EVENT_BYTES: Final = 128
-"""What an event is taken to cost beside its key and value."""
+"""The estimated overhead of an event, in addition to its key and value."""
 WHOLE_BYTES: Final = 2**62
 """No limit."""
 _TRIM: Final = 1024
-"""Places before the first kept event that are freed at once: removing them one by one would cost the list's length."""
+"""Discarded slots are freed in batches of at least this many, because each removal shifts the whole list."""
 
 _revision = attrgetter("revision")
 
 
 def event_bytes(event: Event) -> int:
-    """What keeping ``event`` is taken to cost."""
+    """Return the estimated memory use of ``event``."""
     return EVENT_BYTES + pair_bytes(event.pair)
 
 
 class WatchHistory:
-    """``compacted``: the last revision whose events are gone. Events are in order of revision."""
+    """Recent events in revision order. ``compacted`` is the last revision whose events were discarded."""
 
     def __init__(self, compacted: int = 0, events: Iterable[Event] = ()) -> None:
         self.compacted = compacted
         self._events = list(events)
-        self._first = 0  # place of the first event that is kept
+        self._first = 0  # the index of the first retained event
         self._bytes = sum(map(event_bytes, self._events))
 
     def __len__(self) -> int:
         return len(self._events) - self._first
 
     def events(self) -> list[Event]:
-        """All that are kept."""
+        """Return all retained events."""
         return self._events[self._first :]
 
     def append(self, events: list[Event], limits: Limits) -> None:
-        """Add the events of one revision, the next; the oldest revisions make room."""
+        """Append the events of the next revision, discarding the oldest revisions to stay within ``limits``."""
         kept = self._events
         kept += events
         for event in events:
@@ -60,7 +60,7 @@ class WatchHistory:
             self._first = 0
 
     def _forget(self, revision: int) -> None:
-        """Let the events of the oldest revision go."""
+        """Discard the events of the oldest revision."""
         self.compacted = revision
         while self._first < len(self._events) and self._events[self._first].revision == revision:
             self._bytes -= event_bytes(self._events[self._first])
@@ -69,8 +69,13 @@ class WatchHistory:
     def since(
         self, revision: int, prefix: str, events_max: int, bytes_max: int = WHOLE_BYTES, skip: int = 0
     ) -> tuple[list[Event], int, int]:
-        """Events from ``revision`` on, but for its first ``skip``, of keys that begin with ``prefix``; and the revision
-        and ``skip`` to go on from. Within both limits, but at least one. Raises ``Gone`` for a compacted revision.
+        """Read the events for keys under ``prefix``, starting at ``revision`` and skipping its first ``skip`` events.
+
+        Returns:
+            The events, and the ``revision`` and ``skip`` to continue from. The first event may exceed the limits.
+
+        Raises:
+            Gone: The revision has been compacted.
         """
         if revision <= self.compacted:
             raise Gone(f"revision {revision} is compacted, the history begins at {self.compacted + 1}")

@@ -1,7 +1,8 @@
-"""Links: one sealed TCP connection between each two nodes.
+"""Links: encrypted TCP connections between cluster nodes.
 
-transport           links to all other nodes, dialled, accepted and kept; what the groups send through
-link, handshake     one connection, and how it begins: both nodes prove that they are of this cluster
-frames              what nodes say to one another
-link_log            what the log says of links, few lines however often they fail
+    transport  dials, accepts and maintains the links to all other nodes
+    link       one connection: framing, encryption and send priorities
+    handshake  mutual authentication and key exchange
+    frames     the frames that carry Raft traffic
+    link_log   throttled log messages about links
 """

@@ -1,23 +1,22 @@
-"""What nodes say to one another: frames of one kind each, many groups in one frame.
+"""Encodes and decodes the frames that carry Raft traffic between nodes.
 
-====  ============  ===================================================================================================
-kind  name          content, behind the byte that says the kind
-====  ============  ===================================================================================================
-1     raft          ``group u32 · length u32 · message``, little-endian, as often as needed (``raft.codec``)
-2     beats         MessagePack ``[[group, term, commit, context, quiet]…]``: MsgHeartbeat, one frame for all groups;
-                    empty ones say that the node lives. ``quiet``: everything is replicated, do not expect more
-3     beats back    ``[[group, term, context]…]``: MsgHeartbeatResp
-4     propose       ``[group, boot, number, [data…]]``: commands for the leader. ``number`` is that of the first; they
-                    ascend while the sender's process lives, ``boot`` is another one in each life
-5     placed        ``[group, boot, number, count, index, term]``: they stand in the leader's log from ``index`` on, in
-                    ``term``. ``index`` 0: they were not appended
-6     chunk         ``[group, index, term, number, last, message, data]``: part ``number`` (from 0) of the snapshot at
-                    ``(index, term)``; the first carries the MsgSnap it belongs to, ``data`` may be empty
-7     chunk back    ``[group, index, term, number, accepted]``
-8     said          bytes of no group, which may be lost: heartbeats of elections
-====  ============  ===================================================================================================
+The first byte is the frame's kind. One frame can carry messages for many Raft groups.
 
-Decoding is strict: whatever does not fit is a :class:`RemoteProtocolError`. Lengths are bounded by the link's frames.
+    1  RAFT        Repeated ``group u32 · length u32 · message``, little-endian (see ``raft.codec``).
+    2  BEATS       MessagePack ``[[group, term, commit, context, quiet]…]``: MsgHeartbeat for all groups. An empty
+                   list is a keepalive. ``quiet`` means that all is replicated and heartbeats will pause.
+    3  BEATS_BACK  ``[[group, term, context]…]``: MsgHeartbeatResp.
+    4  PROPOSE     ``[group, boot, number, [data…]]``: commands forwarded to the leader. ``number`` identifies the
+                   first one. Numbers increase within a process, and ``boot`` changes with each restart.
+    5  PLACED      ``[group, boot, number, count, index, term]``: the leader appended the commands at ``index`` in
+                   ``term``. An ``index`` of 0 means that it did not append them.
+    6  CHUNK       ``[group, index, term, number, last, message, data]``: chunk ``number`` (from 0) of the snapshot
+                   at ``(index, term)``. The first chunk carries the MsgSnap. ``data`` may be empty.
+    7  CHUNK_BACK  ``[group, index, term, number, accepted]``: the response to a chunk.
+    8  SAID        A best-effort broadcast outside any group, used for heartbeat elections.
+
+Decoding is strict: every decoder raises :class:`RemoteProtocolError` for malformed input. The link's frame size limit
+bounds all lengths.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ LANES: Final = 3
 
 PART: Final = Struct("<II")
 NOTHING: Final = b"\x02\x90"
-"""Beats of no group: the node lives."""
+"""An empty heartbeat frame, used as a keepalive."""
 
 Number = Annotated[int, Meta(ge=0)]
 GroupNumber = Annotated[int, Meta(ge=1, lt=2**32)]
@@ -66,7 +65,7 @@ class Heartbeat(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=
 
 
 class HeartbeatResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Its answer."""
+    """A follower's response to a heartbeat."""
 
     group: GroupNumber
     term: Number
@@ -74,7 +73,7 @@ class HeartbeatResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=T
 
 
 class Propose(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Commands for the leader."""
+    """Commands forwarded to the leader."""
 
     group: GroupNumber
     boot: Number
@@ -83,7 +82,7 @@ class Propose(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fa
 
 
 class ProposeResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Where commands stand in the leader's log; ``index`` 0: nowhere."""
+    """The position of forwarded commands in the leader's log. ``index`` is 0 if they were not appended."""
 
     group: GroupNumber
     boot: Number
@@ -94,7 +93,7 @@ class ProposeResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=Tru
 
 
 class SnapshotChunk(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A part of a snapshot."""
+    """One chunk of a snapshot."""
 
     group: GroupNumber
     index: Number
@@ -106,7 +105,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
 
 
 class SnapshotChunkResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """It was written, or the snapshot was given up."""
+    """Reports that a chunk was written, or that the transfer was aborted."""
 
     group: GroupNumber
     index: Number
@@ -128,82 +127,70 @@ T = TypeVar("T")
 
 
 def encode_beats(beats: Sequence[Heartbeat]) -> bytes:
-    """Kind 2."""
     return _KIND_BYTES[BEATS] + _encode(beats)
 
 
 def encode_beats_back(beats: Sequence[HeartbeatResponse]) -> bytes:
-    """Kind 3."""
     return _KIND_BYTES[BEATS_BACK] + _encode(beats)
 
 
 def encode_raft(parts: Sequence[bytes]) -> bytes:
-    """Kind 1 of what :func:`raft_part` made."""
+    """Join the results of :func:`raft_part` into one frame."""
     return b"".join((_KIND_BYTES[RAFT], *parts))
 
 
 def raft_part(group: int, message: bytes) -> bytes:
-    """One message of a raft frame."""
+    """Prefix an encoded Raft message with its group and length."""
     return PART.pack(group, len(message)) + message
 
 
 def encode_propose(frame: Propose) -> bytes:
-    """Kind 4."""
     return _KIND_BYTES[PROPOSE] + _encode(frame)
 
 
 def encode_placed(frame: ProposeResponse) -> bytes:
-    """Kind 5."""
     return _KIND_BYTES[PLACED] + _encode(frame)
 
 
 def encode_chunk(frame: SnapshotChunk) -> bytes:
-    """Kind 6."""
     return _KIND_BYTES[CHUNK] + _encode(frame)
 
 
 def encode_chunk_back(frame: SnapshotChunkResponse) -> bytes:
-    """Kind 7."""
     return _KIND_BYTES[CHUNK_BACK] + _encode(frame)
 
 
 def encode_said(data: bytes) -> bytes:
-    """Kind 8."""
+    """Encode a best-effort broadcast."""
     return _KIND_BYTES[SAID] + data
 
 
 def decode_beats(frame: bytes) -> list[Heartbeat]:
-    """Kind 2. Raises RemoteProtocolError, as all of these."""
     return _decoded(_BEATS, frame)
 
 
 def decode_beats_back(frame: bytes) -> list[HeartbeatResponse]:
-    """Kind 3."""
     return _decoded(_BEATS_BACK, frame)
 
 
 def decode_propose(frame: bytes) -> Propose:
-    """Kind 4."""
     return _decoded(_PROPOSE, frame)
 
 
 def decode_placed(frame: bytes) -> ProposeResponse:
-    """Kind 5."""
     return _decoded(_PLACED, frame)
 
 
 def decode_chunk(frame: bytes) -> SnapshotChunk:
-    """Kind 6."""
     return _decoded(_CHUNK, frame)
 
 
 def decode_chunk_back(frame: bytes) -> SnapshotChunkResponse:
-    """Kind 7."""
     return _decoded(_CHUNK_BACK, frame)
 
 
 def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
-    """Kind 1: group and message."""
+    """Yield the group number and message of each part of a Raft frame."""
     offset, end = 1, len(frame)
     view = memoryview(frame)
     while offset < end:

@@ -1,40 +1,38 @@
-"""How two nodes begin a link: who they are, that they are of one cluster, that both know its secret, and the keys of
-what follows.
+"""The link handshake, in which two nodes identify each other, prove that they know the secret and agree on keys.
 
-A link carries frames one way, from the node that dialled; each node of a pair dials the other. Every frame is
-``length u32`` (little-endian) and so many bytes. The first four of a link are MessagePack arrays::
+A link carries frames in one direction, from the dialler to the acceptor, so each node of a pair dials the other. Every
+frame has a little-endian ``length u32`` prefix. The first four frames are MessagePack arrays::
 
     dialler                                                  acceptor
     [1, version, cluster, node, incarnation, boot, to, address, founders, nonce, key, least, purpose, features]  ─▶
-                                                       ◀─  the same of its own, with ``to`` the dialler
-    [2, proof]  ─▶                                         HMAC-SHA-256 under the secret, of side and hellos
-                                                       ◀─  [2, proof]: the link stands; frames may follow
-    either: [3, code, reason] or [3, code, reason, proof]    refused; the link ends
+                                                       ◀─  its own hello, with ``to`` set to the dialler
+    [2, proof]  ─▶                                         HMAC-SHA-256 of the role and both hellos, under the secret
+                                                       ◀─  [2, proof]: the link is established
+    either side: [3, code, reason] or [3, code, reason, proof]    refuses and closes the link
 
-======================  ==============================================================================================
-refused, code           when
-======================  ==============================================================================================
-version (1)             no version of the link that both speak
-cluster (2)             another cluster's name
-node (3)                not the node that was dialled, or the dialler's own id
-incarnation (4)         a node that comes back with another data directory
-secret (5)              the proof is another one, or one side has a secret and the other has none
-protocol (6)            anything else: no such message, not in this order, too long
-======================  ==============================================================================================
+Refusal codes:
 
-**Versions.** ``version`` is the newest that the speaker knows, ``least`` the oldest: the link has the smaller of the
-two newest. What a later version adds to the array is ignored by who does not know it, and ``features`` names what one
-side may use of the other. Version 2 ends behind ``key`` and is only for Raft; its nodes refuse every other version, so
-a dialler that is refused says the array of version 2 next, and an acceptor answers in the version of who called.
+    1  version      There is no protocol version that both nodes support.
+    2  cluster      The cluster names differ.
+    3  node         The node is not the one that was dialled, or has the dialler's own ID.
+    4  incarnation  A known node returned with a different data directory.
+    5  secret       The proof is wrong, or only one side has a secret.
+    6  protocol     Anything else, such as an unknown, misordered or oversized message.
 
-``key`` is the public part of an X25519 key made for this link; without a secret there is none, and what follows is in
-clear. With one, the keys of what follows come from both: from the exchange, so that who learns the secret later opens
-nothing that was recorded, and from the secret, so that nobody else has them. ``docs/cluster.md`` has the derivation.
+**Versions.** ``version`` is the newest version that the sender supports, and ``least`` is the oldest. The link uses the
+lower of the two newest. Unknown trailing fields are ignored, and ``features`` lists optional capabilities. The hello of
+version 2 ends after ``key`` and supports only Raft links. Version 2 nodes refuse all other versions, so a refused
+dialler retries with version 2, and an acceptor replies in the dialler's version.
 
-A node ends when it hears that its data directory is another one (4). Where there is a secret, that is believed only
-with a proof, which the acceptor gives after the dialler's: it gives none to strangers, as they could try out secrets.
+**Keys.** ``key`` is an ephemeral X25519 public key. Without a secret it is absent and the link is not encrypted. With
+one, the session keys derive from both the key exchange, for forward secrecy, and the secret, for authentication.
+``docs/cluster.md`` describes the derivation.
 
-No randomness here: the ephemeral key comes in as 32 random bytes, good for one handshake.
+A node shuts down when it is refused with code 4. If there is a secret, it believes that refusal only with a valid
+proof. The acceptor sends its proof only after verifying the dialler's, so that unauthenticated clients cannot use it to
+guess the secret.
+
+This module generates no randomness. The caller supplies 32 fresh random bytes for each handshake's ephemeral key.
 """
 
 from __future__ import annotations
@@ -52,17 +50,17 @@ from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, agree, epheme
 
 VERSION: Final = 3
 VERSION_MIN: Final = 2
-"""Without purposes and features: its nodes can be upgraded one after the other."""
+"""The version without purposes and features, supported for rolling upgrades."""
 RAFT: Final = 1
-"""What a link is for: the groups …"""
+"""The purpose of a link that carries Raft traffic."""
 MESSAGES: Final = 2
-"""… or what clients say to one another."""
+"""The purpose of a link that carries client messages."""
 PURPOSES: Final = (RAFT, MESSAGES)
 ANYBODY: Final = 1 << 62
-"""Dialled where only an address is known: whoever answers says which node it is."""
+"""The node ID to dial when only an address is known. Any node may respond."""
 NONCE_BYTES: Final = 16
 HELLO_BYTES_MAX: Final = 2048
-"""The longest frame before the link stands."""
+"""The maximum frame size during the handshake."""
 REASON_LENGTH_MAX: Final = 500
 
 REFUSED_VERSION: Final = 1
@@ -74,9 +72,14 @@ REFUSED_PROTOCOL: Final = 6
 
 
 class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
-    """Who speaks. ``boot`` is another number in each life of the process; ``address`` is where it is dialled;
-    ``founders`` with whom the cluster was founded, empty before that. ``key`` and ``purpose`` are put in by the
-    handshake."""
+    """The first handshake message, which identifies the sender.
+
+    Attributes:
+        boot: A number that changes with each restart of the process.
+        address: The address at which the sender can be dialled.
+        founders: The voters that bootstrapped the cluster, or empty before the bootstrap.
+        key, purpose: Filled in by ``Handshake``.
+    """
 
     version: Annotated[int, Meta(ge=0)]
     cluster: Annotated[str, Meta(max_length=255)]
@@ -94,13 +97,13 @@ class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
 
 
 class Proof(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
-    """That the speaker knows the secret."""
+    """Proves that the sender knows the secret."""
 
     proof: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Refusal(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknown_fields=True):
-    """The link ends. ``proof``: it comes from a node that knows the secret."""
+    """Refuses the link. ``proof``, if present, shows that the sender knows the secret."""
 
     code: Annotated[int, Meta(ge=0)]
     reason: Annotated[str, Meta(max_length=REASON_LENGTH_MAX)]
@@ -108,7 +111,7 @@ class Refusal(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknow
 
 
 class _OtherHello(msgspec.Struct, array_like=True, tag=1, frozen=True):
-    """As much of a hello as all versions have."""
+    """The part of a hello that all protocol versions share."""
 
     version: Annotated[int, Meta(ge=0)]
 
@@ -120,8 +123,14 @@ _decode_other = msgspec.msgpack.Decoder(_OtherHello).decode
 
 
 class LinkRefused(RemoteProtocolError):
-    """The link does not come to be. ``refusal``: code of the table; ``theirs``: the other side said so; ``sure``: and
-    it is no stranger; ``proof``: what makes the other side sure."""
+    """The handshake failed.
+
+    Attributes:
+        refusal: One of the ``REFUSED_…`` codes.
+        theirs: Whether the peer sent the refusal.
+        sure: Whether the peer's refusal can be trusted.
+        proof: The MAC that authenticates this node's refusal to the peer.
+    """
 
     def __init__(
         self, refusal: int, reason: str, *, theirs: bool = False, sure: bool = False, proof: bytes | None = None
@@ -134,13 +143,17 @@ class LinkRefused(RemoteProtocolError):
 
 
 class Handshake:
-    """One side of one link, without I/O: frames in, frames out, until ``peer`` is known and ``done``. Then, with a
-    secret, ``take_keys`` has the keys of what follows.
+    """One side of a link handshake, without I/O.
 
-    ``version``: in which a dialler begins. ``ephemeral``: 32 fresh random bytes, b'' without a secret. ``hello(to)``
-    gives this node's; ``check(hello)`` says (code, reason) for one that is not let in, or None; it is asked again when
-    the other side has proved, just before ``done``. ``secret_for(hello)`` gives the secret that is shared with who
-    says so, where that is not ``secret`` for everybody.
+    Pass frames to ``receive`` until ``done`` is set. ``peer`` is then the other node's hello, and ``take_keys`` returns
+    the session keys if there is a secret.
+
+    Args:
+        ephemeral: 32 fresh random bytes, or b'' if there is no secret.
+        make: Builds this node's hello for the given peer.
+        check: Returns ``(code, reason)`` to refuse a hello, or None. Called again after the peer's proof.
+        version: The protocol version with which a dialler starts.
+        secret_for: Returns the secret shared with the sender of a hello, if it varies by peer.
     """
 
     __slots__ = (
@@ -167,7 +180,7 @@ class Handshake:
         self._ephemeral = ephemeral
         self._make = make
         self._check = check
-        self._dialled = dialled  # the node that is called; 0: this side was called
+        self._dialled = dialled  # the node being dialled, or 0 on the accepting side
         self._purpose = purpose
         self.version = version
         self._keys: ChannelKeys | None = None
@@ -175,12 +188,15 @@ class Handshake:
         self._heard = b""
 
     def begin(self) -> bytes:
-        """The dialler's first frame."""
+        """Return the dialler's first frame."""
         return self._hello(self._dialled)
 
     def receive(self, frame: bytes) -> bytes | None:
-        """The next frame; what is to be answered. Raises LinkRefused, which :func:`refusal_frame` tells the other side
-        unless it came from there."""
+        """Handle a frame and return the reply, if any.
+
+        Raises:
+            LinkRefused: Unless it came from the peer, send it to the peer with :func:`refusal_frame`.
+        """
         try:
             message = _decode(frame)
         except (msgspec.DecodeError, RecursionError):
@@ -194,7 +210,7 @@ class Handshake:
         raise LinkRefused(REFUSED_PROTOCOL, "a message of the handshake out of its order")
 
     def take_keys(self) -> ChannelKeys | None:
-        """The keys of what follows, once: kept here, the first ones would open everything to who steals them later."""
+        """Return the session keys and erase them here, so that a later compromise cannot decrypt past traffic."""
         keys, self._keys = self._keys, None
         return keys
 
@@ -212,7 +228,7 @@ class Handshake:
     def _receive_hello(self, hello: Hello, frame: bytes) -> bytes:
         refused = self._check_version(hello) or self._check(hello)
         if refused is not None and refused[0] == REFUSED_INCARNATION and self._secret and not self._dialled:
-            refused = None  # not before it has proved that it may know
+            refused = None  # do not reveal this before the peer has authenticated
         refused = refused or self._check_key(hello)
         if refused is not None:
             raise LinkRefused(*refused)
@@ -232,7 +248,7 @@ class Handshake:
         if not hmac.compare_digest(message.proof, expected):
             raise LinkRefused(REFUSED_SECRET, "the two nodes have different secrets (cluster.secret)")
         assert self.peer is not None
-        # Again: another one with the same id may have been the first to prove.
+        # Check again, because another node with the same ID may have authenticated first.
         code, reason = self._check(self.peer) or (0, "")
         if code == REFUSED_INCARNATION and self._secret and not self._dialled:
             reason = reason[:REASON_LENGTH_MAX]
@@ -240,7 +256,7 @@ class Handshake:
         if code:
             raise LinkRefused(code, reason)
         if self._secret:
-            # Not earlier: who does not know the secret does not have this side exchange keys.
+            # Done last, so that unauthenticated peers cannot make this node compute key exchanges.
             self._keys = self._agree()
         self.done = True
         return None if self._dialled else _encode(Proof(self._mac(b"acceptor")))
@@ -255,7 +271,7 @@ class Handshake:
         return None
 
     def _check_key(self, hello: Hello) -> tuple[int, str] | None:
-        """A link in clear and one that is sealed are never taken for one another."""
+        """Refuse the link if only one side would encrypt it."""
         if self._secret and hello.key is None:
             return REFUSED_SECRET, f"node {hello.node} has no secret, but the other node has one (cluster.secret)"
         if not self._secret and hello.key is not None:
@@ -263,7 +279,7 @@ class Handshake:
         return None
 
     def _agree(self) -> ChannelKeys:
-        """The keys of both directions. Raises LinkRefused."""
+        """Derive the keys for both directions. Raises ``LinkRefused``."""
         assert self.peer is not None and self.peer.key is not None
         try:
             secret = agree(self._ephemeral, self.peer.key, self._mac(b"records"))
@@ -282,14 +298,14 @@ class Handshake:
         return hmac.compare_digest(message.proof, self._mac(b"refused", message.reason.encode()))
 
     def _mac(self, label: bytes, more: bytes = b"") -> bytes:
-        """Of both hellos and ``more``, under the secret."""
+        """Return the HMAC of ``label``, both hellos and ``more``, under the secret."""
         first, second = (self._said, self._heard) if self._dialled else (self._heard, self._said)
         assert first and second
         return hmac.digest(self._secret, label + sha256(first).digest() + sha256(second).digest() + more, "sha256")
 
 
 def _unreadable(frame: bytes) -> LinkRefused:
-    """What is wrong with a frame that is no message of this version."""
+    """Return the refusal for a frame that cannot be decoded."""
     try:
         version = _decode_other(frame).version
     except (msgspec.DecodeError, RecursionError):
@@ -300,13 +316,13 @@ def _unreadable(frame: bytes) -> LinkRefused:
 
 
 def _other_version(who: str, version: int, least: int) -> str:
-    """A refusal's sentence."""
+    """Format the reason for a version mismatch."""
     theirs = str(version) if least >= version else f"{least} to {version}"
     return f"{who} speaks version {theirs} of the link, this one {VERSION_MIN} to {VERSION}"
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Array 1 or 2. That of version 2 ends behind the key, or before it when there is none: its nodes refuse more."""
+    """Encode a hello. In version 2 it ends with the key, if any, because those nodes refuse extra fields."""
     fields = (1, *msgspec.structs.astuple(hello))
     if hello.version > VERSION_MIN:
         return _encode(fields)
@@ -314,7 +330,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def refusal_frame(error: LinkRefused) -> bytes:
-    """What tells the other side."""
+    """Encode the frame that reports a refusal to the peer."""
     fields = (3, error.refusal, str(error)[:REASON_LENGTH_MAX])
-    # Three elements, if it needs no proof: as many as the first version can read.
+    # Omit an absent proof, because the first version can read only three elements.
     return _encode(fields if error.proof is None else (*fields, error.proof))

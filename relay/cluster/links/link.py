@@ -1,22 +1,19 @@
-"""One TCP connection between two nodes: frames from the dialler to the acceptor, sealed, after a handshake.
+"""One TCP connection between two nodes, which carries frames from the dialler to the acceptor.
 
-::
+Each frame has a little-endian ``length u32`` prefix. A length of 0 or above ``frame_bytes_max`` ends the link::
 
-    frame: length u32 little-endian, then so many bytes; 0 and more than ``frame_bytes_max`` end the link
-
-    Outgoing                                              Incoming
+    OutgoingLink                                          IncomingLink
     connected ─hello▶ ─proof▶ up ─frames, by lane─▶       connected ─hello▶ ─proof▶ up ─frames▶ receiver
         └──────────── refused, lost ─▶ ended                  └────────── refused, lost, silent ─▶ ended
 
-``ended``: nothing is taken or sent any more; ``gone``: so is the connection. A link that stood is cut off when it ends:
-a transport that has to drain before it closes waits for the producer, or for the other side, and that may be for ever.
+``ended`` means that no more frames are sent or received, and ``gone`` that the connection has closed. An established
+link is aborted instead of closed, because a graceful close can wait forever for the producer or the peer.
 
-With a secret, frames are sealed when they are written, in records as on a stream of the secure channel
-(``relay.wire.secure_records``); the acceptor cuts them out of what the records hold.
+With a secret, frames are encrypted as they are written, using the stream records of ``relay.wire.secure_records``.
 
-While the transport takes everything, a frame is written at once. When it pauses, frames wait in their lane, and are
-written lane by lane when it goes on: a heartbeat passes whatever waits, and at most what the transport has already
-(64 KiB and one frame) is before it.
+Frames are written immediately until the transport pauses. They then wait in one queue per priority class ("lane"), and
+the queues drain in priority order. A heartbeat therefore waits only for data already in the transport: at most 64 KiB
+plus one frame.
 """
 
 from __future__ import annotations
@@ -38,28 +35,29 @@ from relay.wire.secure_records import RECORD_BYTES_MAX, StreamOpener, StreamSeal
 
 LENGTH: Final = Struct("<I")
 RECORDS_MAX: Final = 2**16
-"""Records under one key: an hour of heartbeats every 50 ms, 1 GiB of snapshots. Another one costs 50 µs, so nothing is
-saved by coming near a bound of the cipher, and no clock is needed."""
+"""The number of records per key: an hour of heartbeats at 50 ms, or 1 GiB of snapshots. Rekeying costs only 50 µs, so
+there is no reason to approach the cipher's limits, and counting records needs no clock.
+"""
 IN_CLEAR: Final = "something came in clear behind the handshake"
 
 
 class Deframer:
-    """Cuts a stream into frames, whatever the pieces that come. Raises FrameTooLarge."""
+    """Splits a byte stream into length-prefixed frames."""
 
     __slots__ = ("_have", "_pieces", "frame_bytes_max")
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        self._pieces: list[bytes] = []  # the beginning of a frame, joined once it is whole
+        self._pieces: list[bytes] = []  # an incomplete frame, joined once all of it has arrived
         self._have = 0
 
     @property
     def empty(self) -> bool:
-        """Whether nothing waits for its end."""
+        """Whether no incomplete frame is buffered."""
         return not self._pieces
 
     def add(self, data: bytes) -> list[bytes]:
-        """The frames that ``data`` completes."""
+        """Return the frames that ``data`` completes. Raises ``FrameTooLarge``."""
         if self._pieces:
             self._pieces.append(data)
             self._have += len(data)
@@ -91,28 +89,28 @@ class Deframer:
 
 
 class _Link(Protocol):
-    """Both ends: the handshake."""
+    """The base class for both ends of a link. It runs the handshake."""
 
     def __init__(self, handshake: Handshake) -> None:
         self.handshake = handshake
         self.deframer = Deframer(HELLO_BYTES_MAX)
         self.ended = False
         self.gone = False
-        self.looks = 0  # kept by the transport: looks without progress
+        self.looks = 0  # consecutive polls without progress, counted by TcpTransport
 
     def write_clear(self, frame: bytes) -> None:
-        """A frame of the handshake."""
+        """Write an unencrypted handshake frame."""
         assert self.transport is not None
         self.transport.write(LENGTH.pack(len(frame)) + frame)
 
     def end(self) -> None:
-        """Cut it off, also one that was refused and does not close; what is written already may be lost."""
+        """Abort the connection, even if it is already closing after a refusal. Buffered data may be lost."""
         self.ended = True
         if self.transport is not None and not self.gone:
             self.transport.abortConnection()  # type: ignore[attr-defined]  # all stream transports have it
 
     def refuse(self, error: RemoteProtocolError) -> None:
-        """Say why, and close. Before the link stands."""
+        """Send the reason for a failed handshake, and close the connection."""
         if self.ended:
             return
         self.ended = True
@@ -122,7 +120,7 @@ class _Link(Protocol):
         self.transport.loseConnection()
 
     def shake(self, data: bytes) -> Hello | None:
-        """More of the handshake; the other node, once the link stands. Raises RemoteProtocolError."""
+        """Process handshake bytes, and return the peer's hello once it is complete. Raises ``RemoteProtocolError``."""
         handshake = self.handshake
         for frame in self.deframer.add(data):
             if handshake.done:
@@ -138,8 +136,14 @@ class _Link(Protocol):
 
 
 class IncomingLink(_Link):
-    """The acceptor's end. ``up(link)`` when it stands, ``received(node, frame)`` for each frame, ``lost(link,
-    why)``. ``source``: whose it may be, before that is known."""
+    """The accepting end of a link, which receives frames.
+
+    Args:
+        up: Called when the handshake completes.
+        received: Called with the sending node and each frame.
+        lost: Called when the connection closes, with the protocol error if there was one.
+        source: The remote address, used to limit pending handshakes.
+    """
 
     def __init__(
         self,
@@ -154,18 +158,17 @@ class IncomingLink(_Link):
         self.node = 0
         self.purpose = RAFT
         self.source = source
-        self.heard = True  # something came since ``silent`` asked
+        self.heard = True  # data has arrived since the last poll
         self._frame_bytes_max = frame_bytes_max
         self._up = up
         self.received = received
         self._lost = lost
         self._why: RemoteProtocolError | None = None
-        self._opener: StreamOpener | None = None  # behind the handshake, if there is a secret
+        self._opener: StreamOpener | None = None  # set after the handshake, if there is a secret
 
     # --- Protocol ---------------------------------------------------------------------------------------------------
 
     def dataReceived(self, data: bytes) -> None:
-        """Handshake, then frames."""
         if self.ended:
             return
         self.heard = True
@@ -186,7 +189,6 @@ class IncomingLink(_Link):
                 self.refuse(error)
 
     def connectionLost(self, reason: Failure | None = None) -> None:
-        """Tell, once."""
         self.ended = self.gone = True
         self._lost(self, self._why)
 
@@ -210,7 +212,12 @@ class IncomingLink(_Link):
 
 @implementer(IPushProducer)
 class OutgoingLink(_Link):
-    """The dialler's end. ``up(link)`` when frames are taken, ``lost(link, why)`` once."""
+    """The dialling end of a link, which sends frames.
+
+    Args:
+        up: Called when the handshake completes.
+        lost: Called once when the connection closes, with the protocol error if there was one.
+    """
 
     def __init__(
         self,
@@ -223,22 +230,22 @@ class OutgoingLink(_Link):
         self.is_up = False
         self.was_up = False
         self.paused = False
-        self.moved = True  # something was written since ``stuck`` asked
+        self.moved = True  # the transport has resumed since the last call to ``stuck``
         self.lane_bytes = [0] * LANES
         self._lane_bytes_max = lane_bytes_max
         self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in range(LANES))
         self._up = up
         self._lost = lost
         self._why: RemoteProtocolError | None = None
-        self._sealer: StreamSealer | None = None  # behind the handshake, if there is a secret
+        self._sealer: StreamSealer | None = None  # set after the handshake, if there is a secret
 
     @property
     def stands(self) -> bool:
-        """Whether frames are taken."""
+        """Whether the link is established and accepts frames."""
         return self.is_up and not self.ended
 
     def send(self, lane: int, frame: bytes) -> bool:
-        """Write or queue a frame; False when the lane is full."""
+        """Write or queue a frame. Return False if the link is down or the lane's queue is full."""
         if not self.is_up or self.ended:
             return False
         if not self.paused:
@@ -251,7 +258,7 @@ class OutgoingLink(_Link):
         return True
 
     def stuck(self) -> bool:
-        """Whether the other side took nothing since this was asked last, though something waits."""
+        """Return whether the transport has stayed paused since the previous call."""
         stuck = self.is_up and self.paused and not self.moved
         self.moved = False
         return stuck
@@ -259,11 +266,10 @@ class OutgoingLink(_Link):
     # --- Protocol and IPushProducer ---------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """The hello."""
         self.write_clear(self.handshake.begin())
 
     def dataReceived(self, data: bytes) -> None:
-        """The acceptor's part of the handshake; nothing after it."""
+        """Process the acceptor's handshake. Any data after it is a protocol error."""
         if self.ended:
             return
         try:
@@ -280,17 +286,15 @@ class OutgoingLink(_Link):
                 self.refuse(error)
 
     def connectionLost(self, reason: Failure | None = None) -> None:
-        """Tell, once."""
         self.ended = self.gone = True
         self.is_up = False
         self._lost(self, self._why)
 
     def pauseProducing(self) -> None:
-        """The transport has enough."""
         self.paused = True
 
     def resumeProducing(self) -> None:
-        """The transport takes more: the first lanes first, as long as it does."""
+        """Drain the queues in priority order, until the transport pauses again."""
         self.paused = False
         self.moved = True
         for lane, waiting in enumerate(self._lanes):
@@ -302,7 +306,7 @@ class OutgoingLink(_Link):
                 self._write(frame)
 
     def stopProducing(self) -> None:
-        """The transport is gone; connectionLost follows."""
+        """Stop writing. ``connectionLost`` follows."""
         self.paused = True
 
     def _write(self, frame: bytes) -> None:
@@ -310,10 +314,10 @@ class OutgoingLink(_Link):
         write, sealer, head = self.transport.write, self._sealer, LENGTH.pack(len(frame))
         if sealer is None:
             write(head + frame)
-        elif len(frame) <= RECORD_BYTES_MAX - LENGTH.size:  # fast path: a frame in a record
+        elif len(frame) <= RECORD_BYTES_MAX - LENGTH.size:  # fast path: the frame fits in one record
             write(sealer.seal(head + frame))
         else:
-            # The head in one of its own: what is large is not copied to stand behind it.
+            # The header gets its own record, to avoid copying a large frame.
             write(sealer.seal(head))
             write(sealer.seal(frame))
 

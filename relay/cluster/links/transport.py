@@ -1,23 +1,23 @@
-"""Links to all other nodes over TCP: :class:`relay.interfaces.IRaftTransport` on Twisted.
+"""Maintains TCP links to all other nodes, implementing :class:`relay.interfaces.IRaftTransport`.
 
-Each node dials every other and sends on the link it dialled; on links that it accepted it only receives. So nobody has
-to decide which of two links counts, and whoever loses the link to a node finds out by dialling whether it lives::
+Each node dials every other node. It sends on the links it dialled and receives on those it accepted. There are thus no
+duplicate connections to resolve, and redialling a lost link shows whether the peer is alive::
 
-    waiting ──time──▶ dialling ──connected──▶ shaking hands ──▶ up ──lost──▶ dialling at once ──failed──▶ unreachable
+    waiting ──time──▶ dialling ──connected──▶ handshake ──────▶ up ──lost──▶ dialling at once ──failed──▶ unreachable
        ▲                 │ failed                  │ refused     │ ended, or lost within ``LIVED_S`` again       │
        └─────────────────┴─────────────────────────┴─────────────┴───────────────────────────────────────────────┘
-       back-off: ``retry_s_min``, twice as long each time to ``retry_s_max``, less a random part; ends when a link has
-       stood for ``LIVED_S``
 
-One that breaks sooner is dialled at once too, but not two of them in a row while somebody answers: who breaks each link
-on its way does not have nodes shake hands all the time, and a node that dies soon after its start is missed at once.
+The backoff doubles from ``retry_s_min`` to ``retry_s_max``, with jitter, and resets once a link has lasted ``LIVED_S``.
+A link that breaks sooner is also redialled immediately, but not twice in a row while the peer accepts connections. This
+prevents constant handshakes when the network breaks every link, yet quickly detects a node that dies soon after it
+starts.
 
-A node that is not in the configuration may link, if it knows the secret: it is one that joins, and is dialled at the
-address that its hello tells. One that was removed (``membership``) is dialled no more, unless it says something that
-may want an answer. What the log has of all this: ``link_lines``.
+A node that is not in the configuration may connect if it knows the secret. It is treated as joining, and is dialled at
+the address in its hello. A removed node (see ``membership.removed_nodes``) is no longer dialled, unless it sends
+something that may need a response.
 
-Links for messages are another such object, with dialled links of its own; the connections of all purposes come to one
-port, and so to the first object, which hands them on by what their hello says (``others``).
+Client messages use a second ``TcpTransport`` with its own outgoing links. All connections arrive on one port, so the
+first transport accepts them and passes them on according to the purpose in their hello.
 """
 
 from __future__ import annotations
@@ -53,23 +53,24 @@ from relay.util.backoff import backoff_s, equal_jitter
 from relay.wire.secure import KEY_BYTES
 
 LOOK_S: Final = 1.0
-"""How often links are looked at for silence."""
+"""The interval at which links are checked for silence."""
 WAITING_MAX: Final = 8
-"""Connections from one address that have not shaken hands: as many nodes as start on one machine at once, or behind one
-address, and no more than an eighth of the usual ``links_max``."""
+"""The limit on pending handshakes per address. It allows for several nodes starting on one host or behind one NAT, and
+is at most an eighth of the default ``links_max``.
+"""
 LIVED_S: Final = 2.0
-"""A link that stood so long is no failed attempt when it breaks."""
+"""A link that lasted this long does not count as a failed attempt when it breaks."""
 
 
 @attrs.frozen(kw_only=True)
 class LinkOptions:
-    """The limits of links. Sizes in bytes."""
+    """Limits and timeouts for links."""
 
-    frame_bytes_max: int = 4 << 20  # more than the largest append: a proposal of 2 MiB behind 512 KiB of others
-    lane_bytes_max: tuple[int, int, int] = (4 << 20, 32 << 20, 4 << 20)  # waiting for one node, by lane
-    links_max: int = 64  # accepted at once
+    frame_bytes_max: int = 4 << 20  # above the largest append: a 2 MiB proposal after 512 KiB of others
+    lane_bytes_max: tuple[int, int, int] = (4 << 20, 32 << 20, 4 << 20)  # queued per node, for each lane
+    links_max: int = 64  # concurrent incoming connections
     handshake_s: float = 5.0
-    silent_looks: int = 10  # a link on which nothing came or went, though it should have, for so many looks is cut
+    silent_looks: int = 10  # a link that makes no progress for this many polls is aborted
     retry_s_min: float = 0.05
     retry_s_max: float = 2.0
     repeat_s: float = 60.0
@@ -77,8 +78,14 @@ class LinkOptions:
 
 @implementer(IRaftTransport)
 class TcpTransport:
-    """See the module. ``hello(to)``, ``check(hello)`` and ``met(hello)`` are the node's: what it says of itself, whom
-    it lets in, and whom it shook hands with. Frames go to ``receiver`` once there is one."""
+    """Dials and accepts links, and passes incoming frames to ``receiver``.
+
+    Args:
+        hello: Builds this node's hello for the given peer.
+        check: Returns ``(code, reason)`` to refuse a peer, or None.
+        met: Called with the peer's hello after each successful handshake.
+        refused: Called when the handshake of an outgoing link is refused.
+    """
 
     def __init__(
         self,
@@ -97,14 +104,14 @@ class TcpTransport:
         self.reactor = reactor
         self.purpose = purpose
         self.others: dict[int, TcpTransport] = {}
-        """Whose links of other purposes are accepted here, too."""
+        """The transports for other purposes, whose links are also accepted here."""
         self.port: Any = None
         self.options = options or LinkOptions()
         self.receiver: IRaftReceiver | None = None
         self.incoming: dict[IncomingLink, None] = {}  # oldest first
         self.dialers: dict[int, Dialer] = {}
-        self.dropped: dict[int, str] = {}  # nodes that were removed, and where they were dialled
-        self.refusals = 0  # links that did not come to be, or ended by what came on them
+        self.dropped: dict[int, str] = {}  # removed nodes and their last addresses
+        self.refusals = 0  # links that were refused or ended with a protocol error
         self._secret = secret
         self._secret_for = secret_for
         self._hello = hello
@@ -121,7 +128,7 @@ class TcpTransport:
     # --- life -----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to dial and to look."""
+        """Start dialling, and start checking links for silence."""
         self._look_call.start(LOOK_S, now=False)
         for dialer in list(self.dialers.values()):
             dialer.dial()
@@ -137,7 +144,7 @@ class TcpTransport:
             link.end()
 
     def use(self, receiver: IRaftReceiver) -> None:
-        """Frames and links are told to ``receiver`` from now on."""
+        """Report frames and link events to ``receiver``, starting with the links that are already up."""
         self.receiver = receiver
         for node, dialer in self.dialers.items():
             if dialer.link is not None and dialer.link.stands:
@@ -154,17 +161,17 @@ class TcpTransport:
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """Queue ``frame``; False when there is no link or the lane is full."""
+        """Queue ``frame``. Return False if there is no link or the lane's queue is full."""
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.send(lane, frame)
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What was queued and not yet handed to the network."""
+        """Return the number of bytes queued for ``node`` in ``lane``."""
         dialer = self.dialers.get(node)
         return dialer.link.lane_bytes[lane] if dialer is not None and dialer.link is not None else 0
 
     def drop(self, node: int) -> None:
-        """End the link, and do not dial the node again until it is added, or says more than that it lives."""
+        """End the links to ``node``. Do not redial until it is added again or sends more than keepalives."""
         for other in self.others.values():
             other.drop(node)
         for link in list(self.incoming):
@@ -178,11 +185,11 @@ class TcpTransport:
     # --- incoming -----------------------------------------------------------------------------------------------------
 
     def accept(self, address: IAddress | None) -> IncomingLink | None:
-        """A connection came: its protocol, or None to close it."""
+        """Return the protocol for a new connection, or None to close it."""
         if self._stopped:
             return None
         source = _source(address)
-        waiting: dict[str, list[IncomingLink]] = {}  # have not shaken hands, by source, oldest first
+        waiting: dict[str, list[IncomingLink]] = {}  # pending handshakes by source, oldest first
         for each in self.incoming:
             if not each.node:
                 waiting.setdefault(each.source, []).append(each)
@@ -190,8 +197,8 @@ class TcpTransport:
         if len(own) >= WAITING_MAX:
             goes = own[0]
         elif len(self.incoming) >= self.options.links_max:
-            # Whoever has most of those that wait makes room. So strangers keep a node out as long as it takes to shake
-            # hands only from as many addresses as there are links left, or from the node's own.
+            # Evict from the source with the most pending handshakes. An attacker can then block a node only by using as
+            # many addresses as there are free links, or the node's own address.
             most = max(waiting.values(), key=len, default=None)
             if most is None:
                 self.refusals += 1
@@ -216,7 +223,7 @@ class TcpTransport:
         if hello.node in self.dropped:
             self.dropped[hello.node] = hello.address or self.dropped[hello.node]
             if owner is not self:
-                link.end()  # who is no member has its groups' links alone, to hear that it was removed
+                link.end()  # a removed node keeps only its Raft links, so that it can learn of its removal
                 return
         elif hello.address:
             owner.add(hello.node, hello.address)
@@ -243,50 +250,50 @@ class TcpTransport:
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
     def handshake(self, node: int = 0, version: int = VERSION) -> Handshake:
-        """For a link to ``node``; 0: for one that is accepted."""
+        """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0."""
         ephemeral = self._random_bytes(KEY_BYTES) if self._secret else b""
         secret_for = self._secret_for
         return Handshake(self._secret, ephemeral, self._hello, self._check, node, self.purpose, version, secret_for)
 
     def linked(self, node: int, hello: Hello) -> None:
-        """The link to ``node`` stands."""
+        """Report that the link to ``node`` is established."""
         self._met(hello)
         self.lines.changed(node, stands=True)
         if self.receiver is not None:
             self.receiver.linked(node)
 
     def unlinked(self, node: int) -> None:
-        """The link to ``node`` that stood is gone."""
+        """Report that the established link to ``node`` was lost."""
         self.lines.changed(node, stands=False)
         if self.receiver is not None:
             self.receiver.unlinked(node)
 
     def unreachable(self, node: int) -> None:
-        """It was lost, and dialling failed at once."""
+        """Report that the link was lost and the immediate redial failed."""
         if self.receiver is not None:
             self.receiver.unreachable(node)
 
     def refused(self, node: int, address: object, error: RemoteProtocolError) -> None:
-        """A link that was dialled did not come to be."""
+        """Report that the handshake of an outgoing link failed."""
         self.refusals += 1
         self.lines.refused(node, _host(address), error)
         if isinstance(error, LinkRefused):
             self._refused(node, error)
 
     def ended(self, node: int, address: object, error: RemoteProtocolError) -> None:
-        """The link to ``node`` that stood ended by what came on it."""
+        """Report that the established link to ``node`` ended with a protocol error."""
         self.refusals += 1
         self.lines.ended(node, _host(address), error, dialled=True)
 
     def backoff(self, attempts: int) -> float:
-        """Seconds before the next attempt, after so many that failed."""
+        """Return the delay in seconds after ``attempts`` failed attempts."""
         options = self.options
         return equal_jitter(backoff_s(options.retry_s_min, options.retry_s_max, attempts), 1.0 - self._random())
 
     # --- both ---------------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        """Cut links that are silent, stuck, or do not get through their handshake."""
+        """Abort links that are silent, stalled or too slow to complete the handshake."""
         self.lines.look()
         for link in list(self.incoming):
             link.looks = 0 if link.heard and link.node and not link.ended else link.looks + 1
@@ -303,7 +310,7 @@ class TcpTransport:
 
 
 class AcceptFactory(Factory):
-    """Twisted's: protocols for connections that come."""
+    """The Twisted factory for incoming links."""
 
     noisy = False
 
@@ -311,7 +318,6 @@ class AcceptFactory(Factory):
         self._transport = transport
 
     def buildProtocol(self, addr: Any) -> Any:
-        """A link, if one more is accepted."""
         return self._transport.accept(addr)
 
 
@@ -326,7 +332,7 @@ class _DialFactory(Factory):
 
 
 class Dialer:
-    """Keeps the link to one node. See the module for its states."""
+    """Maintains the outgoing link to one node, reconnecting with exponential backoff."""
 
     __slots__ = (
         "_attempts", "_call", "_connecting", "_patient", "_peer", "_quick", "_short", "_since", "_stopped",
@@ -335,28 +341,28 @@ class Dialer:
 
     def __init__(self, transport: TcpTransport, node: int, address: str) -> None:
         self.node = node
-        self.link: OutgoingLink | None = None  # from connected to lost
-        self.ups = 0  # how often it stood
+        self.link: OutgoingLink | None = None  # set while connected
+        self.ups = 0  # the number of times the link was established
         self._transport = transport
         self.address = address
         self._peer: object = address
-        self._attempts = 0  # that failed since a link lived
-        self._short = 0  # links in a row that stood and did not live, with nobody missing in between
-        self._since = 0.0  # when the last one came to stand
-        self._patient = False  # what is waited for is not whether the node is there
-        self._quick = False  # this attempt tells whether the node lives
+        self._attempts = 0  # failures since a link last lasted LIVED_S
+        self._short = 0  # consecutive short-lived links, with no failed connection in between
+        self._since = 0.0  # when the last link was established
+        self._patient = False  # the delay is not caused by an absent node, so ``hurry`` must not skip it
+        self._quick = False  # this attempt decides whether the node is unreachable
         self._stopped = False
-        self._version = VERSION  # in which the next attempt begins
+        self._version = VERSION  # the protocol version for the next attempt
         self._call: IDelayedCall | None = None
         self._connecting: Deferred[Any] | None = None
 
     @property
     def absent(self) -> bool:
-        """Whether the node was dialled in vain, and has not answered since."""
+        """Whether dialling has failed and the node has not been reached since."""
         return self._attempts > 0 and self.link is None
 
     def dial(self) -> None:
-        """Try to have the link."""
+        """Connect, unless already connected or connecting."""
         self._call = None
         if self._stopped or self.link is not None or self._connecting is not None:
             return
@@ -366,13 +372,13 @@ class Dialer:
         connecting.addCallbacks(self._connected, self._failed)
 
     def hurry(self) -> None:
-        """The node was heard of: no more waiting for it to be there."""
+        """Skip the remaining backoff, because the node is known to be up."""
         if self._call is not None and self._call.active() and not self._patient:
             self._call.cancel()
             self.dial()
 
     def stop(self) -> None:
-        """No link any more."""
+        """End the link and stop dialling."""
         self._stopped = True
         if self._call is not None and self._call.active():
             self._call.cancel()
@@ -382,7 +388,7 @@ class Dialer:
             self.link.end()
 
     def made(self, address: object) -> OutgoingLink:
-        """For Twisted's factory."""
+        """Build the protocol for a new connection."""
         self._peer = address
         version, self._version = self._version, VERSION
         handshake = self._transport.handshake(self.node, version)
@@ -429,20 +435,20 @@ class Dialer:
         if why is not None:
             self._transport.refused(self.node, self._peer, why)
         if self._quick:
-            # Somebody listens, and did not shake hands: a node that starts or stops.
+            # The port accepts connections but the handshake failed, so the node is starting or stopping.
             self._quick = False
             self._transport.unreachable(self.node)
         self._again()
 
     def _goes_back(self, link: OutgoingLink) -> bool:
-        """Whether the node may take the oldest version, which knows no ranges and links for Raft alone."""
+        """Fall back to the oldest protocol version, which supports only Raft links. Return False if not possible."""
         if self._transport.purpose != RAFT or link.handshake.version == VERSION_MIN:
             return False
         self._version = VERSION_MIN
         return True
 
     def _fell(self, why: RemoteProtocolError | None) -> None:
-        """The link that stood is lost."""
+        """Handle the loss of an established link."""
         transport = self._transport
         transport.unlinked(self.node)
         if self._stopped:
@@ -471,12 +477,12 @@ class Dialer:
 
 
 def _host(address: object) -> str:
-    """Of a line in the log."""
+    """Return the host of ``address``, for logging."""
     return getattr(address, "host", None) or str(address)
 
 
 def _source(address: object) -> str:
-    """Whose a connection is: an IPv4 address, or what of an IPv6 address one owner has, as he has all of it."""
+    """Return the key for per-source limits: an IPv4 address, or the /64 of an IPv6 one, which has a single owner."""
     host = _host(address)
     if ":" not in host:
         return host

@@ -1,8 +1,8 @@
-"""Where other nodes may be: :class:`relay.interfaces.IRegistry` by names and by multicast.
+"""Peer discovery through DNS and multicast, implementing :class:`relay.interfaces.IRegistry`.
 
-Multicast, every ``look_s`` to the group: ``MessagePack [1, name, port] · HMAC-SHA-256(secret, "mesh" · that)``. The
-address is that of who sent it. Without the secret nobody can make a node dial anywhere; who repeats what he heard makes
-it dial where a node was.
+Every ``look_s``, a node multicasts ``MessagePack [1, name, port] · HMAC-SHA-256(secret, "mesh" · that)``. Receivers
+take the host from the datagram's source address. An announcement cannot be forged without the secret, but a recorded
+one can be replayed.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -33,11 +33,11 @@ Found = Callable[[Iterable[str]], object]
 VERSION: Final = 1
 MAC_BYTES: Final = 32
 REPEAT_S: Final = 60.0
-"""Between two lines of the log about the same trouble."""
+"""The minimum interval between log messages about the same problem."""
 
 
 class Announcement(msgspec.Struct, array_like=True, frozen=True):
-    """A node of that name takes links at that port. Later versions may add to it."""
+    """Announces the port of a node in the cluster or mesh ``name``. Later versions may add fields."""
 
     version: int
     name: str
@@ -45,13 +45,13 @@ class Announcement(msgspec.Struct, array_like=True, frozen=True):
 
 
 def announcement(secret: bytes, name: str, port: int) -> bytes:
-    """The datagram."""
+    """Build a signed announcement datagram."""
     content = msgspec.msgpack.encode(Announcement(VERSION, name, port))
     return content + _mac(secret, content)
 
 
 def announced(secret: bytes, name: str, datagram: bytes) -> int:
-    """The port in a datagram of the mesh; 0: it is of another one, or of nobody."""
+    """Return the port in an announcement, or 0 if it is invalid or belongs to another mesh."""
     content, mac = datagram[:-MAC_BYTES], datagram[-MAC_BYTES:]
     if not hmac.compare_digest(mac, _mac(secret, content)):
         return 0
@@ -68,8 +68,13 @@ def _mac(secret: bytes, content: bytes) -> bytes:
 
 @implementer(IRegistry)
 class MulticastDiscovery(DatagramProtocol):
-    """Nodes of the local network. ``group``: address and port; ``interface``: the address of ours, '' for any.
-    ``section``: of the configuration, for the log."""
+    """Finds nodes on the local network by multicast.
+
+    Args:
+        group: The multicast address and port.
+        interface: The address of the local interface, or '' for any.
+        section: The configuration section to name in log messages.
+    """
 
     def __init__(
         self,
@@ -97,13 +102,13 @@ class MulticastDiscovery(DatagramProtocol):
         self._next: Any = None
 
     def start(self, port: int, found: Found) -> None:
-        """See the interface."""
+        """Report discovered addresses to ``found``, and announce ``port`` unless it is 0."""
         self._datagram = announcement(self._secret, self._name, port) if port else b""
         self._found = found
         self._port = self._reactor.listenMulticast(self._group[1], self, listenMultiple=True)
 
     def stop(self) -> None:
-        """See the interface."""
+        """Stop announcing and listening."""
         self._found = None
         if self._says.running:
             self._says.stop()
@@ -115,14 +120,13 @@ class MulticastDiscovery(DatagramProtocol):
     # --- DatagramProtocol -------------------------------------------------------------------------------------------
 
     def startProtocol(self) -> None:
-        """Join the group, and begin to announce this node."""
+        """Join the multicast group and start announcing this node."""
         transport: Any = self.transport
         ready = transport.setOutgoingInterface(self._interface) if self._interface else succeed(None)
         ready.addCallback(lambda _: transport.joinGroup(self._group[0], self._interface))
         ready.addCallbacks(self._joined, self._cannot)
 
     def datagramReceived(self, datagram: bytes, addr: tuple[str, int]) -> None:
-        """Somebody says something."""
         port = announced(self._secret, self._name, datagram)
         if port and self._found is not None:
             self._found([written(addr[0], port)])
@@ -139,7 +143,7 @@ class MulticastDiscovery(DatagramProtocol):
             self._trouble(error.strerror or str(error))
 
     def _cannot(self, failure: Failure) -> None:
-        """Again later: a machine that starts may not have its network yet."""
+        """Retry later, because a host that is booting may not have its network yet."""
         if self._found is not None:
             self._trouble(failure.getErrorMessage())
             self._next = self._reactor.callLater(self._look_s, self.startProtocol)
@@ -155,7 +159,7 @@ class MulticastDiscovery(DatagramProtocol):
 
 @implementer(IRegistry)
 class DnsDiscovery:
-    """Every address of names, asked for again and again: host and port. An address is a name of itself."""
+    """Finds nodes by periodically resolving ``names``, a list of (host, port). A host may also be an IP address."""
 
     def __init__(
         self,
@@ -175,12 +179,12 @@ class DnsDiscovery:
         self._looks.clock = reactor
 
     def start(self, port: int, found: Found) -> None:
-        """See the interface."""
+        """Start resolving, and report the addresses to ``found``."""
         self._found = found
         self._looks.start(self._look_s)
 
     def stop(self) -> None:
-        """See the interface."""
+        """Stop resolving."""
         self._found = None
         if self._looks.running:
             self._looks.stop()
@@ -202,20 +206,18 @@ class DnsDiscovery:
 
 @implementer(IResolutionReceiver)
 class _Addresses:
-    """Collects those of one name."""
+    """Collects the addresses that one name resolves to."""
 
     def __init__(self, done: Callable[[list[str]], object]) -> None:
         self._done = done
         self._hosts: list[str] = []
 
     def resolutionBegan(self, resolutionInProgress: object) -> None:
-        """Nothing is there yet."""
+        """Do nothing."""
 
     def addressResolved(self, address: Any) -> None:
-        """One more."""
         if address.host not in self._hosts:
             self._hosts.append(address.host)
 
     def resolutionComplete(self) -> None:
-        """That was all."""
         self._done(self._hosts)

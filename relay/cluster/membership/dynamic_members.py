@@ -1,16 +1,17 @@
-"""Members: nodes that join a running cluster by themselves, have no vote, and are forgotten when they go.
+"""Non-voting members, which join a running cluster by themselves and are removed when they leave.
 
 ::
 
-    member                                          the nodes that files name (hubs)
-    draws a number, begins with an empty directory
-    finds one of them (``finder``) ── link ───────▶ dials back; tells whom it has links to
-    links to all of them, and to other members ───▶ the leader of group 1 adds it as a learner; the slots follow
-    ends, or stays away for ``forget_s``            the leader removes it; nobody dials it any more
+    member                                          configured nodes (hubs)
+    picks a random ID, with an empty directory
+    discovers one hub (``peer_finder``) ── link ──▶ dials back and advertises its own peers
+    links to all hubs, and to other members ──────▶ the leader of group 1 adds it as a learner; the slots follow
+    exits, or is absent for ``forget_s``            the leader removes it, and it is no longer dialled
 
-A member's number says that it is one (``MEMBERS``), so that any leader knows whom it may remove, and nobody remembers
-its incarnation. One that was removed while it lived is added again when it is back: it never had a vote to forget.
-Until a member is forgotten its number is bound to what it has proved: no other token gets a link under that number.
+Member IDs come from a reserved range (``MEMBERS``), so any leader knows which nodes it may remove, and their
+incarnations are not recorded. A member that was removed while still running is added again when it returns, which is
+safe because it never voted. Until a member is removed, its ID is bound to its credential, and no other token can
+connect with that ID.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ log = Logger(namespace="relay.cluster.comers")
 LOOK_S: Final = 1.0
 FIRST: Final = 1
 BEHIND_MAX: Final = 100
-"""Entries: while writes go on, some are always waiting."""
+"""The lag, in entries, that still counts as caught up. There is always some lag while writes continue."""
 ENDED: Final = "the token (cluster.token) has ended: make another one with `relay cluster token`"
 
 
 def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
-    """Whether this node is a learner of the keys and of all groups of ``slots``, and has applied what it has got."""
+    """Return whether this node is a caught-up learner of the key-value group and of all groups in ``slots``."""
     states = (groups.groups[number].status() for number in (FIRST, *slots))
     return bool(slots) and all(
         groups.node in each.learners and each.leader and each.committed - each.applied <= BEHIND_MAX for each in states
@@ -49,7 +50,7 @@ def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
 
 
 class LearnerAdmission:
-    """Makes learners of members that are there, and removes those that stay away: on the node that leads ``group``."""
+    """Adds connected members as learners and removes absent ones, while this node leads ``group``."""
 
     def __init__(self, group: RaftGroup, there: Callable[[], set[int]], absences: AbsenceTracker) -> None:
         self._group = group
@@ -58,7 +59,7 @@ class LearnerAdmission:
         self._asked = False
 
     def look(self) -> None:
-        """Take the next step, and each further one when that is done."""
+        """Make the pending membership changes, one at a time."""
         group, there = self._group, self._there()
         learners = {node for node in group.status().learners if node in MEMBERS} if group.leading else set()
         gone = self._absences.overdue(learners - there)
@@ -72,7 +73,7 @@ class LearnerAdmission:
     def _change(self, ask: Callable[..., object], node: int, line: str) -> None:
         def done(members: object, error: RelayError | None) -> None:
             self._asked = False
-            if error is None:  # else it is tried again at the next look
+            if error is None:  # otherwise it is retried at the next poll
                 log.info(line, node=node)
                 self.look()
 
@@ -81,8 +82,13 @@ class LearnerAdmission:
 
 
 class DynamicMembers:
-    """What every node of a cluster does about members, also one that is a member itself. ``config.node`` is its number.
-    ``raft``, ``messages``: its links. ``wall_s``: Unix time. ``refuse`` ends the node."""
+    """Authenticates, discovers and tracks non-voting members. It runs on every node, including the members.
+
+    Args:
+        raft, messages: The transports for Raft traffic and for client messages.
+        wall_s: Returns the Unix time.
+        refuse: Shuts this node down with the given reason.
+    """
 
     def __init__(
         self,
@@ -94,7 +100,7 @@ class DynamicMembers:
         refuse: Callable[[str], object],
     ) -> None:
         self.ticket: JoinTokenClaims | None = read_token(str(config.token))[0] if config.token else None
-        """Of this node's token."""
+        """The claims in this node's join token, if it has one."""
         self._config = config
         self._raft = raft
         self._messages = messages
@@ -106,26 +112,26 @@ class DynamicMembers:
         self._registries: Sequence[IRegistry] = ()
         self._groups: MultiRaft | None = None
         self._admission: LearnerAdmission | None = None
-        self._holders: dict[int, JoinTokenClaims | None] = {}  # what each member has proved; None: the secret
+        self._holders: dict[int, JoinTokenClaims | None] = {}  # each member's credential; None is the secret
         self._looks = LoopingCall(self._look)
         self._looks.clock = raft.reactor
 
     def start(self, registries: Sequence[IRegistry], port: int) -> None:
-        """A member looks for the others; those let themselves be found, at ``port``."""
+        """Start discovery. A member searches for the configured nodes, which announce themselves at ``port``."""
         self._registries = registries
         self._looks.start(LOOK_S).addErrback(lambda failure: log.failure("looking after members", failure))
         for each in registries:
             each.start(0 if self._config.is_member else port, self._found)
 
     def begin(self, groups: MultiRaft) -> None:
-        """The groups are there."""
+        """Start admitting members, once the Raft groups are running."""
         self._groups = groups
         absences = AbsenceTracker(self._raft.reactor.seconds, self._config.members.forget_s)
         if FIRST in groups.groups:
             self._admission = LearnerAdmission(groups.groups[FIRST], self.there, absences)
 
     def stop(self) -> None:
-        """The opposite of both."""
+        """Stop discovery and polling."""
         if self._looks.running:
             self._looks.stop()
         for each in self._registries:
@@ -133,11 +139,11 @@ class DynamicMembers:
         self._finders[0].stop()
 
     def there(self) -> set[int]:
-        """The members with which this node has links for Raft."""
+        """Return the members that have Raft links with this node in both directions."""
         return {node for node in self._raft.there() if node in MEMBERS}
 
     def check(self, hello: Hello) -> tuple[int, str] | None:
-        """Why a link is refused, as far as members and tokens are concerned."""
+        """Return ``(code, reason)`` if the rules for members and tokens refuse this link, or None."""
         config, ticket = self._config, ticket_of(hello)
         if hello.node not in MEMBERS:
             return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token: that is for members")
@@ -157,11 +163,11 @@ class DynamicMembers:
         return None
 
     def met(self, hello: Hello) -> None:
-        """A member has proved its token, or the secret, which counts for more."""
+        """Record the credential with which a node authenticated. The cluster secret overrides a token."""
         self._holders[hello.node] = ticket_of(hello)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
-        """Who there is, by what the linked nodes say."""
+        """React to the nodes that peers advertise: a member dials them, and a configured node admits them."""
         if not self._config.is_member:
             if self._admission is not None:
                 self._admission.look()

@@ -1,10 +1,10 @@
-"""Tokens by which a node joins a cluster as a member, until a time, without knowing its secret.
+"""Expiring tokens that let a node join as a non-voting member without knowing the cluster secret.
 
-    token    relay-member.END.ID.KEY            END: Unix time; ID: 8 hexadecimal digits, drawn
-    KEY      HMAC-SHA-256(secret, "member token END ID" · cluster's name), hexadecimal
+    token    relay-member.END.ID.KEY            END is a Unix time; ID is 8 random hexadecimal digits
+    KEY      HMAC-SHA-256(secret, "member token END ID" · cluster name), in hexadecimal
 
-The member has KEY for its secret, and says ``token END ID`` among the features of its hello. Who has the cluster's
-secret computes KEY from that; the proofs of the handshake cover the hello, so nobody can change END.
+The member uses KEY as its secret, and lists ``token END ID`` among the features of its hello. Nodes that have the
+cluster secret derive KEY from that. The handshake authenticates the hello, so END cannot be altered.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ ID_BYTES: Final = 4
 
 
 class JoinTokenClaims(NamedTuple):
-    """The part of a token that is said in clear."""
+    """The public part of a join token: its expiry time and ID."""
 
     ends_s: int
     id: str
 
     @property
     def feature(self) -> str:
-        """As a hello has it."""
+        """The claims as a feature string for the hello."""
         return f"token {self.ends_s} {self.id}"
 
     def key(self, secret: bytes, cluster: str) -> bytes:
-        """The secret of the links of who has it."""
+        """Derive the link secret of the token's holder."""
         return hmac.digest(secret, f"member {self.feature}{cluster}".encode(), "sha256")
 
 
 def make_token(secret: bytes, cluster: str, ends_s: int, drawn: bytes) -> str:
-    """``drawn``: ``ID_BYTES`` at random."""
+    """Create a join token that expires at ``ends_s``. ``drawn`` must be ``ID_BYTES`` random bytes."""
     ticket = JoinTokenClaims(ends_s, drawn.hex())
     return f"relay-member.{ends_s}.{ticket.id}.{ticket.key(secret, cluster).hex()}"
 
 
 def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:
-    """Ticket and key. Raises ``ValueError`` with what was expected."""
+    """Parse a join token into its claims and key. Raises ``ValueError`` if it is malformed."""
     found = _TOKEN.fullmatch(token.strip())
     if found is None:
         raise ValueError("expected what `relay cluster token` prints, which begins with relay-member.")
@@ -51,7 +51,7 @@ def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:
 
 
 def ticket_of(hello: Hello | None) -> JoinTokenClaims | None:
-    """That of a node that has a token."""
+    """Return the token claims in ``hello``, or None if it has none."""
     for feature in () if hello is None else hello.features:
         if found := _FEATURE.fullmatch(feature):
             return JoinTokenClaims(int(found[1]), found[2])

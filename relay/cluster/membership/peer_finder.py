@@ -1,13 +1,13 @@
-"""Links to nodes that no file names: found by registries, heard of from other nodes, forgotten when they stay away.
+"""Creates and removes links to nodes that are discovered at run time instead of being configured.
 
 ::
 
-    registry ─ address ─▶ probe ─ who is there ─▶ dialler ─▶ link
-    a node that links by itself ── its address ───▶ │  └─ lost for ``forget_s`` ─▶ forgotten
-    a hub that another node has a link to ────────▶ │
+    registry ─ address ─▶ probe ─ node ID ──────▶ dialler ─▶ link
+    a node that connects by itself ─ its address ─▶ │  └─ absent for ``forget_s`` ─▶ removed
+    a hub that another node advertises ───────────▶ │
 
-Up to ``direct_max`` nodes every one links to every other. Who comes later, where there are hubs, links to those alone,
-and ``relay.cluster.routing.multihop.router`` carries its messages through them. Links that stand are left as they are.
+Up to ``direct_max`` nodes form a full mesh. If there are hubs, later nodes link only to those, and
+``relay.cluster.routing.multihop.router`` forwards their messages. Existing links are left in place.
 """
 
 from __future__ import annotations
@@ -35,26 +35,29 @@ from relay.util.log_throttle import LogThrottle
 log = Logger(namespace="relay.cluster.mesh")
 
 PROBE_S: Final = 5.0
-"""Until who is dialled for the first time has said who it is."""
+"""The timeout for a newly discovered address to complete a handshake."""
 REPEAT_S: Final = 60.0
 
 
 class DialBackTransport(TcpTransport):
-    """Dials back who has linked and names a port alone: at the address that it came from."""
+    """A transport that dials back, at the connection's source address, peers that advertise only a port."""
 
     def __init__(self, node: int, *more: Any) -> None:
         super().__init__(*more)
         self._node = node
-        self._accepted = self.incoming  # of the object whose port they come to
+        self._accepted = self.incoming  # the incoming links of the transport that owns the port
 
     def also(self, other: DialBackTransport) -> None:
-        """Accept the links of another purpose, too."""
+        """Also accept links for ``other``, a transport with a different purpose."""
         self.others[other.purpose] = other
         other._accepted = self.incoming
 
     def there(self) -> set[int]:
-        """The nodes with links both ways. The one to a machine that has vanished stands until TCP gives up; the one
-        from it is cut when it falls silent."""
+        """Return the nodes that have links in both directions.
+
+        An outgoing link to a vanished host stays up until TCP times out, but the incoming one is aborted when it goes
+        silent.
+        """
         heard = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
         return {node for node in heard if self.stands(node)}
 
@@ -69,32 +72,32 @@ class DialBackTransport(TcpTransport):
             hello = msgspec.structs.replace(hello, address=address)
             dialer = self.others.get(hello.purpose, self).dialers.get(hello.node)
             if dialer is not None and dialer.link is None and address:
-                dialer.address = address  # the one that another node told may hold there only
+                dialer.address = address  # an address learned from another node may be valid only on that node
         super()._came(link, hello)
 
     def point(self, node: int, address: str) -> None:
-        """As ``add``; a node that does not answer where it was is dialled there from now on."""
+        """Add ``node``, or change its address if it is unreachable at the current one."""
         self.add(node, address)
         if self.dialers[node].absent:
             self.dialers[node].address = address
 
     def address_of(self, node: int) -> str:
-        """Where ``node`` is dialled; '': it is not."""
+        """Return the address at which ``node`` is dialled, or '' if it is not dialled."""
         dialer = self.dialers.get(node)
         return "" if dialer is None else dialer.address
 
     def stands(self, node: int) -> bool:
-        """Whether frames to ``node`` are taken."""
+        """Return whether the outgoing link to ``node`` is established."""
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.stands
 
     def forget(self, node: int) -> None:
-        """As if it had never been there."""
+        """Stop dialling ``node``, without recording it as removed."""
         self.dialers.pop(node).stop()
 
 
 class AbsenceTracker:
-    """For how long nodes have been away."""
+    """Tracks how long nodes have been absent."""
 
     def __init__(self, now_s: Callable[[], float], forget_s: float) -> None:
         self._now_s = now_s
@@ -102,14 +105,17 @@ class AbsenceTracker:
         self._since: dict[int, float] = {}
 
     def overdue(self, away: Iterable[int]) -> list[int]:
-        """Those of ``away`` that were among them at each call for ``forget_s``."""
+        """Record the nodes that are absent now, and return those continuously absent for more than ``forget_s``."""
         now = self._now_s()
         self._since = {node: self._since.get(node, now) for node in away}
         return [node for node, since in self._since.items() if now - since > self._forget_s]
 
 
 class AddressProbe:
-    """One connection, to hear which node is at an address. ``done(node, why)``: 0, and why, when none has said so."""
+    """Connects to an address once to learn which node is there.
+
+    The result is passed to ``done(node, why)``. On failure, ``node`` is 0 and ``why`` is the reason.
+    """
 
     def __init__(
         self,
@@ -127,11 +133,11 @@ class AddressProbe:
         self._connecting: Deferred[Any] = clientFromString(reactor, endpoint_of(address)).connect(factory)
 
     def begin(self) -> None:
-        """From now on ``done`` may be called."""
+        """Start waiting for the result. ``done`` is never called before this."""
         self._connecting.addCallbacks(self._connected, self._failed)
 
     def end(self) -> None:
-        """It took too long, or is not wanted any more."""
+        """Abort the probe."""
         if self._link is not None:
             self._link.end()
         else:
@@ -159,7 +165,13 @@ class AddressProbe:
 
 @attrs.frozen(kw_only=True)
 class PeerFinderOptions:
-    """``nodes_max``: that are dialled. ``direct_max``: see the module; a hub has more than ``nodes_max`` here."""
+    """Limits for ``PeerFinder``.
+
+    Attributes:
+        nodes_max: The maximum number of nodes to dial.
+        direct_max: The size of the full mesh. On a hub, this is greater than ``nodes_max``.
+        forget_s: The time after which an absent node is no longer dialled.
+    """
 
     nodes_max: int
     direct_max: int
@@ -167,7 +179,7 @@ class PeerFinderOptions:
 
 
 class PeerFinder:
-    """One per node, whose number is ``node``. ``stays(node)``: that one is never forgotten."""
+    """Decides which discovered nodes this node dials. Nodes for which ``stays`` returns True are never removed."""
 
     def __init__(
         self,
@@ -190,20 +202,20 @@ class PeerFinder:
 
     @property
     def crowded(self) -> bool:
-        """Whether this node makes no more links but to hubs."""
+        """Whether the full mesh has reached its size limit, so that new links go only to hubs."""
         return len(self._known.keys() | self._links.dialers.keys()) >= self._options.direct_max
 
     def stop(self) -> None:
-        """Ask no more."""
+        """Abort all probes."""
         for probe in list(self._asked.values()):
             probe.end()
 
     def found(self, addresses: Iterable[str]) -> None:
-        """A registry has seen them, as ``HOST:PORT``."""
+        """Probe the ``HOST:PORT`` addresses that a registry has discovered."""
         dialers, options = self._links.dialers, self._options
         if self.crowded and any(each.role == HUB for each in self._known.values()):
             return
-        # In any order: where not all are asked at once, none is always left out.
+        # Shuffled, so that no address is skipped every time when only some can be probed.
         for address in sorted(addresses, key=lambda _: self._random()):
             node = self._at.get(address)
             if node == self._node or node in dialers or address in self._asked:
@@ -220,14 +232,14 @@ class PeerFinder:
             self._ask(address)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
-        """Who there is, by what the linked nodes say."""
+        """Record the nodes that peers advertise, and dial the hubs among them."""
         self._known = known
         for path in known.values():
             if path.role == HUB:
                 self.dial(path)
 
     def dial(self, path: PathAdvertisement) -> None:
-        """Link to a node where another one reaches it."""
+        """Dial a node at the address that a peer advertised."""
         links = self._links
         if links.stands(path.node) or path.node in links.dropped or not _is_tcp(path.address):
             return
@@ -235,7 +247,7 @@ class PeerFinder:
             links.point(path.node, path.address)
 
     def look(self) -> None:
-        """Forget those who are gone for good."""
+        """Stop dialling nodes that have been absent for too long."""
         links = self._links
         for node in self._absences.overdue(n for n in links.dialers.keys() - links.there() if not self._stays(n)):
             links.forget(node)
@@ -258,15 +270,15 @@ class PeerFinder:
 
 
 def endpoint_of(address: str) -> str:
-    """Twisted's client endpoint string for ``HOST:PORT``."""
+    """Convert ``HOST:PORT`` to a Twisted client endpoint string."""
     host, port = host_and_port(address)
     return f"tcp:{host.replace(':', chr(92) + ':')}:{port}"
 
 
 def _is_tcp(address: str) -> bool:
-    """Whether it is an endpoint that another node may have this one dial."""
+    """Return whether ``address`` is a valid TCP endpoint, the only kind accepted from other nodes."""
     try:
-        clientFromString(None, address)  # only its syntax is looked at
+        clientFromString(None, address)  # only checks the syntax
     except (ValueError, TypeError, KeyError, IndexError, OSError):
         return False
     return address.startswith(("tcp:", "tcp6:"))

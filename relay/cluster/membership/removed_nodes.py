@@ -1,18 +1,18 @@
-"""Nodes that were members of this node's groups and are not any more: they are dialled no longer.
+"""Stops dialling nodes that have been removed from all of this node's Raft groups.
 
 ::
 
-    member of a group here ──in no configuration any more──▶ dropped: not dialled, not on ``/metrics``
-       ▲       ▲                                               │ it says more than that it lives: see below
+    member of a local group ──no longer in any configuration──▶ dropped: not dialled, not on ``/metrics``
+       ▲       ▲                                               │ it sends more than keepalives
        │       └──────────── in a configuration again ─────────┤
        │                                                       ▼
-       └──────────── in a configuration again ─────────── dialled, and dropped when its own link is gone
+       └──────────── in a configuration again ─────────── dialled, and dropped when its own link closes
 
-Who was never a member is left alone: it may become one. What a node was before this one started is known of the
-founders, and of what the log and the snapshot still have.
+A node that was never a member is left alone, because it may become one. After a restart, former members are known from
+the list of founders, the log and the snapshot.
 
-A dropped node that asks for a vote or sends entries may be a member again in the others' eyes: this node's log may be
-behind. It could not be answered without a link, and that log could stay behind for ever; so it gets one.
+A dropped node that requests a vote or sends entries may have been added back while this node's log lagged. It is
+dialled again, because otherwise this node could not respond and might never catch up.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = Logger(namespace="relay.cluster.membership")
 
 
 class RemovedNodes:
-    """See the module. ``look`` is called now and then, and once before the groups apply anything."""
+    """Drops the links to removed nodes. Call ``look`` once before the groups apply any entries, then periodically."""
 
     __slots__ = ("_behind", "_dropped", "_members", "_node", "_removed", "_replicas", "_seen", "_transport", "_were")
 
@@ -40,16 +40,16 @@ class RemovedNodes:
         self._node = node
         self._replicas = replicas
         self._transport = transport
-        self._were = set(founders)  # members, now or earlier
+        self._were = set(founders)  # current and former members
         self._members: frozenset[int] = frozenset()
-        self._seen: dict[int, Configuration] = {}  # of each group, as it was at the last look
+        self._seen: dict[int, Configuration] = {}  # each group's configuration at the last poll
         self._dropped: set[int] = set()
         self._removed = False
-        # Groups that have not applied what their logs had at the start: it may have changes of membership.
+        # Groups that are still replaying their logs, which may contain membership changes.
         self._behind = {number: replica.raw.raft.log.last_index for number, replica in replicas.items()}
 
     def look(self) -> None:
-        """Drop who is no member any more."""
+        """Drop the nodes that are no longer members, and redial those that were added back."""
         self._find_members()
         if not self._members or self._is_behind():
             return
@@ -79,7 +79,7 @@ class RemovedNodes:
         if changed:
             every = self._seen.values()
             self._members = frozenset().union(*(each.incoming | each.outgoing | each.learners for each in every))
-            self._were |= {node for node in self._members if node not in MEMBERS}  # those are for ``comers``
+            self._were |= {node for node in self._members if node not in MEMBERS}  # the rest is for DynamicMembers
 
     def _is_behind(self) -> bool:
         for number, last in list(self._behind.items()):

@@ -1,15 +1,17 @@
-"""Many Raft groups on one node: one clock, one log, one set of links.
+"""Runs many Raft groups on one node, sharing one clock, one write-ahead log and one set of links.
 
-    propose ─▶ requests ─▶ replica ─▶ turn ─┬─▶ log_queue ─▶ the write-ahead log
-                  ▲           ▲             └─▶ outbound ──▶ links
-                  │        inbound ◀──────────────────────── links
+    propose ─▶ requests ─▶ replica ─▶ batching ─┬─▶ log_queue ─▶ the write-ahead log
+                  ▲           ▲                 └─▶ outbound ──▶ links
+                  │        inbound ◀──────────────────────────── links
                   └─ applier: committed entries to the state machine
 
-groups, group               all groups of a node; what the users of one group hold
-group_start, group_options  how a group starts from its log and snapshots; its timing and limits
-replica, requests, applier  one group driven: the algorithm, its proposals and reads, their results
-turn, log_queue, outbound   the work of all groups, joined at the end of a turn; ``inbound`` takes it apart
-snapshot_taking, …          state taken, sent and received whole; ``group_snapshots``: those of one group
-campaigns, spread           leaders that are gone; which node leads
-counters, ports             what is counted; what groups need of the log and the snapshots
+    manager, group                  all groups of a node; the public API of one group
+    startup, options                recovery from the log and snapshots; timing and limits
+    replica, requests               drives one group's Raft core; tracks its pending proposals and reads
+    applier, apply_throttle         applies committed entries, no faster than the disk can write them
+    batching, log_queue, outbound   combine the I/O of all groups at the end of each reactor iteration
+    inbound                         dispatches received frames to their groups
+    snapshots                       takes, sends and receives snapshots
+    fast_failover, leader_balancer  replaces dead leaders quickly; spreads leadership over the nodes
+    counters, interfaces            statistics; the storage interfaces that groups depend on
 """

@@ -1,4 +1,4 @@
-"""Committed entries to the state machine, and their results to whoever proposed them here."""
+"""Applies committed entries to the state machine, and passes the results to local proposers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ from relay.interfaces import IStateMachine
 
 
 class Applier:
-    """One group's. ``index`` is what the machine shows; ``bytes_since`` counts payload since a snapshot was begun."""
+    """Applies the entries of one Raft group.
+
+    Attributes:
+        index: The index of the last applied entry.
+        bytes_since: The payload bytes applied since the last snapshot was started.
+    """
 
     __slots__ = ("_changes", "_machine", "_proposals", "_raw", "_reads", "bytes_since", "index")
 
@@ -35,7 +40,7 @@ class Applier:
         self._changes = changes
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
-        """The next entries. Whatever the machine raises is the end of the node."""
+        """Apply the next entries. Any exception from the state machine is fatal to the node."""
         for entry in entries:
             if not entry.data or entry.type != ENTRY_NORMAL:
                 self._apply_mixed(entries)
@@ -48,7 +53,7 @@ class Applier:
             self._reads.applied(self.index)
 
     def restore(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
-        """The core took a snapshot over: so does the machine."""
+        """Restore the state machine from a snapshot that the Raft core has accepted."""
         self._machine.restore(chunks)
         self.index = snapshot.index
         self.bytes_since = 0
@@ -63,7 +68,7 @@ class Applier:
         return results
 
     def _apply_mixed(self, entries: tuple[Entry, ...]) -> None:
-        """Elections' empty entries or changes of membership among them: in order, each run of commands at once."""
+        """Apply a batch that includes empty entries or membership changes, keeping consecutive commands together."""
         results: list[object] = []
         run: list[Entry] = []
         for entry in entries:

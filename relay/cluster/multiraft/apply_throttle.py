@@ -1,9 +1,9 @@
-"""Entries for a machine that writes them to the disk, at the pace at which it does.
+"""Backpressure for state machines that write their entries to disk.
 
-    core ── MsgStorageApply ─▶ ``take`` ─▶ applied ─▶ the core hands out the next
-                                 │ too much waits for the disk
+    core ── MsgStorageApply ─▶ ``take`` ─▶ applied ─▶ the core releases the next entries
+                                 │ too many writes are pending
                                  ▼
-                               kept: at most what the core hands out without an answer; the rest stays in the log
+                               queued, up to the core's limit on unapplied entries; the rest stays in the log
 """
 
 from __future__ import annotations
@@ -16,7 +16,12 @@ from relay.interfaces import IFileBackedStateMachine
 
 
 class ApplyThrottle:
-    """One group's. ``apply(message)`` does what it says and answers the core; ``mark()`` has ``go_on`` called soon."""
+    """Delays one Raft group's committed entries until its state machine can accept them.
+
+    Args:
+        apply: Applies a MsgStorageApply and responds to the core.
+        mark: Schedules a call to ``go_on``.
+    """
 
     __slots__ = ("_apply", "_machine", "_mark", "waiting")
 
@@ -29,16 +34,16 @@ class ApplyThrottle:
         self.waiting: deque[Message] = deque()
 
     def take(self, message: Message) -> None:
-        """The next entries: now, or when the machine has room."""
+        """Apply a batch of entries now, or queue it until the state machine has capacity."""
         self.waiting.append(message)
         self.go_on()
 
     def go_on(self) -> None:
-        """Apply what the machine takes."""
+        """Apply as many queued batches as the state machine accepts."""
         while self.waiting and self._machine.takes(self._mark):
             self._apply(self.waiting.popleft())
 
     def finish(self) -> None:
-        """Apply all that waits: what follows replaces the state."""
+        """Apply all queued batches regardless of capacity, before a snapshot replaces the state."""
         while self.waiting:
             self._apply(self.waiting.popleft())
