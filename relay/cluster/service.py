@@ -1,17 +1,14 @@
-"""The cluster's part of a node: identity, log, links and groups, joined and started in order.
+"""The service that starts and stops clustering on a node: its identity, Raft log, links and Raft groups.
 
 ::
 
-    startService   identity read or made, log recovered, its directory's mark checked ─▶ links begin
-         │ this node was founded before, or joins           │ a founding voter with an empty directory
+    startService   check that the log belongs to this identity ─▶ start the links
+         │ already bootstrapped, or joining                 │ a founding voter with an empty directory
          ▼                                                  ▼
-      begin ◀──────────────────────────────── all other founding voters were met: founded
-         │ groups prepared (written by the log), added, audited; threads and ticks start; ``on_started``
+      _begin ◀─────────────────────────────── handshakes with all other founding voters: bootstrapped
+         │ prepare and check the groups; start the threads and ticks; call ``on_started``
          ▼
-      running ──stopService──▶ leaderships handed over ─▶ groups, links, threads end ─▶ log closed
-
-What must not go on ends the process: ``on_fatal`` for what could lose acknowledged writes, ``on_refused`` with one
-sentence for a start that the configuration, the directory or the other nodes do not allow.
+      running ──stopService──▶ transfer leadership ─▶ stop groups, links and threads ─▶ close the log
 """
 
 from __future__ import annotations
@@ -62,21 +59,21 @@ from relay.util.iteration_end import at_turn_end
 log = Logger()
 
 MEMBERS_LOOK_S: Final = 1.0
-"""How often it is looked who is no member any more."""
+"""The interval between checks for removed nodes."""
 
 
 @attrs.frozen
 class ClusterStorage:
-    """What a node keeps, opened, and how it runs: made where ``relay.store`` may be imported."""
+    """The opened Raft storage and its lifecycle. The caller builds it, because ``relay.store`` is off limits here."""
 
     stores: RaftStores
-    run_once: Callable[[], bool]  # one write of the log in this thread; False: nothing was queued
-    start: Callable[[], object]  # the log's threads
-    stop: Callable[[Callable[[], object]], object]  # write what is queued, end threads and files, then call
+    run_once: Callable[[], bool]  # performs one log write in this thread; False if none was queued
+    start: Callable[[], object]  # starts the log's threads
+    stop: Callable[[Callable[[], object]], object]  # flushes and closes the log, then calls back
 
 
 def group_options(config: Cluster) -> GroupOptions:
-    """The groups' options of a configuration."""
+    """Build the Raft group options from the configuration."""
     timing = options_for(config.profile)
     return attrs.evolve(
         timing,
@@ -89,13 +86,21 @@ def group_options(config: Cluster) -> GroupOptions:
 
 
 def link_options(config: Cluster) -> LinkOptions:
-    """The links' options of a configuration."""
+    """Build the link options from the configuration."""
     urgent, _, snapshots = LinkOptions().lane_bytes_max
     return LinkOptions(lane_bytes_max=(urgent, config.link_queue_bytes_max, snapshots), links_max=config.links_max)
 
 
 class ClusterService(Service):
-    """See the module. ``machines`` are the groups of this node, by number; ``registries``: those of ``config.find``."""
+    """Runs this node's links and Raft groups.
+
+    Args:
+        machines: The state machines to replicate, by Raft group number.
+        on_fatal: Ends the process after an error that could lose acknowledged writes.
+        on_refused: Ends the process with a message, if the configuration, data directory or peers forbid the start.
+        on_started: Called once the Raft groups are running.
+        registries: The discovery mechanisms configured in ``config.find``.
+    """
 
     def __init__(
         self,
@@ -127,7 +132,7 @@ class ClusterService(Service):
         self._on_started = on_started
         self._met: set[int] = set()
         self._port: Any = None
-        self._looks: LoopingCall | None = None  # at who is a member
+        self._looks: LoopingCall | None = None  # polls for removed nodes
         self._registries = registries
         self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
         self.transport = self._links(RAFT, link_options(config))
@@ -157,7 +162,7 @@ class ClusterService(Service):
     # --- IService -----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
-        """See the module."""
+        """Start the links, and the Raft groups too unless the cluster must first be bootstrapped."""
         Service.startService(self)
         identity = self.identity
         try:
@@ -182,7 +187,7 @@ class ClusterService(Service):
             self.refuse(str(error))
 
     def stopService(self) -> Deferred[None]:
-        """See the module."""
+        """Transfer leadership away, then stop the Raft groups, the links and the log."""
         Service.stopService(self)
         stopped: Deferred[None] = Deferred()
 
@@ -221,22 +226,22 @@ class ClusterService(Service):
         listening.addErrback(lambda failure: log.failure("listening for other nodes", failure))
 
     def _port_number(self) -> int:
-        """Where this node listens; 0: not by TCP."""
+        """Return the TCP port on which this node listens, or 0 if there is none."""
         return 0 if self._port is None else int(getattr(self._port.getHost(), "port", 0))
 
     def _write(self, writes: list[Any]) -> None:
-        """Before the log's threads run: make ``writes`` durable in this one."""
+        """Make ``writes`` durable synchronously. Use this only before the log's threads have started."""
         if writes:
             self.kept.stores.log.submit(writes)
             while self.kept.run_once():
                 pass
 
     def _begin(self) -> None:
-        """Everything is known: the groups start."""
+        """Start the Raft groups."""
         stores, identity = self.kept.stores, self.identity
         if not identity.founders:
             identity.found(self.founders)
-        # Not the file's, which may name others by now: who joined later never founds anything, whatever it says.
+        # Use the stored founders: the configuration may have changed, and a node that joined must never bootstrap.
         founders = identity.founders if identity.node in identity.founders else ()
         for number in self._machines:
             self._write(prepare(stores, number, founders))
@@ -255,7 +260,7 @@ class ClusterService(Service):
         self.groups = groups
         self._looks = LoopingCall(RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders).look)
         self._looks.clock = self._reactor
-        looking = self._looks.start(MEMBERS_LOOK_S)  # now, too: before anything is applied
+        looking = self._looks.start(MEMBERS_LOOK_S)  # the first call runs before anything is applied
         looking.addErrback(lambda failure: log.failure("looking for nodes that were removed", failure))
         self.kept.start()
         groups.start()
@@ -269,7 +274,7 @@ class ClusterService(Service):
             self._on_started(groups)
 
     def refuse(self, why: str) -> None:
-        """This node cannot go on as it is: end it with one sentence."""
+        """Log ``why`` and shut the node down."""
         log.critical("{why}", why=why)
         self._on_refused(why)
 
@@ -308,7 +313,7 @@ class ClusterService(Service):
     def _shook_hands(self, hello: Hello) -> None:
         if hello.node in MEMBERS:
             self.comers.met(hello)
-            return  # it does not come back under this number
+            return  # a member never returns with the same ID
         self.identity.meet(hello.node, hello.incarnation)
         self._met.add(hello.node)
         if self.groups is None and hello.founders and hello.founders != self.founders:
@@ -324,7 +329,7 @@ class ClusterService(Service):
                 self.refuse(str(error))
 
     def _refused(self, node: int, error: LinkRefused) -> None:
-        """Another node does not take this one."""
+        """Shut down if a peer has proved that this node's data directory was replaced."""
         if error.theirs and error.sure and error.refusal == REFUSED_INCARNATION:
             self.refuse(f"node {node} refuses this node: {error}")
 

@@ -1,38 +1,34 @@
-"""The values of Raft: entries, messages, snapshots, membership changes; numbers and names after etcd-io/raft.
+"""The data types of Raft: entries, messages, snapshots and membership changes. Names and numbers follow etcd-io/raft.
 
-All of them are frozen, so a message may be handed to several nodes of one process, kept by an unreliable network and
-delivered twice without a copy. Sequences are tuples for the same reason.
+All types are frozen and all sequences are tuples, so a message can be shared between nodes in one process, delayed or
+delivered twice without being copied.
 
-Message kinds (the number is the one on the wire):
+Message types, by wire number, with the fields they use in addition to type, to, from and term:
 
-====  =====================  ===========================================================================================
- #    name                   meaning, and the fields used besides type, to, from, term
-====  =====================  ===========================================================================================
-0     MsgHup                 local: start an election
-1     MsgBeat                local: the leader's heartbeat is due
-2     MsgProp                propose ``entries``; followers forward it to the leader
-3     MsgApp                 AppendEntries: ``index``/``log_term`` of the entry before ``entries``; ``commit``
-4     MsgAppResp             ``index`` acknowledged; or ``reject`` of ``index`` with ``reject_hint``/``log_term``
-5     MsgVote                RequestVote: ``index``/``log_term`` of the candidate's last entry; ``context`` of transfers
-6     MsgVoteResp            the vote, ``reject`` or not
-7     MsgSnap                InstallSnapshot: ``snapshot``
-8     MsgHeartbeat           ``commit`` that the follower has for certain; ``context`` of reads
-9     MsgHeartbeatResp       ``context`` returned
-10    MsgUnreachable         local: the transport failed to deliver to ``from_``
-11    MsgSnapStatus          local: the snapshot to ``from_`` arrived, or ``reject``: did not
-12    MsgCheckQuorum         local: is a quorum still heard from?
-13    MsgTransferLeader      hand leadership to ``from_``
-14    MsgTimeoutNow          the leader tells its chosen successor to campaign at once
-15    MsgReadIndex           a read whose identity is ``entries[0].data``
-16    MsgReadIndexResp       the answer: ``index`` at or after which the read may be served
-17    MsgPreVote             would you vote for me at ``term``?
-18    MsgPreVoteResp         the answer
-19    MsgStorageAppend       local: persist ``entries``, hard state and ``snapshot``; then deliver ``responses``
-20    MsgStorageAppendResp   local: up to ``index``/``log_term`` is durable
-21    MsgStorageApply        local: apply ``entries`` to the state machine; then deliver ``responses``
-22    MsgStorageApplyResp    local: ``entries`` are applied
-23    MsgForgetLeader        local: a follower stops believing in its leader (pre-votes may be granted)
-====  =====================  ===========================================================================================
+    0   MsgHup                local: start an election
+    1   MsgBeat               local: the leader should send heartbeats
+    2   MsgProp               propose ``entries``; followers forward it to the leader
+    3   MsgApp                AppendEntries: ``index``/``log_term`` of the entry before ``entries``; ``commit``
+    4   MsgAppResp            acknowledges ``index``, or rejects it with ``reject_hint``/``log_term``
+    5   MsgVote               RequestVote: ``index``/``log_term`` of the last entry; ``context`` marks a transfer
+    6   MsgVoteResp           grants the vote, unless ``reject`` is set
+    7   MsgSnap               InstallSnapshot: ``snapshot``
+    8   MsgHeartbeat          a ``commit`` index that the follower is known to have; ``context`` identifies reads
+    9   MsgHeartbeatResp      echoes ``context``
+    10  MsgUnreachable        local: the transport failed to deliver to ``from_``
+    11  MsgSnapStatus         local: the snapshot for ``from_`` arrived, or failed if ``reject`` is set
+    12  MsgCheckQuorum        local: check that a quorum is still active
+    13  MsgTransferLeader     transfer leadership to ``from_``
+    14  MsgTimeoutNow         the leader asks its chosen successor to campaign immediately
+    15  MsgReadIndex          a read request, identified by ``entries[0].data``
+    16  MsgReadIndexResp      the read may be served once ``index`` is applied
+    17  MsgPreVote            asks whether the receiver would grant a vote at ``term``
+    18  MsgPreVoteResp        the response to MsgPreVote
+    19  MsgStorageAppend      local: persist ``entries``, hard state and ``snapshot``, then deliver ``responses``
+    20  MsgStorageAppendResp  local: the log is durable up to ``index``/``log_term``
+    21  MsgStorageApply       local: apply ``entries`` to the state machine, then deliver ``responses``
+    22  MsgStorageApplyResp   local: ``entries`` have been applied
+    23  MsgForgetLeader       local: a follower forgets its leader, so that it may grant pre-votes
 """
 
 from __future__ import annotations
@@ -43,15 +39,15 @@ import msgspec
 from msgspec import Meta
 
 NONE: Final = 0
-"""No node: the id of an absent leader or vote."""
+"""The node ID that means no leader, or no vote."""
 LOCAL_APPEND_THREAD: Final = 2**64 - 1
-"""The target of MsgStorageAppend: whoever writes the log of this node."""
+"""The recipient of MsgStorageAppend: this node's log writer."""
 LOCAL_APPLY_THREAD: Final = 2**64 - 2
-"""The target of MsgStorageApply: whoever applies entries to this node's state machine."""
+"""The recipient of MsgStorageApply: the code that applies entries to this node's state machine."""
 NO_LIMIT: Final = 2**64 - 1
-"""A size in bytes that nothing reaches."""
+"""A size limit that is never reached."""
 ENTRY_OVERHEAD_BYTES: Final = 21
-"""What an entry counts beyond its payload: a kind, a term, an index and a length, whatever their encoding."""
+"""The nominal size of an entry's type, term, index and length, regardless of their encoding."""
 
 MSG_HUP: Final = 0
 MSG_BEAT: Final = 1
@@ -118,7 +114,7 @@ LOCAL_MESSAGES: Final = frozenset(
         MSG_STORAGE_APPLY_RESP,
     }
 )
-"""Kinds that are never sent to another node."""
+"""Message types that are never sent to another node."""
 RESPONSE_MESSAGES: Final = frozenset(
     {
         MSG_APP_RESP,
@@ -131,9 +127,9 @@ RESPONSE_MESSAGES: Final = frozenset(
         MSG_STORAGE_APPLY_RESP,
     }
 )
-"""Kinds that answer something: only a member of the configuration may send them."""
+"""Response types, which are accepted only from members of the configuration."""
 LOCAL_TARGETS: Final = frozenset({LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD})
-"""The ids that stand for a thread of this node."""
+"""The IDs that refer to this node's own storage threads."""
 
 ENTRY_NORMAL: Final = 0
 ENTRY_CONF_CHANGE: Final = 1
@@ -152,11 +148,11 @@ CONF_CHANGE_NAMES: Final = (
 )
 
 TRANSITION_AUTO: Final = 0
-"""One change: simple. Several: joint, left automatically."""
+"""Use a simple change for one step. For several, use joint consensus and leave it automatically."""
 TRANSITION_JOINT_IMPLICIT: Final = 1
-"""Joint, left automatically."""
+"""Use joint consensus and leave it automatically."""
 TRANSITION_JOINT_EXPLICIT: Final = 2
-"""Joint until the application proposes an empty change."""
+"""Use joint consensus until the application proposes an empty change."""
 TRANSITION_NAMES: Final = (
     "ConfChangeTransitionAuto",
     "ConfChangeTransitionJointImplicit",
@@ -172,13 +168,13 @@ ROLE_NAMES: Final = ("StateFollower", "StateCandidate", "StateLeader", "StatePre
 READ_ONLY_SAFE: Final = 0
 """A read waits for a round of heartbeats (thesis 6.4)."""
 READ_ONLY_LEASE_BASED: Final = 1
-"""A read trusts the leader's lease, and with it every clock of the cluster (thesis 6.4.1)."""
+"""A read relies on the leader's lease, and therefore on every clock in the cluster (thesis 6.4.1)."""
 
 Unsigned = Annotated[int, Meta(ge=0)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One position of the log. Logs that agree in ``(term, index)`` agree in all up to there (paper 5.3)."""
+    """A log entry. Two logs that share a ``(term, index)`` are identical up to it (paper 5.3)."""
 
     type: Unsigned = ENTRY_NORMAL
     term: Unsigned = 0
@@ -187,7 +183,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class ConfState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A configuration as it is stored: ids ascending; ``voters_outgoing`` is not empty while it is joint."""
+    """The stored form of a configuration. IDs are sorted, and ``voters_outgoing`` is empty unless it is joint."""
 
     voters: tuple[Unsigned, ...] = ()
     learners: tuple[Unsigned, ...] = ()
@@ -197,7 +193,7 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A state machine's content after the entry at ``index``, and the configuration that holds there."""
+    """The state machine's contents and the configuration after the entry at ``index``."""
 
     data: bytes = b""
     index: Unsigned = 0
@@ -206,7 +202,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What must survive a restart besides the log (paper figure 2, "persistent state"; ``commit`` is a convenience)."""
+    """The persistent state other than the log (paper figure 2). Persisting ``commit`` is optional."""
 
     term: Unsigned = 0
     vote: Unsigned = NONE
@@ -214,7 +210,7 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class SoftState(msgspec.Struct, frozen=True, gc=False):
-    """What is only interesting while the process runs."""
+    """The volatile state: the current leader and this node's role."""
 
     lead: int = NONE
     role: int = FOLLOWER
@@ -228,13 +224,13 @@ class ReadState(msgspec.Struct, frozen=True, gc=False):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One message; the table of the module says which fields a kind uses. The first seven are given by position."""
+    """A Raft message. The module docstring lists the fields of each type. The first seven are passed by position."""
 
     type: Unsigned
     to: Unsigned = NONE
     from_: Unsigned = NONE
     term: Unsigned = 0
-    """0: local, or a proposal or read, which belong to no term."""
+    """0 for local messages, proposals and reads, which do not belong to a term."""
     log_term: Unsigned = 0
     index: Unsigned = 0
     entries: tuple[Entry, ...] = ()
@@ -245,18 +241,18 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     context: bytes = b""
     snapshot: Snapshot | None = None
     responses: tuple[Message, ...] = ()
-    """Only in MsgStorageAppend and MsgStorageApply: deliver these when the work is done."""
+    """For MsgStorageAppend and MsgStorageApply, the messages to deliver when the work is done."""
 
 
 class ConfChangeSingle(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One step of a change: add, remove, update or add as learner. ``node_id`` 0 is skipped."""
+    """One step of a membership change: add, remove, update or add as learner. A ``node_id`` of 0 is skipped."""
 
     type: Unsigned = ADD_NODE
     node_id: Unsigned = NONE
 
 
 class ConfChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The one-step change of the first format."""
+    """A single-step membership change in the older format."""
 
     type: Unsigned = ADD_NODE
     node_id: Unsigned = NONE
@@ -264,7 +260,7 @@ class ConfChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class ConfChangeV2(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Any number of steps; none at all (and an automatic transition) means: leave the joint configuration."""
+    """A membership change of any number of steps. With no steps and TRANSITION_AUTO, it ends joint consensus."""
 
     transition: Unsigned = TRANSITION_AUTO
     changes: tuple[ConfChangeSingle, ...] = ()
@@ -272,26 +268,26 @@ class ConfChangeV2(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 def as_v2(change: ConfChange | ConfChangeV2) -> ConfChangeV2:
-    """The same change in the second format."""
+    """Convert a membership change to the newer format."""
     if isinstance(change, ConfChangeV2):
         return change
     return ConfChangeV2(TRANSITION_AUTO, (ConfChangeSingle(change.type, change.node_id),), change.context)
 
 
 def leaves_joint(change: ConfChangeV2) -> bool:
-    """Whether the change ends a joint configuration (thesis 4.3: the entry C_new)."""
+    """Return whether the change ends a joint configuration (the entry C_new in thesis 4.3)."""
     return change.transition == TRANSITION_AUTO and not change.changes
 
 
 def enters_joint(change: ConfChangeV2) -> tuple[bool, bool]:
-    """``(joint, auto_leave)``: whether joint consensus is used, and whether it is left without being asked."""
+    """Return ``(joint, auto_leave)``: whether the change uses joint consensus, and leaves it automatically."""
     if change.transition == TRANSITION_AUTO and len(change.changes) <= 1:
         return False, False
     return True, change.transition != TRANSITION_JOINT_EXPLICIT
 
 
 def entries_size(entries: tuple[Entry, ...]) -> int:
-    """The size in bytes that limits on messages and on applying count."""
+    """Return the size of ``entries`` as counted by the limits on messages and on applying."""
     total = ENTRY_OVERHEAD_BYTES * len(entries)
     for entry in entries:
         total += len(entry.data)
@@ -299,7 +295,7 @@ def entries_size(entries: tuple[Entry, ...]) -> int:
 
 
 def payloads_size(entries: tuple[Entry, ...]) -> int:
-    """The size in bytes of the payloads alone: an empty entry counts nothing, so a leader can always append one."""
+    """Return the size of the payloads alone. An empty entry counts as 0, so a leader can always append one."""
     total = 0
     for entry in entries:
         total += len(entry.data)
@@ -307,7 +303,7 @@ def payloads_size(entries: tuple[Entry, ...]) -> int:
 
 
 def limit_size(entries: tuple[Entry, ...], size_max: int) -> tuple[Entry, ...]:
-    """The longest prefix of at most ``size_max`` bytes, but at least one entry if there is one."""
+    """Return the longest prefix that fits in ``size_max`` bytes, but always at least the first entry."""
     if size_max >= NO_LIMIT or len(entries) <= 1:
         return entries
     total = ENTRY_OVERHEAD_BYTES + len(entries[0].data)

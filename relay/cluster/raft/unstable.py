@@ -1,14 +1,14 @@
-"""The tail of the log that is not known to be durable: to be written, or being written.
+"""The tail of the Raft log that is not yet known to be durable.
 
 ::
 
         storage                    unstable
     ── … 5 6 7 ──┃── 8  9  10 ── 11  12 ──▶
                  offset        offset_in_progress
-                   being written   to be handed out
+                   being written   not yet submitted
 
-``offset`` may lie below the end of the storage: then the write will replace what is there. A snapshot received from the
-leader waits here too, before the entries.
+If ``offset`` is below the end of the storage, the write replaces the stored entries from there on. A snapshot received
+from the leader also waits here, ahead of the entries.
 """
 
 from __future__ import annotations
@@ -18,42 +18,42 @@ from relay.cluster.raft.types import Entry, Snapshot
 
 
 class Unstable:
-    """Entries and snapshot between being accepted and being durable."""
+    """Holds entries and a snapshot that have been accepted but not yet persisted."""
 
     __slots__ = ("_logger", "entries", "offset", "offset_in_progress", "snapshot", "snapshot_in_progress")
 
     def __init__(self, offset: int, logger: Logger) -> None:
-        # entries[i] has index offset + i. Indexes are consecutive, terms never fall.
+        # entries[i] has index offset + i. Indexes are consecutive, and terms never decrease.
         self.entries: list[Entry] = []
-        # The index of the first entry here, or of the next to come. Everything below it is in the storage.
+        # The index of the first or next unstable entry. All earlier entries are in the storage.
         self.offset = offset
-        # Entries below it were handed out to be written. offset <= offset_in_progress <= offset + len(entries).
+        # Entries below this were submitted for writing. offset <= offset_in_progress <= offset + len(entries).
         self.offset_in_progress = offset
-        # A received snapshot that is not yet in the storage, at index offset - 1 until it is.
+        # A received snapshot, at index offset - 1, that is not yet in the storage.
         self.snapshot: Snapshot | None = None
-        # Whether it was handed out. Never true without a snapshot.
+        # Whether the snapshot was submitted for writing. Always False if there is none.
         self.snapshot_in_progress = False
         self._logger = logger
 
     def next_entries(self) -> tuple[Entry, ...]:
-        """The entries to be handed out."""
+        """Return the entries that have not been submitted for writing."""
         handed_out = self.offset_in_progress - self.offset
         if handed_out == len(self.entries):
             return ()
         return tuple(self.entries[handed_out:] if handed_out else self.entries)
 
     def next_snapshot(self) -> Snapshot | None:
-        """The snapshot to be handed out."""
+        """Return the snapshot, unless it has been submitted for writing."""
         return None if self.snapshot_in_progress else self.snapshot
 
     def accept_in_progress(self) -> None:
-        """All that is here was handed out."""
+        """Mark all current entries and the snapshot as submitted."""
         self.offset_in_progress = self.offset + len(self.entries)
         if self.snapshot is not None:
             self.snapshot_in_progress = True
 
     def stable_to(self, term: int, index: int) -> None:
-        """The entries up to the one named are durable, and no write under way will replace them."""
+        """Discard the entries up to ``(term, index)``. They must be durable, with no pending write to replace them."""
         if index < self.offset:
             if self.snapshot is not None and self.snapshot.index == index:
                 say(self._logger, INFO, "entry at index %d matched unstable snapshot; ignoring", index)
@@ -66,7 +66,7 @@ class Unstable:
             return
         ours = self.entries[position].term
         if ours != term:
-            # Another leader's entries took the place of those that were written.
+            # Another leader's entries have replaced the ones that were written.
             say(
                 self._logger,
                 INFO,
@@ -86,20 +86,20 @@ class Unstable:
             self.offset_in_progress = self.offset
 
     def stable_snapshot_to(self, index: int) -> None:
-        """The snapshot at ``index`` is durable; another one that came since stays."""
+        """Discard the snapshot at ``index``, which is now durable. A newer snapshot is left alone."""
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
             self.snapshot_in_progress = False
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Begin anew behind ``snapshot``."""
+        """Reset the log to start after ``snapshot``."""
         self.entries = []
         self.offset = self.offset_in_progress = snapshot.index + 1
         self.snapshot = snapshot
         self.snapshot_in_progress = False
 
     def truncate_and_append(self, entries: tuple[Entry, ...]) -> None:
-        """Put ``entries`` in, over whatever is there from the first of them on (paper 5.3)."""
+        """Append ``entries``, replacing any existing ones from their first index on (paper 5.3)."""
         first = entries[0].index
         if first == self.offset + len(self.entries):
             self.entries.extend(entries)
@@ -112,11 +112,11 @@ class Unstable:
             self._check_bounds(self.offset, first)
             del self.entries[first - self.offset :]
             self.entries.extend(entries)
-            # What is being written above the cut will be replaced by a later write.
+            # A later write will replace the truncated entries that are being written now.
             self.offset_in_progress = min(self.offset_in_progress, first)
 
     def slice(self, low: int, high: int) -> tuple[Entry, ...]:
-        """Entries ``low`` to ``high - 1``, all of which must be here."""
+        """Return entries ``low`` to ``high - 1``, which must all be unstable."""
         self._check_bounds(low, high)
         return tuple(self.entries[low - self.offset : high - self.offset])
 

@@ -1,7 +1,8 @@
-"""A node that takes less than is sent to it.
+"""Backpressure for slow peer nodes.
 
-From half of ``queue_bytes_max`` on, who sends to it is read no further for a moment. When that is full, events are left
-out for the node; of those with ``latest`` the newest of each key leaves as soon as there is room.
+When a peer's send queue is half full (``queue_bytes_max``), clients that send to it are paused briefly. When it is
+full, events for that peer are dropped. For events with the ``latest`` flag, the newest one per key is saved and sent
+once there is space.
 """
 
 from __future__ import annotations
@@ -16,26 +17,23 @@ from relay.wire.kinds import LATEST
 from relay.wire.message import Message, latest_key
 
 PACE_S: Final = 0.1
-"""The longest that a client is read no further because of a link."""
+"""The longest time for which a congested link pauses a client."""
 LATEST_MAX: Final = 10_000
-"""Keys of which the newest event is kept for a node."""
+"""The maximum number of keys whose newest event is saved for one peer."""
 
 
 class PeerBackpressure:
-    """One per node."""
+    """Pauses senders and drops events when the link to a peer node is congested."""
 
     def __init__(self, post: RecordBatcher, queue_bytes_max: int, wheel: TimerWheel) -> None:
-        self.paced = 0  # how often a client was read no further
+        self.paced = 0  # the number of times a client was paused
         self._post = post
         self._queue_bytes_max = queue_bytes_max
         self._wheel = wheel
         self._paused: dict[Any, None] = {}
 
     def has_room(self, neighbour: PeerNode, message: Message, record: bytes, sender: Any) -> bool:
-        """Whether ``record`` may wait for a node for which something waits already.
-
-        Any: the core's ``Session``, or None.
-        """
+        """Return whether ``record`` fits in a busy peer's queue, pausing ``sender`` (a ``Session``) if necessary."""
         waiting = self._post.waiting_bytes(neighbour)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pace(sender.peer)
@@ -48,7 +46,7 @@ class PeerBackpressure:
         return False
 
     def _catch_up(self, neighbour: PeerNode) -> None:
-        """Send the newest of what had no room."""
+        """Send the saved ``latest`` events once the queue has drained."""
         if self._post.waiting_bytes(neighbour) * 2 > self._queue_bytes_max:
             self._wheel.after(PACE_S, partial(self._catch_up, neighbour))
             return

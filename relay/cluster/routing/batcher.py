@@ -1,7 +1,7 @@
-"""What leaves for other nodes: records gathered in a turn, one frame for each node at its end.
+"""Batches outgoing records, sending one frame to each peer node at the end of a reactor iteration.
 
-What this node has stands before the messages of the same turn: who hears of a member there, and then from it, may
-answer at once. It is told in steps, and only while the link takes it.
+Interest changes are placed before the messages of the same iteration, so a peer that gets a message from a new
+subscriber can already route a reply to it. They are sent in small steps, and only while the link is not congested.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from relay.cluster.routing.peers import PeerNode
 
 CROWDED_S: Final = 0.05
-"""A link that takes nothing now is told what this node has after so long."""
+"""The delay before retrying interest changes on a congested link."""
 
 
 class RecordBatcher:
-    """One per node. ``everybody``: the other nodes, a list that grows."""
+    """Buffers and flushes the records for all peer nodes. ``everybody`` is the live list of peers."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class RecordBatcher:
         self._scheduled = False
 
     def send(self, neighbour: PeerNode, record: bytes) -> None:
-        """Have ``record`` leave at the end of this turn."""
+        """Queue ``record`` to be sent at the end of this reactor iteration."""
         neighbour.records.append(record)
         neighbour.sent += 1
         neighbour.size += len(record)
@@ -51,20 +51,20 @@ class RecordBatcher:
             self.flush_later()
 
     def flush_later(self) -> None:
-        """At the end of this turn: something is to be told."""
+        """Schedule a flush for the end of this reactor iteration."""
         if not self._scheduled:
             self._scheduled = True
             self._at_turn_end(self.flush)
 
     def flush(self) -> None:
-        """Write what this turn has gathered."""
+        """Send everything that is queued for every peer."""
         self._scheduled = False
         for each in self._everybody:
             if each.records or each.counts or each.owes or not (each.telling is None or each.telling.done):
                 self._flush(each)
 
     def waiting_bytes(self, neighbour: PeerNode) -> int:
-        """What has not left for it."""
+        """Return the number of unsent bytes for a peer, here and in the transport."""
         return neighbour.size + self._transport.waiting_bytes(neighbour.node, LANE)
 
     def _flush(self, neighbour: PeerNode) -> None:
@@ -75,7 +75,7 @@ class RecordBatcher:
         telling = neighbour.telling
         tells = telling is not None and not telling.done
         crowded = tells and self._transport.waiting_bytes(neighbour.node, LANE) * 2 > self._queue_bytes_max
-        if neighbour.owes and not crowded:  # who is told that it was heard takes this node's news for complete
+        if neighbour.owes and not crowded:  # the peer takes an ack to mean that our interest is current
             neighbour.owes = False
             records.insert(0, plain_record(HEARD, neighbour.known_so_far))
         if counts:
@@ -103,5 +103,5 @@ class RecordBatcher:
 
     def _write_frame(self, neighbour: PeerNode, records: list[bytes]) -> None:
         if not self._transport.send(neighbour.node, LANE, frame_of(records)) and neighbour.telling is not None:
-            # Full beyond all limits, or lost: if what this node has was in it, it is told again.
+            # The link is overfull or lost. The frame may have contained interest changes, so resend them.
             neighbour.telling = InterestCursor(self._interest, self._interest.boot, neighbour.heard)

@@ -1,35 +1,32 @@
-"""What nodes say to one another about messages: one frame a turn and node, made of records.
+"""The wire format for routing client messages between nodes: frames that each contain a batch of records.
 
 ::
 
     frame    kind u8 = 16 · records
-    record   length u32 · op u8 · flags u8 · content        little-endian; ``length`` counts what stands behind it
+    record   length u32 · op u8 · flags u8 · content        little-endian; ``length`` counts the bytes after it
 
-====  =======  ========================================================================================================
-op    name     content
-====  =======  ========================================================================================================
-1     event    ``number u32 · origin u16 · target u16``, so many bytes of both, and a frame of the binary form: a
-               publication, to the members of its channel. ``target`` is empty, or the mark of one that somebody follows
-2     tell     the same, to a ``target`` (``relay.wire.internode.Target``)
-3     counts   ``number u32 · addressed u32 · reached u32``, repeated: answers to events and tells with a number
-4     ask      ``number u32`` and MessagePack: a question (``relay.wire.internode.PresenceQuery``)
-5     answer   ``number u32`` and MessagePack ``[what, JSON]``; with the flag 1 ``[code, text, temporary, outcome]``
-6     have     ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes of what the speaker has
-               (``relay.cluster.routing.interest``). Flag 1: forget what you knew first. ``version`` 0: more follows
-7     heard    MessagePack ``[boot, version, link]``: the speaker knows what you have up to there. Flag 1: begin to tell
-8     about    MessagePack: who speaks, and how; the first record of a link
-9     pull     as tell, always with a ``number``: a question for a procedure, a user or a session
-10    reply    as event: an answer to the pull ``number``; with the flag ``more`` in its frame others follow
-11    further  as event: the next part of a pull, or ``cancel``: nobody waits for the answers any more
-12    queue    as tell, to a node that leads a queue: a frame of a client, with ``relay.wire.internode.QueueRequest``
-13    queued   as event, from there: an answer or a message of a queue; ``target`` is the session
-32    work     ``number u32`` and MessagePack ``[what, content]``: between workers of one node (``relay.node.workers``)
-33    worked   the same with ``[content, error]``: the answer
-====  =======  ========================================================================================================
+    1   EVENT       A publication for a channel's subscribers: ``number u32 · origin u16 · target u16``, that many
+                    bytes of each, and a binary client frame. ``target`` is empty or a trace ID.
+    2   TELL        Like EVENT, but addressed to a ``target`` (``relay.wire.internode.Target``).
+    3   COUNTS      Repeated ``number u32 · addressed u32 · reached u32``: responses to numbered EVENTs and TELLs.
+    4   ASK         ``number u32`` and a MessagePack ``relay.wire.internode.PresenceQuery``.
+    5   ANSWER      ``number u32`` and MessagePack ``[what, JSON]``, or with flag 1 the error
+                    ``[code, text, temporary, outcome]``.
+    6   HAVE        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
+                    interest (see ``interest``). Flag 1 resets it first. Version 0 means that more follows.
+    7   HEARD       MessagePack ``[boot, version, link]``: acknowledges interest. Flag 1 asks to start sending it.
+    8   ABOUT       MessagePack ``PeerInfo``: the first record on a link.
+    9   PULL        Like TELL, always with a ``number``: a call to a procedure, user or session.
+    10  REPLY       Like EVENT: a reply to the call ``number``. More follow if its frame has the flag ``more``.
+    11  FURTHER     Like EVENT: the next part of a call, or its cancellation.
+    12  QUEUE_ASK   Like TELL: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
+    13  QUEUE_TELL  Like EVENT: a response or message from a queue's leader. ``target`` is the session.
+    32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
+    33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
 
-``number`` 0: no answer is wanted. ``origin`` is ``length u8 · realm`` and the sender's ``from_…`` fields as they are on
-the wire: a receiver finds the sender by these bytes, without reading them again. An op that is not known is skipped by
-its length; so a later version may add some, and use them as soon as the other side's ``about`` names them.
+A ``number`` of 0 means that no response is wanted. ``origin`` is ``length u8 · realm`` followed by the sender's encoded
+``from_…`` fields; the receiver uses these bytes as a cache key, to avoid parsing them again. Unknown ops are skipped,
+so a later version can add ops and use them once the peer's ABOUT record lists them.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ LANE: Final = 0
 """The link lane that carries every batch, so that all messages between two nodes stay in order."""
 BATCH: Final = 16
 BATCH_BYTES_MAX: Final = 262_144
-"""A turn's records to one node are cut into frames of this; a record that is longer has one of its own."""
+"""The size at which a batch is split into frames. A larger record gets a frame of its own."""
 
 EVENT: Final = 1
 TELL: Final = 2
@@ -75,14 +72,14 @@ WAYS: Final = 37
 HANDED: Final = 38
 
 ERROR: Final = 1
-"""Flag of an answer."""
+"""Marks an ANSWER record as an error."""
 RESET: Final = 1
-"""Flag of what a node has: forget the rest."""
+"""Marks a HAVE record that replaces all earlier interest."""
 BEGIN: Final = 1
-"""Flag of what was heard: the speaker listens on another link now."""
+"""Marks a HEARD record that asks the peer to start sending its interest on a new link."""
 
 ORIGINS_KNOWN_MAX: Final = 20_000
-"""Senders that are remembered by their bytes; the memory is emptied when it is full."""
+"""The size of the sender cache, which is cleared when it is full."""
 
 _HEAD: Final = Struct("<IBB")
 _TOLD: Final = Struct("<IBBIHH")
@@ -99,18 +96,18 @@ _PREFIX: Final = bytes((BATCH,))
 
 T = TypeVar("T")
 Error = tuple[int, str, bool, str]
-"""Number, text, whether it is temporary, and outcome."""
+"""An encoded error: code, message, whether it is temporary, and outcome."""
 
 encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def frame_of(records: list[bytes]) -> bytes:
-    """One frame."""
+    """Join records into one frame."""
     return _PREFIX + b"".join(records)
 
 
 def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Op, flags, and where the content begins and ends. Raises ``RemoteProtocolError``."""
+    """Yield the op, flags and content offsets (start, end) of each record. Raises ``RemoteProtocolError``."""
     at, size = 1, len(frame)
     while at < size:
         if size - at < _HEAD.size:
@@ -127,8 +124,10 @@ def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
 
 
 def told_record(realm: bytes, message: Message, target: bytes = b"", number: int = 0, op: int = 0) -> bytes:
-    """An event, or with a ``target`` a tell, or what ``op`` says. Raises ``BadName`` or ``BadBody`` for what cannot be
-    written."""
+    """Encode a record that carries a client message. ``op`` defaults to TELL with a ``target``, and EVENT without.
+
+    Raises ``BadName`` or ``BadBody`` if the message cannot be encoded.
+    """
     sender = message.sender
     origin = bytes((len(realm),)) + realm
     if sender is None:
@@ -144,14 +143,14 @@ def told_record(realm: bytes, message: Message, target: bytes = b"", number: int
 
 
 def tell_record(realm: bytes, stamp: bytes, target: bytes, frame: bytes) -> bytes:
-    """``told_record`` without a number, of parts that are written already; ``stamp``: the sender's fields."""
+    """Build an unnumbered TELL record from parts that are already encoded. ``stamp`` is the sender's fields."""
     origin, size = 1 + len(realm) + len(stamp), len(target)
     head = _TELL.pack(_TOLD_BEHIND_LENGTH + origin + size + len(frame), TELL, 0, 0, origin, size, len(realm))
     return b"".join((head, realm, stamp, target, frame))
 
 
 class OriginCache:
-    """Realms and senders by their bytes."""
+    """Decodes message records, caching the realm and sender for each encoded origin."""
 
     __slots__ = ("_known",)
 
@@ -159,7 +158,7 @@ class OriginCache:
         self._known: dict[bytes, tuple[str, Sender | None]] = {}
 
     def read(self, frame: bytes, at: int, end: int) -> tuple[int, str, Message, bytes]:
-        """Number, realm, message and target of an event or a tell. Raises ``RemoteProtocolError``."""
+        """Return the number, realm, message and target of a message record. Raises ``RemoteProtocolError``."""
         if end - at < _TOLD_HEAD.size:
             raise RemoteProtocolError("a message ends inside its head")
         number, origin_bytes, target_bytes = _TOLD_HEAD.unpack_from(frame, at)
@@ -185,9 +184,9 @@ class OriginCache:
 
 
 def read_origin(origin: bytes) -> tuple[str, Sender | None]:
-    """Realm and sender. Raises ``RemoteProtocolError``."""
+    """Decode the realm and sender of a record. Raises ``RemoteProtocolError``."""
     behind = 1 + origin[0] if origin else 0
-    if not 1 <= behind <= len(origin):  # 1: of all realms, from an operator
+    if not 1 <= behind <= len(origin):  # an empty realm is an operator addressing all realms
         raise RemoteProtocolError("a message without its realm")
     try:
         realm = origin[1:behind].decode()
@@ -208,25 +207,25 @@ def read_origin(origin: bytes) -> tuple[str, Sender | None]:
 
 
 def counts_record(counts: list[tuple[int, int, int]]) -> bytes:
-    """Number, addressed and reached of each."""
+    """Encode a COUNTS record from ``(number, addressed, reached)`` tuples."""
     content = b"".join([_COUNT.pack(*each) for each in counts])
     return _HEAD.pack(_BEHIND_LENGTH + len(content), COUNTS, 0) + content
 
 
 def read_counts(frame: bytes, at: int, end: int) -> list[tuple[int, int, int]]:
-    """The opposite. Raises ``RemoteProtocolError``."""
+    """Decode a COUNTS record. Raises ``RemoteProtocolError``."""
     if (end - at) % _COUNT.size:
         raise RemoteProtocolError("counts that are cut off")
     return [_COUNT.unpack_from(frame, each) for each in range(at, end, _COUNT.size)]
 
 
 def error_row(error: RelayError | None) -> Error | None:
-    """``error``, on its way."""
+    """Convert an error to its wire form."""
     return None if error is None else (number_of(error), str(error), error.temporary, error.outcome)
 
 
 def error_of(row: Error | None) -> RelayError | None:
-    """The opposite."""
+    """Rebuild an error from its wire form."""
     if row is None:
         return None
     code, text, temporary, outcome = row
@@ -234,20 +233,20 @@ def error_of(row: Error | None) -> RelayError | None:
 
 
 def numbered_record(op: int, number: int, content: object, flags: int = 0) -> bytes:
-    """An ask or an answer."""
+    """Encode a request or response record: a number followed by MessagePack."""
     body = encode(content)
     return _NUMBERED.pack(_NUMBERED.size - 4 + len(body), op, flags, number) + body
 
 
 def read_number(frame: bytes, at: int, end: int) -> tuple[int, memoryview]:
-    """Number and content of an ask or an answer. Raises ``RemoteProtocolError``."""
+    """Return the number and undecoded content of a request or response. Raises ``RemoteProtocolError``."""
     if end - at < _NUMBER.size:
         raise RemoteProtocolError("a question or an answer without its number")
     return _NUMBER.unpack_from(frame, at)[0], memoryview(frame)[at + _NUMBER.size : end]
 
 
 def have_record(version: int, changes: list[tuple[int, str, str, int]], *, reset: bool = False) -> bytes:
-    """What, realm, name and bits of each change."""
+    """Encode a HAVE record from ``(what, realm, name, bits)`` changes."""
     body = encode(changes)
     return _VERSIONED.pack(_VERSIONED.size - 4 + len(body), HAVE, RESET if reset else 0, version) + body
 
@@ -256,7 +255,7 @@ _CHANGES: Final = msgspec.msgpack.Decoder(list[tuple[int, str, str, int]])
 
 
 def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str, str, int]]]:
-    """Version and changes. Raises ``RemoteProtocolError``."""
+    """Decode the version and changes of a HAVE record. Raises ``RemoteProtocolError``."""
     try:
         (version,) = _VERSION.unpack_from(frame[at : at + _VERSION.size])
         return version, _CHANGES.decode(memoryview(frame)[at + _VERSION.size : end])
@@ -265,7 +264,7 @@ def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str
 
 
 class InterestAck(msgspec.Struct, array_like=True, frozen=True):
-    """Up to which version of which life somebody is known, told on which of its links."""
+    """Acknowledges a peer's interest up to ``version``, for the given process lifetime and link."""
 
     boot: int
     version: int
@@ -273,9 +272,16 @@ class InterestAck(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
-    """The first record of a link: the speaker's life, which of its links to the listener this is, what begins the ids
-    of its sessions, the longest frame that it takes, the ops and questions that it knows, and whether it reports
-    occurrences to anybody. Later versions may add to it."""
+    """A node's introduction, sent as the first record on a link. Later versions may add fields.
+
+    Attributes:
+        boot: Identifies the sender's process lifetime.
+        link: The number of links that the sender has had to the receiver, including this one.
+        prefix: The prefix of the sender's session IDs.
+        frame_bytes_max: The largest frame that the sender accepts.
+        knows: The optional ops and queries that the sender supports.
+        reports: Whether the sender reports lifecycle events to any receiver.
+    """
 
     boot: int
     link: int
@@ -286,18 +292,18 @@ class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
 
 
 def plain_record(op: int, content: object, flags: int = 0) -> bytes:
-    """A record whose content is MessagePack."""
+    """Encode a record whose content is MessagePack."""
     body = encode(content)
     return _HEAD.pack(_BEHIND_LENGTH + len(body), op, flags) + body
 
 
 def read_heard(frame: bytes, at: int, end: int) -> InterestAck:
-    """Raises ``RemoteProtocolError``."""
+    """Decode a HEARD record. Raises ``RemoteProtocolError``."""
     return _read(_HEARD, frame, at, end)
 
 
 def read_about(frame: bytes, at: int, end: int) -> PeerInfo:
-    """Raises ``RemoteProtocolError``."""
+    """Decode an ABOUT record. Raises ``RemoteProtocolError``."""
     return _read(_ABOUT, frame, at, end)
 
 

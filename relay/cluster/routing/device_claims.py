@@ -1,10 +1,10 @@
-"""One session for each device of a user, over all nodes.
+"""Ensures that each device of a user has at most one session across all nodes.
 
-    a device is about to begin a session here ─▶ every node is told ─▶ it closes the session that it has of the device
-                                                    (``duplicate_device: refuse``: it says whether that is connected)
+Before a session starts, its node sends a claim to all other nodes, which close any session they have for that device.
+With ``duplicate_device: refuse``, they report whether that session is connected instead.
 
-Two nodes at the same moment hear of each other's claim before either session has begun: that of the node with the
-larger number stays. After a partition both may have one: the one that began later stays (``exchange``).
+If two nodes claim a device at the same time, each sees the other's claim before either session starts, and the node
+with the higher number wins. If both have a session after a partition, the newer session wins (see ``exchange``).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Over = Callable[[], errors.RelayError | None]
 
 
 class DeviceClaim:
-    """One connection that waits for its device. ``end()`` is called once."""
+    """One connection's pending claim on a device. The ``end`` callback is called once."""
 
     __slots__ = ("_end", "beaten", "timer")
 
@@ -32,7 +32,7 @@ class DeviceClaim:
         self.timer: TimerCall | None = None
 
     def end(self, refused: bool) -> None:
-        """All nodes have answered, or it is long enough."""
+        """Finish the claim, because all nodes have responded or it has timed out."""
         end, self._end = self._end, None
         if self.timer is not None:
             self.timer.cancel()
@@ -42,7 +42,12 @@ class DeviceClaim:
 
 
 class DeviceClaims:
-    """One per node. ``tell(realm, target, done)`` asks the others; ``wait_s``: the longest that a claim takes."""
+    """Tracks this node's pending device claims.
+
+    Args:
+        tell: Sends a claim to the other nodes, and returns how many there are.
+        wait_s: The longest time to wait for their responses.
+    """
 
     def __init__(
         self,
@@ -67,8 +72,10 @@ class DeviceClaims:
         return iter(list(self._open))
 
     def begin(self, device: Device, refuse: bool, done: Callable[[Over], object]) -> None:
-        """``done(over)`` when no other node has a session of ``device``; at once when there is no other node. The claim
-        stands until ``over()``, which says why the session may not begin, or None."""
+        """Claim ``device``, and call ``done(over)`` once the other nodes have responded or the wait times out.
+
+        The claim is held until ``over()`` is called, which returns an error if the session must not start.
+        """
 
         def over() -> errors.RelayError | None:
             claims = self._open[device]
@@ -92,7 +99,7 @@ class DeviceClaims:
             claim.end(False)
 
     def meets(self, device: Device, node: int) -> bool:
-        """Another node claims ``device``; whether it has to do without, as this one is about to have it."""
+        """Resolve a competing claim from ``node``. Return True if this node has a claim that wins."""
         claims = self._open.get(device)
         if claims is None:
             return False

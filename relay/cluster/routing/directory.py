@@ -1,10 +1,9 @@
-"""Who has what among the other nodes: names, with the nodes as bits of an integer. No I/O.
+"""The routing table: which peer nodes have which channels, users, procedures and sessions.
 
-    records ``have`` of a node ─▶ ``take`` ─▶ tables by realm ─▶ ``members``, ``watchers``, ``users`` … give nodes
-                                      └─▶ ``turned``: a channel is occupied on other nodes, or not any more
+Sets of nodes are bitmasks. The table is filled from the peers' HAVE records, and does no I/O.
 
-What a node had when it told all anew, or was given up, goes in steps (``sweep``): until then some messages go where
-nobody wants them, which costs a frame and nothing else.
+When a peer resends all of its interest, or is lost, its old entries are removed in small steps by ``sweep``. Until
+then, some messages go to a node that does not need them, which only wastes a frame.
 """
 
 from __future__ import annotations
@@ -21,8 +20,13 @@ if TYPE_CHECKING:
 
 
 class PeerInterest:
-    """What is known of one node. ``bit`` stands for it; ``boot`` and ``version``: up to where, version 0: not all of
-    it. ``filling``: it is telling all."""
+    """The interest that one peer node has announced.
+
+    Attributes:
+        bit: The peer's bit in node bitmasks.
+        boot, version: The peer's process lifetime, and the last version received; 0 if incomplete.
+        filling: Whether a full copy is being received.
+    """
 
     __slots__ = ("bit", "bits", "boot", "filling", "stale", "version")
 
@@ -33,11 +37,11 @@ class PeerInterest:
         self.filling = False
         self.bits: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         self.stale: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
-        """What it had before it began to tell all."""
+        """Earlier entries that the full copy has not confirmed, which ``sweep`` removes."""
 
 
 class NameIndex:
-    """Names and patterns, each with the nodes that have it."""
+    """Maps names and patterns to the nodes that have them."""
 
     __slots__ = ("names", "patterns")
 
@@ -46,14 +50,14 @@ class NameIndex:
         self.patterns: PatternTable[int] = PatternTable()
 
     def set(self, name: str, bit: int, wanted: bool) -> None:
-        """Whether the node ``bit`` has ``name``."""
+        """Add ``name`` for the node ``bit`` if ``wanted``, or else remove it."""
         if is_pattern(name):
             (self.patterns.add if wanted else self.patterns.remove)(name, bit)
         else:
             _mark(self.names, name, bit, wanted)
 
     def find(self, name: str) -> int:
-        """The nodes that have ``name`` or a pattern that it belongs to."""
+        """Return the bitmask of nodes that have ``name`` or a pattern that matches it."""
         nodes = self.names.get(name)
         if len(self.patterns):
             for bit in self.patterns.match(name):
@@ -62,15 +66,17 @@ class NameIndex:
 
 
 class RealmDirectory:
-    """One realm: who has members and watchers of which channels, sessions of which users, and providers of which
-    procedures (by key and node what ``value_of`` says)."""
+    """The routing table of one realm: the nodes with subscribers, presence watchers, users and providers.
+
+    ``providers`` maps each procedure key and node bit to a value packed by ``provider_selection.value_of``.
+    """
 
     __slots__ = ("groups", "members", "occupied", "provider_patterns", "providers", "users", "watchers")
 
     def __init__(self) -> None:
         self.members = NameIndex()
         self.groups: PatternTable[tuple[str, int]] = PatternTable()
-        """Under the pattern of each group its name, with a node that has members."""
+        """Maps the pattern of each shared subscription to its name and the bit of a node with subscribers."""
         self.watchers = NameIndex()
         self.occupied: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         self.users: ShardedBitmaskDict[str] = ShardedBitmaskDict()
@@ -79,14 +85,14 @@ class RealmDirectory:
 
     @property
     def empty(self) -> bool:
-        """Whether no node has anything of it."""
+        """Whether no peer has anything in this realm."""
         return not (
             self.users or self.occupied or self.providers or self.members.names or self.watchers.names
             or len(self.members.patterns) or len(self.watchers.patterns) or len(self.groups)
         )  # fmt: skip
 
     def provide(self, key: str, bit: int, value: int) -> None:
-        """A node has providers of a procedure, or with 0 none."""
+        """Record a node's providers of a procedure. A ``value`` of 0 removes them."""
         nodes = self.providers.setdefault(key, {})
         name = key.partition("\n")[0]
         if value:
@@ -102,18 +108,22 @@ class RealmDirectory:
 
 
 class InterestDirectory:
-    """One per node. ``turned(key, occupied)``: the first other node has members of a channel, or none has any more."""
+    """The routing tables of all realms.
+
+    Args:
+        turned: Called as ``turned(key, occupied)`` when a channel gets its first remote member or loses its last.
+    """
 
     def __init__(self, turned: Callable[[Key, bool], object]) -> None:
         self.places: dict[str, RealmDirectory] = {}
         self.sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
-        """Those that are not on the node that their id names."""
+        """Sessions that have migrated away from the node in their ID."""
         self.groups = 0
-        """How many there are, each counted for every node that has members of it."""
+        """The number of shared subscriptions, counted once per node that has subscribers."""
         self._turned = turned
 
     def take(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
-        """What a node tells of itself; ``version`` 0: more follows."""
+        """Apply a peer's interest changes. A ``version`` of 0 means that more follow."""
         if reset:
             known.stale = known.bits.copy()
             known.version = 0
@@ -129,13 +139,13 @@ class InterestDirectory:
             known.filling = False
 
     def give_up(self, known: PeerInterest) -> None:
-        """A node is gone: ``sweep`` takes away what it had."""
+        """Mark all entries of a lost peer as stale, for ``sweep`` to remove."""
         known.boot = known.version = 0
         known.filling = False
         known.stale = known.bits.copy()
 
     def sweep(self, known: PeerInterest, limit: int = STEP) -> bool:
-        """Take away some of what a node has no more; whether there is more of it."""
+        """Remove up to ``limit`` stale entries of a peer, and return whether any remain."""
         stale = known.stale
         for _ in range(min(limit, len(stale))):
             self._set(known, stale.pop(), 0)
@@ -149,7 +159,7 @@ class InterestDirectory:
         if what == SESSION:
             _mark(self.sessions, name, known.bit, bool(after & HERE))
         if what not in (CHANNEL, USER, PROCEDURE):
-            return  # has no place in a realm, or is of a later version
+            return  # not part of a realm, or from a newer version
         place = self.places.get(realm)
         if place is None:
             place = self.places[realm] = RealmDirectory()
@@ -180,27 +190,27 @@ class InterestDirectory:
     # --- asked ----------------------------------------------------------------------------------------------------
 
     def members(self, realm: str, name: str) -> int:
-        """The nodes with members of a channel, or of patterns that it belongs to."""
+        """Return the nodes with subscribers of a channel, or of a pattern that matches it."""
         place = self.places.get(realm)
         return 0 if place is None else place.members.find(name)
 
     def watchers(self, realm: str, name: str) -> int:
-        """The nodes where somebody wants to hear who joins and leaves."""
+        """Return the nodes with clients that watch a channel's presence."""
         place = self.places.get(realm)
         return 0 if place is None else place.watchers.find(name)
 
     def occupied(self, realm: str, name: str) -> int:
-        """The nodes with members, or members that may be back."""
+        """Return the nodes where a channel has members, including disconnected ones that may return."""
         place = self.places.get(realm)
         return 0 if place is None else place.occupied.get(name)
 
     def users(self, realm: str, user: str) -> int:
-        """The nodes with sessions of a user."""
+        """Return the nodes with sessions of a user."""
         place = self.places.get(realm)
         return 0 if place is None else place.users.get(user)
 
 
 def _mark(table: ShardedBitmaskDict[str], name: str, bit: int, wanted: bool) -> bool:
-    """Set a node's bit; whether that made the first one, or took the last."""
+    """Set or clear a node's bit. Return whether it was the first bit set or the last one cleared."""
     before = table.put(name, bit if wanted else 0, bit)
     return before == (0 if wanted else bit)

@@ -1,6 +1,4 @@
-"""Messages between nodes, put together: what the core asks for (``delivery``), what other nodes send (``arrivals``),
-who has what (``interest``, ``directory``, ``mirror``), over links of their own (``neighbours``).
-"""
+"""Assembles the components that route messages between nodes."""
 
 from __future__ import annotations
 
@@ -34,13 +32,25 @@ KNOWS: Final = (
     internode.ORDER,
     internode.ROOMS,
 )
-"""What nodes of earlier versions do not."""
+"""The optional features that this node supports and earlier versions may not."""
 WATCHERS: Final = Target(internode.WATCHERS)
 
 
 class MessageExchange:
-    """One per node. ``node``, ``boot``: its number, and that of this life; ``prefix`` begins the ids of its sessions.
-    ``reports()``: whether this node reports occurrences to anybody."""
+    """Connects this node's core to its peers, and reacts when a peer is lost or returns.
+
+    Args:
+        boot: Identifies this process lifetime.
+        prefix: The prefix of this node's session IDs.
+        reports: Returns whether this node reports lifecycle events to any receiver.
+
+    Attributes:
+        delivery: Sends local clients' messages to other nodes.
+        arrivals: Handles the records that other nodes send.
+        interest, directory: The channels, users and procedures of this node, and those of its peers.
+        mirror: The remote members of channels that are watched locally.
+        neighbours: The peer nodes and their links.
+    """
 
     def __init__(
         self,
@@ -80,18 +90,17 @@ class MessageExchange:
         )
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
-        """``lost`` is called with the number of each node that is not used any more, ``back`` with that of each node
-        that is there, for the first time or again."""
+        """Register callbacks for when a node becomes unusable, and when it first appears or returns."""
         self._on_lost.append(lost)
         self._on_back.append(back)
 
     def start(self) -> None:
-        """Take what comes. Links may stand before."""
+        """Start handling incoming records. Links may already be up."""
         lane = self.here.lane
         self.neighbours.start(self.arrivals.take if lane is None else FastPathPushes(lane, self.arrivals).take)
 
     def stop(self) -> None:
-        """The opposite."""
+        """Stop all timers."""
         self.neighbours.stop()
         self.delivery.meeting.stop()
 
@@ -99,7 +108,7 @@ class MessageExchange:
         return PeerInfo(self._boot, link, self._prefix, self._options.frame_bytes_max, KNOWS, self._reports())
 
     def _turned(self, key: Key, occupied: bool) -> None:
-        """The other nodes together have the first member of a channel, or none any more."""
+        """Handle a channel getting its first remote member, or losing its last."""
         if not self.interest.bits.get(key, 0) & OCCUPIED:
             self.here.occupied(key[1], key[2], occupied)
 
@@ -118,15 +127,15 @@ class MessageExchange:
     # --- Listening: what the neighbours say ---------------------------------------------------------------------------
 
     def told(self) -> None:
-        """Somebody has heard more of what this node has."""
+        """Wake the callers that wait for peers to acknowledge this node's interest."""
         self.announcements.heard()
 
     def forgotten(self, neighbour: PeerNode) -> None:
-        """A node has died, or stayed away for too long."""
+        """Remove the presence of a node that has restarted or been absent for too long."""
         self.mirror.lost(neighbour.known.bit)
 
     def gone(self, neighbour: PeerNode) -> None:
-        """A node is not used any more: what it has not answered it may have done."""
+        """Fail the requests to a node that has become unusable. It may have executed them."""
         neighbour.latest.clear()
         self.delivery.queries.node_lost(neighbour.known.bit)
         self.delivery.calls.node_lost(neighbour.known.bit)
@@ -134,8 +143,10 @@ class MessageExchange:
             lost(neighbour.node)
 
     def back(self, neighbour: PeerNode) -> None:
-        """A node is there, for the first time or again: who watches here hears whom it has, and has no more; of a
-        device that has a session on both the younger one stays."""
+        """Resynchronize with a node that has appeared or returned.
+
+        Local presence watchers get the differences. If a device has a session on both nodes, the newer one wins.
+        """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
             self.neighbours.post.send(neighbour, told_record(realm.encode(), NOTHING, claim))

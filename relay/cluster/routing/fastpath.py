@@ -1,9 +1,8 @@
-"""Pushes of other nodes in the lane (``relay.core.fastpath``): to a user, without flags and fields, wanting no answer.
+"""Delivers plain pushes from other nodes through the C fast path (``relay.core.fastpath``).
 
-    batch ─┬─ such a push, and all sessions of the user take binary frames now ─▶ written by compiled code
-           └─ the records between those ─▶ ``arrivals``, as batches of their own, in their order
-
-What cannot be read here is left to ``arrivals``, which says what is wrong with it.
+A push qualifies if it is addressed to a user, has no flags or fields, needs no response, and all of the user's sessions
+can take binary frames right now. All other records, including malformed ones, go to ``InboundDispatcher`` in their
+original order.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ T = TypeVar("T")
 
 
 class DecodeCache(dict[bytes, T | None]):
-    """What ``read`` makes of some bytes, None where they cannot be read; emptied when it is full."""
+    """Caches the results of ``read`` by input bytes, and is cleared when full. Malformed input yields None."""
 
     def __init__(self, read: Callable[[bytes], T | None]) -> None:
         self._read = read
@@ -46,7 +45,7 @@ class DecodeCache(dict[bytes, T | None]):
 
 
 class FastPathPushes:
-    """One per node with compiled code. ``arrive``: ``IHere.lane``."""
+    """Splits each incoming batch between the compiled function ``arrive`` and the ``InboundDispatcher``."""
 
     def __init__(self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher) -> None:
         self._arrive = arrive
@@ -55,7 +54,7 @@ class FastPathPushes:
         self._users = DecodeCache(_user_of)
 
     def take(self, neighbour: PeerNode, frame: bytes) -> None:
-        """As ``InboundDispatcher.take``."""
+        """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         at, size = 1, len(frame)
         while at < size:
             begin, at = self._arrive(frame, at, self._origins, self._users, self._failed)
@@ -68,6 +67,6 @@ class FastPathPushes:
 
 
 def _user_of(packed: bytes) -> str | None:
-    """The user of a target that says nothing else."""
+    """Return the user that an encoded target names, or None if it has any other fields."""
     target = _TARGET.decode(packed)
     return target.name if target == Target(USER, target.name) else None

@@ -1,9 +1,9 @@
-"""Who has a history for others (worker 0, a leader) tells them what it has stored, and loses none of it.
+"""Forwards stored publications from the process that hosts a history to the other workers.
 
-    stored ─▶ own members ─▶ each worker with members ─▶ done, when no link has more than ``CROWDED_BYTES`` waiting
+    stored ─▶ local subscribers ─▶ each worker with subscribers ─▶ done, once no link has over ``CROWDED_BYTES`` queued
 
-So a worker that takes less than is published slows the publishers down. One that was silent for so long that it was
-given up has missed something: it is told so when it is back, and its clients come again and recover.
+A slow worker therefore slows publishers down instead of losing messages. A worker that was declared lost is notified on
+its return that it missed something, so that its clients reconnect and recover.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LOOK_S: Final = 0.01
 
 
 class HistoryFanout:
-    """``here`` delivers to this process's own clients."""
+    """Sends newly stored publications to the workers that need them. ``here`` delivers them to local clients."""
 
     def __init__(
         self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, here: Callable[..., object]
@@ -38,7 +38,8 @@ class HistoryFanout:
         self._away: set[int] = set()
 
     def tell(self, batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
-        """Every worker with members delivers them, and all keep last values."""
+        """Send a batch to the workers with subscribers, and retained messages to all. Call ``done`` if not congested.
+        """
         rows: dict[int, list[Told]] = defaultdict(list)
         sizes: dict[int, int] = defaultdict(int)
         neighbours = self._neighbours
@@ -51,7 +52,7 @@ class HistoryFanout:
             for there in neighbours.of(nodes) if nodes else ():
                 who = self._work.who_is(there.node)
                 if who < 0:
-                    continue  # a process of another node, which has the history, too
+                    continue  # it is on another node, which has its own copy of the history
                 rows[who].append(row)
                 sizes[who] += len(each.frame)
                 if sizes[who] > PIECE_BYTES:
@@ -68,7 +69,7 @@ class HistoryFanout:
             done()
 
     def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
-        """A cluster has stored it, and nobody here can slow that down: a worker that does not keep up misses it."""
+        """Forward a publication stored by the cluster. There is no backpressure, so a lagging worker misses it."""
         neighbours = self._neighbours
         nodes = neighbours.usable if publication.retained else self._directory.members(realm, channel)
         for there in neighbours.of(nodes & neighbours.usable):
@@ -102,8 +103,10 @@ class HistoryFanout:
             done()
 
     def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
-        """``function()`` when this worker knows what that one has, up to ``version``: it is told in steps. ``boot``: of
-        which life of it that is, once known; in another one it has other versions."""
+        """Call ``function`` once this process has received ``worker``'s interest up to ``version``.
+
+        ``boot`` is the worker's process lifetime, once known. The wait ends if it changes, because versions restart.
+        """
         there = self._neighbours.by_node.get(self._work.node_of(worker))
         if there is None or there.known.version >= version or (boot and there.known.boot != boot):
             function()
@@ -112,11 +115,11 @@ class HistoryFanout:
             self._wheel.after(LOOK_S, lambda: self.when_known(worker, version, function, boot))
 
     def lost(self, worker: int) -> None:
-        """It has ended, or is silent."""
+        """Record that a worker has exited or gone silent."""
         self._away.add(worker)
 
     def back(self, worker: int) -> None:
-        """It is there, for the first time or again."""
+        """Notify a returning worker if it has missed publications."""
         if worker in self._away:
             self._away.discard(worker)
             self._work.tell(worker, "missed", None)

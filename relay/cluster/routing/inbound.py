@@ -1,6 +1,6 @@
-"""What other nodes send: records taken apart and carried out, by this node's core (``ILocalNode``) or for what nodes
-know of each other. A message that cannot be carried out costs the others nothing; a record that cannot be read ends the
-link.
+"""Decodes the records that other nodes send, and dispatches them to the local core or the routing tables.
+
+A message that fails does not affect the others. A record that cannot be decoded ends the link.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ QueueAsked = Callable[[int, str, bytes, Message], object]
 
 
 class InboundDispatcher:
-    """One per node. ``take`` is the neighbours'."""
+    """Dispatches each record of an incoming batch to the handler for its op."""
 
     def __init__(
         self,
@@ -67,8 +67,8 @@ class InboundDispatcher:
     ) -> None:
         self._claims = claims
         self._node = node
-        self.skipped = 0  # records of an op that this version does not know
-        self.failed = 0  # messages that could not be carried out
+        self.skipped = 0  # records with an unknown op
+        self.failed = 0  # messages whose handling failed
         self._here = here
         self._source = here.source
         self._neighbours = neighbours
@@ -92,11 +92,11 @@ class InboundDispatcher:
         }
 
     def take(self, neighbour: PeerNode, frame: bytes) -> None:
-        """All records of a batch, in order. Raises ``RemoteProtocolError``."""
+        """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         table, source = self._table, self._source
         try:
             for op, flags, at, end in records_of(frame):
-                source.node = 0  # of the record before
+                source.node = 0  # clear the previous record's source
                 handle = table.get(op)
                 if handle is None:
                     self.skipped += 1
@@ -115,10 +115,10 @@ class InboundDispatcher:
         reached = 0
         try:
             reached = self._here.publish(realm, event)
-        except Exception as error:  # noqa: BLE001 - one message fails, those behind it are delivered
+        except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
             self._fail(event, error)
         if number and reached and self._source.when_stored is not None:
-            # The publisher is told that it has reached a stored session when that has it safely.
+            # A persistent session counts as reached only once the message is safely stored.
             self._source.when_stored(partial(self._count, neighbour, number, reached, reached))
         elif number:
             self._count(neighbour, number, reached, reached)
@@ -136,17 +136,17 @@ class InboundDispatcher:
             if self._claims.meets((realm, target.name, target.device or ""), neighbour.node):
                 text = f"the device connects to node {self._node} now"
                 self._refuse(neighbour, number, message, errors.Conflict(text))
-                self._neighbours.post.send(neighbour, _claim(realm, target, message))  # the refusal may be too late
+                self._neighbours.post.send(neighbour, _claim(realm, target, message))  # the refusal may arrive too late
                 return
         elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
-            # A session of the device is about to begin here, and that node was not there to be told.
+            # A session of this device is about to start here, and that node missed the claim.
             self._neighbours.post.send(neighbour, _claim(realm, target, message))
         try:
             found = self._here.tell(realm, target, message)
         except Exception as error:  # noqa: BLE001 - as above
             self._refuse(neighbour, number, message, error)
             return
-        if type(found) is tuple:  # fast path: 0.5 us less than asking for a Deferred
+        if type(found) is tuple:  # fast path: 0.5 us faster than checking for a Deferred
             self._count(neighbour, number, *found)
         elif isinstance(found, Deferred):
             found.addCallbacks(
@@ -162,7 +162,7 @@ class InboundDispatcher:
             except msgspec.DecodeError as error:
                 raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
             if target.move or target.text:
-                return target  # it does not come again
+                return target  # used only once, so not worth caching
             if len(self._targets) >= codec.ORIGINS_KNOWN_MAX:
                 self._targets.clear()
             self._targets[packed] = target
@@ -203,7 +203,7 @@ class InboundDispatcher:
             if isinstance(found, errors.RelayError):
                 self._refuse(neighbour, number, Message(0, question.name), found)
             else:
-                # As JSON: what members say of themselves is kept so.
+                # Sent as JSON, because that is how member info is stored.
                 told = (question.what, msgspec.json.encode(found))
                 self._neighbours.post.send(neighbour, numbered_record(codec.ANSWER, number, told))
 
@@ -247,8 +247,12 @@ class InboundDispatcher:
     # --- queues ---------------------------------------------------------------------------------------------------
 
     def share_queues(self, asked: QueueAsked, told: Callable[[int, str, Message], object]) -> None:
-        """``asked`` gets the requests for queues that this node leads: from which node, realm, request and message;
-        ``told`` the answers, with their node and the session that each is for."""
+        """Register the handlers for queue records.
+
+        Args:
+            asked: Called with the node, realm, request and message, for queues that this node leads.
+            told: Called with the node, session and message, for responses from a queue's leader.
+        """
 
         def ask(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
             _, realm, message, packed = self._origins.read(frame, at, end)
@@ -268,7 +272,7 @@ class InboundDispatcher:
     # --- workers of one node ------------------------------------------------------------------------------------------
 
     def share_work(self, op: int, taken: Callable[[int, int, memoryview], object]) -> None:
-        """``taken(node, number, content)`` gets the records of ``op``."""
+        """Register ``taken(node, number, content)`` as the handler for records of type ``op``."""
 
         def take(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
             taken(neighbour.node, *codec.read_number(frame, at, end))
@@ -289,12 +293,12 @@ class InboundDispatcher:
 
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:
-    """The record that claims a device again."""
+    """Build a record that repeats this node's claim on a device."""
     return told_record(realm.encode(), message, encode(Target(internode.DEVICE, device.name, device.device)))
 
 
 def _follow(message: Message, mark: str) -> None:
-    """Somebody follows it where it comes from; here, too, if it is wanted."""
+    """Attach the trace ID from the sending node, so that the message can be traced here too."""
     message.fields = {**(message.fields or {}), kinds.FOLLOWED: mark}
 
 

@@ -1,11 +1,11 @@
-"""What this node has and other nodes must know: channels with members, users. Numbered changes, no I/O.
+"""This node's interest: the channels, users, procedures and sessions for which peers should send it messages.
 
-    set ─▶ version + 1, the key in the journal ─▶ each ``InterestCursor`` ─▶ records ``have``
-    (``relay.cluster.routing.codec``)
+Each change increments a version and adds its key to a journal. An ``InterestCursor`` per peer turns the journal into
+HAVE records (see ``codec``). There is no I/O here.
 
-Told is what is so now, not what happened: a key that changed five times is told once, and a difference that is told
-twice does no harm. So a node that lost a link hears what changed behind the version that it has, as long as the journal
-goes back that far, and all of it otherwise. Both in steps: no turn takes longer because a node has many channels.
+Records carry current values instead of events, so repeated changes to a key are merged and resending is harmless. After
+a reconnect, a peer gets the changes since its version if the journal still has them, and a full copy otherwise. Both
+are sent in small steps, so that many channels do not lengthen a reactor iteration.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from collections.abc import Iterable
 from typing import Final
 
 CHANNEL: Final = 1
-"""A channel or a pattern …"""
+"""The key names a channel or a pattern."""
 USER: Final = 2
-"""… or a user …"""
+"""The key names a user."""
 PROCEDURE: Final = 3
-"""… or a procedure, whose bits are the number and policy of its providers (``providers.value_of``) …"""
+"""The key names a procedure. Its value holds the provider count and policy (``provider_selection.value_of``)."""
 SESSION: Final = 4
-"""… or a session that is here though its id names another node."""
+"""The key names a session that has migrated to this node."""
 
 HERE: Final = 1
-"""Messages for it are wanted: it has members, or sessions."""
+"""This node has subscribers or sessions for the key, and wants its messages."""
 WATCHED: Final = 2
-"""Somebody wants to hear who joins and leaves (a channel or a pattern)."""
+"""A local client watches the presence of the channel or pattern."""
 OCCUPIED: Final = 4
-"""It has members, or some that may be back within their grace. ``$user.NAME``: the user is online, likewise."""
+"""The channel has members, counting those within their grace period. For ``$user.NAME``, the user is online."""
 
 CHANGES_MAX: Final = 65_536
-"""Changes that are remembered for nodes whose link was lost …"""
+"""The most changes that the journal retains for reconnecting peers."""
 CHANGES_MIN: Final = 2048
-"""… and above so many no more than there are names: telling all of them costs no more than that."""
+"""The fewest changes that it retains. In between, it retains one per key, since a full copy costs no more."""
 STEP: Final = 250
-"""Names in a record: 0.1 ms to write, 1 ms to take in."""
+"""The number of keys per record, which take 0.1 ms to encode and 1 ms to apply."""
 
 Key = tuple[int, str, str]
-"""What, realm and name."""
+"""The kind (such as ``CHANNEL``), realm and name."""
 Change = tuple[int, str, str, int]
-"""A key and its bits; 0: nothing of it any more."""
+"""A key followed by its bits, which are 0 if it was removed."""
 
 
 class LocalInterest:
-    """One per node. ``boot``: another number in each life of the process."""
+    """This node's interest, with a journal of recent changes. ``boot`` identifies the process lifetime."""
 
     __slots__ = ("_journal", "bits", "boot", "oldest", "version")
 
@@ -51,17 +51,17 @@ class LocalInterest:
         self.boot = boot
         self.version = 1
         self.oldest = 1
-        """The journal has all changes behind this version."""
+        """The journal holds all changes after this version."""
         self.bits: dict[Key, int] = {}
         self._journal: list[Key] = []
 
     def set(self, key: Key, bit: int, wanted: bool) -> bool:
-        """Whether ``key`` has ``bit`` from now on; False when that was so before."""
+        """Set or clear ``bit`` for ``key``, and return whether that changed anything."""
         before = self.bits.get(key, 0)
         return self.put(key, before | bit if wanted else before & ~bit)
 
     def put(self, key: Key, after: int) -> bool:
-        """``key`` has these bits from now on, or with 0 nothing; False when that was so before."""
+        """Replace the bits of ``key``, removing it if they are 0. Return whether that changed anything."""
         if after == self.bits.get(key, 0):
             return False
         if after:
@@ -77,19 +77,20 @@ class LocalInterest:
         return True
 
     def since(self, version: int, limit: int) -> tuple[int, list[Change]]:
-        """At most ``limit`` changes behind ``version``, and up to which version that is."""
+        """Return the version reached and the changes, for up to ``limit`` journal entries after ``version``."""
         at = version - self.oldest
         keys = dict.fromkeys(self._journal[at : at + limit])
         return min(version + limit, self.version), self.now(keys)
 
     def now(self, keys: Iterable[Key]) -> list[Change]:
-        """``keys`` as they are."""
+        """Return the current bits of ``keys``, as changes."""
         bits = self.bits
         return [(*key, bits.get(key, 0)) for key in keys]
 
 
 class InterestCursor:
-    """What one other node is told, in steps, from the ``version`` that it has of the life ``boot``."""
+    """Tracks how much of this node's interest was sent to one peer, starting from the peer's ``boot`` and ``version``.
+    """
 
     __slots__ = ("_all", "_begun", "_interest", "told")
 
@@ -97,16 +98,16 @@ class InterestCursor:
         self._interest = interest
         self._begun = False
         self._all: list[Key] | None = None
-        """What is left of all names, the next ones last."""
+        """The keys that remain to be sent in a full copy, consumed from the end."""
         self.told = version if boot == interest.boot and version <= interest.version else 0
 
     @property
     def done(self) -> bool:
-        """Whether there is nothing to be told; once there always is, also that nothing has changed."""
+        """Whether the peer is up to date. At least one record is always sent, even if nothing has changed."""
         return self._begun and self._all is None and self.told == self._interest.version
 
     def next(self, limit: int = STEP) -> tuple[int, list[Change], bool]:
-        """Version (0: more follows), changes, and whether what was known before is to be forgotten."""
+        """Return the next step: the version (0 if more follows), the changes, and whether the peer must reset first."""
         interest = self._interest
         self._begun = True
         reset = False
@@ -114,7 +115,7 @@ class InterestCursor:
             if self.told >= interest.oldest:
                 self.told, changes = interest.since(self.told, limit)
                 return self.told, changes, False
-            # It knows nothing, or the journal does not go back so far.
+            # The peer knows nothing, or the journal does not go back far enough.
             reset = True
             self.told = interest.version
             self._all = list(interest.bits)

@@ -1,7 +1,6 @@
-"""What other nodes must know of this one: ``IDirectory``, and who waits until they do.
+"""Announces this node's interest (its channels, users and procedures) to peers, and waits for their acknowledgements.
 
-    a session comes, a channel has its first member ─▶ ``LocalInterest`` ─▶ the other nodes ──heard──▶ ``function()``
-                                                                            └── ``told_s`` is over ──▶ likewise
+Callers wait until every usable peer has acknowledged a change, or for at most ``told_s``.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 
 class VersionWaiter(TimerEntry):
-    """Somebody who waits until the other nodes have heard of ``version``."""
+    """A callback that waits for all peers to acknowledge ``version``."""
 
     __slots__ = ("function", "version")
 
@@ -29,7 +28,7 @@ class VersionWaiter(TimerEntry):
         self.function: Callable[[], object] | None = function
 
     def expire(self) -> None:
-        """They have, or it is long enough."""
+        """Run the callback, unless it has already run."""
         function, self.function = self.function, None
         if function is not None:
             function()
@@ -37,7 +36,7 @@ class VersionWaiter(TimerEntry):
 
 @implementer(IDirectory)
 class InterestAnnouncer:
-    """One per node."""
+    """Implements ``IDirectory`` by recording changes in ``LocalInterest`` and scheduling them to be sent."""
 
     def __init__(self, neighbours: PeerNodes, interest: LocalInterest, wheel: TimerWheel) -> None:
         self._neighbours = neighbours
@@ -50,17 +49,17 @@ class InterestAnnouncer:
     # --- IDirectory -------------------------------------------------------------------------------------------------
 
     def channel_interest(self, realm: str, name: str, interested: bool) -> None:
-        """The first member of a channel or pattern came, or the last went."""
+        """Record that a channel or pattern got its first subscriber, or lost its last."""
         self.set((CHANNEL, realm, name), HERE, interested)
 
     def user_interest(self, realm: str, user: str, interested: bool) -> None:
-        """The first session of a user came, or the last went."""
+        """Record that a user's first session started, or the last one ended."""
         key = (USER, realm, user)
         (self._users.add if interested else self._users.discard)(key)
         self.set(key, HERE, interested or key in self._expected)
 
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:
-        """How many answer a procedure here."""
+        """Record the number and policy of a procedure's local providers."""
         if self._interest.put((PROCEDURE, realm, procedure), value_of(providers, policy)):
             self._neighbours.post.flush_later()
 
@@ -68,16 +67,16 @@ class InterestAnnouncer:
 
     @property
     def version(self) -> int:
-        """Of what this node has now."""
+        """The current version of this node's interest."""
         return self._interest.version
 
     def set(self, key: Key, bit: int, wanted: bool) -> None:
-        """Tell the other nodes at the end of this turn, if that is new."""
+        """Set or clear a bit, and send any change at the end of this reactor iteration."""
         if self._interest.set(key, bit, wanted):
             self._neighbours.post.flush_later()
 
     def when_told(self, function: Callable[[], object]) -> None:
-        """``function()`` when all have heard, or after ``told_s``."""
+        """Call ``function`` once all peers have acknowledged the current interest, or after ``told_s``."""
         version = self._interest.version
         if self._neighbours.least_heard() >= version:
             function()
@@ -87,7 +86,7 @@ class InterestAnnouncer:
         self._wheel.add(waiting, self._neighbours.options.told_s)
 
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
-        """``function(over)`` when all have heard of ``user`` as if a session were here already, until ``over()``."""
+        """Announce ``user`` ahead of a new session, then call ``function(over)``. ``over()`` ends the reservation."""
         key = (USER, realm, user)
         self._expected[key] += 1
         self.set(key, HERE, True)
@@ -104,7 +103,7 @@ class InterestAnnouncer:
         self.when_told(begin)
 
     def heard(self) -> None:
-        """Some node has heard more, or is not waited for any longer."""
+        """Run the waiting callbacks whose version all usable peers have acknowledged."""
         waiting = self._waiting
         if not waiting:
             return

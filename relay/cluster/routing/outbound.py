@@ -1,11 +1,11 @@
-"""Messages and questions of this node's clients for other nodes: ``IRemoteNodes``.
+"""Sends local clients' publications, pushes, calls and presence queries to other nodes.
 
-    publish, tell ─▶ the nodes concerned (``InterestDirectory``) ─▶ one record, encoded once ─▶ each ``PeerNode``
-                              │ an answer is wanted
+    publish, tell ─▶ the interested nodes (``InterestDirectory``) ─▶ one record, encoded once ─▶ each ``PeerNode``
+                              │ a response is wanted
                               ▼
-                          ``PendingQueries`` ─▶ sums of what the nodes counted
+                          ``PendingQueries`` ─▶ the sum of the nodes' delivery counts
 
-For a node that does not take it, an event is left out, and a push that wants an answer refused (``crowding``).
+If a peer's queue is full, events for it are dropped, and pushes that want a response fail (see ``backpressure``).
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from relay.wire.names import is_pattern
 
 REALMS_KNOWN_MAX: Final = 10_000
 NOTHING: Final = Message(0)
-"""Goes with a target that says all."""
+"""An empty message, for records whose target carries all the information."""
 
 
 @implementer(IRemoteNodes)
 class RemoteNodes:
-    """One per node, whose number is ``node``."""
+    """The core's interface to the other nodes. ``node`` is this node's number; sets of nodes are bitmasks."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class RemoteNodes:
     # --- messages -------------------------------------------------------------------------------------------------
 
     def publish(self, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
-        """``event`` to the members of its channel on other nodes."""
+        """Send ``event`` to the nodes with subscribers of its channel, and return how many nodes there are."""
         place = self._directory.places.get(realm)
         if place is None:
             return 0
@@ -97,11 +97,11 @@ class RemoteNodes:
         return self._send(nodes, realm, event, mark.encode(), sender, done, EVENT) if nodes else 0
 
     def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
-        """``message`` to whom ``target`` says."""
+        """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
         if target.what == internode.WATCHERS:
             nodes = self._directory.watchers(realm, message.name) & self._neighbours.usable
         elif target.what == internode.SESSION:
-            # Also to the node that its id names: a session that moves is on both, and each takes its part.
+            # Include the node in the session's ID: a migrating session is on both, and each handles its own part.
             nodes = self._directory.sessions.get(target.name) & self._neighbours.usable
             nodes |= self._neighbours.owner(target.name)
         else:
@@ -110,11 +110,11 @@ class RemoteNodes:
 
     @property
     def grouped(self) -> bool:
-        """Whether another node has members of a group."""
+        """Whether any other node has subscribers of a shared subscription."""
         return self._directory.groups > 0
 
     def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
-        """The groups that a publication to ``name`` goes to, each with its nodes, as bits."""
+        """Return the shared subscriptions that match the channel ``name``, each with the bits of its nodes."""
         place = self._directory.places.get(realm)
         found: dict[str, tuple[int, ...]] = {}
         for group, bit in () if place is None else place.groups.match(name):
@@ -123,7 +123,7 @@ class RemoteNodes:
         return found
 
     def find(self, realm: str, target: Target, passed: int = 0) -> int:
-        """The nodes on which ``target`` is, as bits, but for those ``passed``."""
+        """Return the bitmask of the nodes that host ``target``, excluding those in ``passed``."""
         nodes = self._neighbours.usable & ~passed
         if target.what in (internode.SESSION, internode.COMMANDS):
             moved = self._directory.sessions.get(target.name) & nodes
@@ -147,7 +147,7 @@ class RemoteNodes:
             self.queries.begin(number, nodes, lambda found: done(_tally(found)))
         there = self._neighbours.of(nodes)
         for each in there:
-            # Fast path: nothing waits for the node.
+            # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < each.frame_bytes_max and (
                 not each.busy or self.crowding.has_room(each, message, record, sender)
             ):
@@ -167,7 +167,7 @@ class RemoteNodes:
         return name
 
     def _refuse(self, neighbour: PeerNode, number: int, push: bool) -> None:
-        """It was not sent: a push is refused for that, a publication reaches who can be reached."""
+        """Account for a dropped message. A push fails, while a publication counts no recipients on that node."""
         if push:
             error = errors.Unavailable(f"node {neighbour.node} of the cluster takes no more messages now; try again")
             self.queries.answered(neighbour.known.bit, number, error)
@@ -179,10 +179,10 @@ class RemoteNodes:
     def pull(
         self, node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[..., object]
     ) -> Callable[..., None]:
-        """Have ``node`` answer; ``heard`` gets each reply, or None when the node is lost."""
+        """Send a call to the node with the bit ``node``. ``heard`` gets each reply, or None if the node is lost."""
         (neighbour,) = self._neighbours.of(node & -node)
         if neighbour.busy:
-            self.crowding.has_room(neighbour, message, b"", sender)  # slows the sender down; a pull is always sent
+            self.crowding.has_room(neighbour, message, b"", sender)  # only pauses the sender; calls are never dropped
         key = self.providers.key_of(realm, target.name)
         self.providers.under_way[neighbour.known.bit, key] += 1
         go_on = self.calls.call(neighbour, self._realm(realm), key, encode(target), message, heard)
@@ -197,7 +197,7 @@ class RemoteNodes:
         return slowly
 
     def _pulled(self, node: int, name: str) -> None:
-        """A pull is over."""
+        """Decrement the number of calls in flight to a node."""
         under_way = self.providers.under_way
         under_way[node, name] -= 1
         if not under_way[node, name]:
@@ -206,14 +206,18 @@ class RemoteNodes:
     # --- questions ------------------------------------------------------------------------------------------------
 
     def ask(self, question: internode.PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
-        """What gives the answers of the other nodes, and how many did not answer. Any: by the question."""
+        """Send a presence query, and return the number of nodes from which results will come.
+
+        Unless that is 0, ``done`` is called with a function that returns the results, and the number of nodes that did
+        not respond.
+        """
         nodes = self._neighbours.usable
         if question.what == internode.MEMBERS:
             nodes &= self._directory.occupied(question.realm, question.name)
         known = self._mirror.others(question.realm, question.name, nodes) if question.watch else {}
         if not nodes:
             if known:
-                # As they are when the list is written: their node may be forgotten until then.
+                # Read the members only when the list is built, because their node may be removed before then.
                 self._wheel.after(0, lambda: done(partial(self._mirror.members, question.realm, question.name), 0))
             return len(known)
         number = self.queries.next_number()
@@ -253,16 +257,16 @@ class RemoteNodes:
     # --- sessions -------------------------------------------------------------------------------------------------
 
     def moved(self, session: str, here: bool) -> None:
-        """Whether the session is here, though its id names another node."""
+        """Announce that a session has migrated to this node, or has left it again."""
         self._announcements.set((SESSION, "", session), HERE, here)
 
     def knows(self, what: str) -> bool:
-        """Whether all other nodes know ``what``."""
+        """Return whether all usable peers support the feature ``what``."""
         others = self._neighbours.of(self._neighbours.usable)
         return all(each.about is not None and what in each.about.knows for each in others)
 
     def crowded(self, node: int) -> bool:
-        """Whether so much waits for ``node`` that what can wait should."""
+        """Return whether the queue for ``node`` is over half full, so that non-urgent sends should wait."""
         return any(
             self._post.waiting_bytes(each) * 2 > self._neighbours.options.queue_bytes_max
             for each in self._neighbours.of(node)
@@ -271,7 +275,7 @@ class RemoteNodes:
     def expect(
         self, realm: str, user: str, device: str, refuse: bool, function: Callable[[errors.RelayError | None], object]
     ) -> None:
-        """``function(error)`` when the other nodes know that a session of ``user`` is about to begin here."""
+        """Announce a new session of ``user`` and claim its device, then call ``function`` with an error or None."""
         announced: list[Callable[[], None]] = []
         claimed: list[Over] = []
 
@@ -299,20 +303,20 @@ class RemoteNodes:
     # --- presence -------------------------------------------------------------------------------------------------
 
     def watched(self, realm: str, name: str, watched: bool) -> None:
-        """Whether ``joined`` and ``left`` are wanted here."""
+        """Start or stop receiving the ``joined`` and ``left`` events of a channel or pattern."""
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
         self._mirror.watch(realm, name, watched)
         if watched and not is_pattern(name):
             self.when_told(partial(self.comparisons.unheard, self._announcements.version, realm, name))
 
     def occupied(self, realm: str, name: str, occupied: bool) -> bool:
-        """A channel has its first member here, or none; False when other nodes have some."""
+        """Announce that a channel got its first local member or lost its last. Return False if it has remote ones."""
         self._announcements.set((CHANNEL, realm, name), OCCUPIED, occupied)
         return not self._directory.occupied(realm, name)
 
     @property
     def reports(self) -> bool:
-        """Whether no linked node with a smaller number reports, too."""
+        """Whether this node should report cluster-wide events, because no peer with a lower number does."""
         others = self._neighbours.of(self._neighbours.usable)
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
 
@@ -320,7 +324,7 @@ class RemoteNodes:
 def _push(
     neighbours: PeerNodes, directory: InterestDirectory, realm: str, user: str, stamp: bytes, frame: bytes
 ) -> bool:
-    """``tell`` for the lane, where nothing waits for the nodes of ``user``; False: nothing was done."""
+    """Send a push from the C fast path. Return False, having sent nothing, if it needs the general path."""
     there = neighbours.of(directory.users(realm, user) & neighbours.usable)
     if not there:
         return False
@@ -334,7 +338,7 @@ def _push(
 
 
 def _others(neighbours: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
-    """All that are there, or were a moment ago."""
+    """Describe the peers that are connected or were recently lost."""
     return [
         NodeInfo(
             each.node, each.known.bit & neighbours.usable, () if each.about is None else each.about.knows,

@@ -120,7 +120,7 @@ class PeerNode:
 
     @property
     def known_so_far(self) -> InterestAck:
-        """The acknowledgement that tells the peer how much of its interest this node has."""
+        """The acknowledgement of the peer's interest that this node has received so far."""
         return InterestAck(self.known.boot, self.known.version, 0 if self.about is None else self.about.link)
 
 
@@ -247,7 +247,7 @@ class PeerNodes:
     # --- interest exchange ----------------------------------------------------------------------------------------
 
     def info_received(self, peer: PeerNode, about: PeerInfo) -> None:
-        """Handle a peer's introduction, and tell it from which version to resume sending its interest."""
+        """Handle a peer's introduction, and reply with the version from which to resume sending its interest."""
         if peer.about is None or (about.boot, about.link) != (peer.about.boot, peer.about.link):
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
             # requests, and whatever it sent while it had no link. Its HEARD follows at once and makes it usable again.

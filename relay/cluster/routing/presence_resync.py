@@ -1,11 +1,11 @@
-"""Nodes are asked again who is in a channel that is watched here, and the watchers are told what differs.
+"""Resynchronizes remote presence when join or leave events may have been missed.
 
-    a node is back ────────────────────────────────┐
-    it has not answered a watcher's list in time ──┼─▶ asked, without a deadline ─▶ ``RemotePresence.compare``
-    it has not heard in time that somebody watches ┘
+A node is queried again for a watched channel's members when it returns, when it was too slow to answer a watcher's list
+request, or when it was too slow to acknowledge the watch. ``RemotePresence.compare`` then reports the differences to
+the watchers.
 
-A link delivers the answer or is lost, and a node that is back is asked anew. One question for each node and channel is
-under way; what is wanted meanwhile is asked once behind it.
+These queries have no deadline: either the link delivers the response, or it is lost and the node is queried again on
+its return. At most one query per node and channel is in flight. Requests made meanwhile are merged into one follow-up.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from relay.wire import internode
 
 
 class PresenceResync:
-    """One per node. Nodes are bits."""
+    """Tracks the resynchronization queries in flight. Nodes are identified by their bits."""
 
     def __init__(self, neighbours: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
         self._neighbours = neighbours
         self._queries = queries
         self._mirror = mirror
         self._open: dict[int, dict[Name, bool]] = {}
-        """By node what it is asked about, with whether to ask again."""
+        """For each node, the channels being queried and whether each needs a follow-up query."""
 
     def waits_for(self, node: int) -> bool:
-        """Whether members on ``node`` may be unknown here."""
+        """Return whether a query to ``node`` is pending, so that some of its members may be unknown."""
         return node in self._open
 
     def begin(self, nodes: int, realm: str, name: str) -> None:
-        """Ask those of ``nodes`` that are used."""
+        """Query the usable nodes in ``nodes`` for a channel's members, if it is watched here."""
         neighbours = self._neighbours
         for each in neighbours.of(nodes & neighbours.usable) if self._mirror.watches(realm, name) else ():
             bit = each.known.bit
@@ -47,7 +47,7 @@ class PresenceResync:
                 neighbours.post.send(each, numbered_record(ASK, number, asked))
 
     def unheard(self, version: int, realm: str, name: str) -> None:
-        """Ask the nodes that do not know ``version`` of this one: they may not have said who has joined."""
+        """Query the nodes that have not acknowledged ``version``, because they may not have reported joins."""
         self.begin(sum(each.known.bit for each in self._neighbours.all if each.heard < version), realm, name)
 
     def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:

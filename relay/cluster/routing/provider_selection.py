@@ -1,18 +1,15 @@
-"""Which node answers a pull: by the policy of the procedure, over the providers of all nodes.
+"""Load balancing for RPC calls: chooses the node that serves a call, according to the procedure's policy.
 
-===========================  =======================================================================================
-policy                       node
-===========================  =======================================================================================
-``single``                   the one that has it
-``round_robin``              each in turn, as often as it has providers; ``weighted``: as their weights say
-``random``                   drawn, by the number of providers
-``least_pending``            of two that are drawn, the one with fewer pulls of ours under way for each provider
-``first``, ``last``          the one with the provider that registered first, or last, by the nodes' clocks
-``sticky``                   by the ordering key, as from every other node: a node that comes or goes moves its share
-===========================  =======================================================================================
+    single         the node that has the provider
+    round_robin    each node in turn, in proportion to its providers
+    weighted       each node in turn, in proportion to its providers' weights
+    random         a random node, weighted by its providers
+    least_pending  of two random nodes, the one with fewer of our calls in flight per provider
+    first, last    the node whose provider registered first or last, by the nodes' clocks
+    sticky         by a consistent hash of the ordering key, which gives the same result on every node
 
-The node then chooses among its own providers by the same policy. A literal name goes before a pattern, and of patterns
-the narrowest counts, wherever they are registered.
+The chosen node then applies the same policy to its own providers. A literal name takes precedence over a pattern, and a
+narrower pattern over a wider one, regardless of which node has them.
 """
 
 from __future__ import annotations
@@ -31,30 +28,30 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 HERE: Final = 0
-"""Stands for this node among the others' bits."""
+"""Represents this node among the bits of the other nodes."""
 TURNS_KNOWN_MAX: Final = 10_000
-"""Procedures of which it is known whose turn it is."""
+"""The maximum number of procedures with round-robin state."""
 
 
 def value_of(providers: int, policy: str) -> int:
-    """What other nodes are told of a procedure's providers; 0: there are none."""
+    """Pack a procedure's provider count and policy into an interest value, which is 0 if there are no providers."""
     return providers << 8 | POLICIES.index(policy) if providers else 0
 
 
 def policy_of(there: dict[int, int]) -> str:
-    """By which policy the nodes ``there`` provide; one that only newer nodes know is taken for ``round_robin``."""
+    """Unpack the policy from the nodes' interest values. An unknown policy is treated as ``round_robin``."""
     number = next(iter(there.values())) & 0xFF
     return POLICIES[number] if number < len(POLICIES) else "round_robin"
 
 
 class ProviderSelector:
-    """One per node, whose number is ``node``."""
+    """Chooses among the nodes that provide a procedure. ``node`` is this node's number."""
 
     def __init__(
         self, node: int, directory: InterestDirectory, neighbours: PeerNodes, random: Callable[[], float]
     ) -> None:
         self.under_way: Counter[tuple[int, str]] = Counter()
-        """Pulls that other nodes answer, by node and the key of the procedure."""
+        """The number of outgoing calls in flight, by node bit and procedure key."""
         self._node = node
         self._directory = directory
         self._neighbours = neighbours
@@ -62,27 +59,31 @@ class ProviderSelector:
         self._turns: dict[tuple[str, str], dict[int, int]] = {}
 
     def policy(self, realm: str, name: str) -> str:
-        """That of the providers of the procedure with the key ``name`` on other nodes; '' when there are none."""
+        """Return the policy of a procedure's remote providers, or '' if there are none."""
         place = self._directory.places.get(realm)
         there = {} if place is None else self._usable(place, name, 0)
         return policy_of(there) if there else ""
 
     def prevails(self, realm: str, name: str) -> bool:
-        """Whether a node with a larger number provides the procedure with the key ``name``."""
+        """Return whether a node with a higher number provides the procedure with the key ``name``."""
         place = self._directory.places.get(realm)
         there = 0 if place is None else sum(self._usable(place, name, 0))
         return any(each.node > self._node for each in self._neighbours.of(there))
 
     def key_of(self, realm: str, name: str) -> str:
-        """By what ``under_way`` counts a pull."""
+        """Return the procedure key under which ``under_way`` counts a call to ``name``."""
         place = self._directory.places.get(realm)
         if place is None or not len(place.provider_patterns):
             return name
         return self._best(place, name, 0)[0]
 
     def choose(self, realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
-        """The node to ask, as a bit; 0: this one, or nobody. ``own``: of the best procedure here its key, the weight
-        and the pulls under way; ``passed``: nodes that have none after all."""
+        """Return the bit of the node to call, or 0 to handle the call locally.
+
+        Args:
+            own: The key, weight and in-flight calls of the best local match, if any.
+            passed: Bitmask of nodes to skip because they reported having no provider.
+        """
         place = self._directory.places.get(realm)
         if place is None or not place.providers:
             return HERE
@@ -120,7 +121,7 @@ class ProviderSelector:
                 return self._next((realm, best), shares)
 
     def _narrowed(self, place: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
-        """As ``relay.core.rpc.load_balancing.narrowed``, over all nodes."""
+        """Narrow a procedure key by ordering key or label, like ``relay.core.rpc.load_balancing.narrowed``."""
         key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
         if key is not None and message.get(kinds.PROVIDER) is None:
             bound = variant(BOUND, key, best)
@@ -129,7 +130,7 @@ class ProviderSelector:
         return best if label is None else variant(LABELLED, label, best)
 
     def _best(self, place: RealmDirectory, name: str, passed: int) -> tuple[str, dict[int, int]]:
-        """The narrowest name or pattern with providers on other nodes, and these."""
+        """Return the narrowest matching name or pattern that has remote providers, and their nodes."""
         there = self._usable(place, name, passed)
         if not there and len(place.provider_patterns):
             found = (key for key in place.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
@@ -163,7 +164,7 @@ class ProviderSelector:
         return first if load(first) <= load(second) else second
 
     def _next(self, key: tuple[str, str], shares: dict[int, int]) -> int:
-        """Smooth weighted round robin, as among the providers of one node."""
+        """Choose by smooth weighted round robin, as is done among the providers of one node."""
         if len(self._turns) >= TURNS_KNOWN_MAX:
             self._turns.clear()
         turns = self._turns.setdefault(key, {})
@@ -174,7 +175,7 @@ class ProviderSelector:
         return best
 
     def _sticky(self, shares: dict[int, int], key: str) -> int:
-        """Rendezvous hashing with weights: whoever asks finds the same node."""
+        """Choose by weighted rendezvous hashing, so that every caller picks the same node."""
 
         def score(bit: int) -> float:
             node = self._neighbours.of(bit)[0].node if bit else self._node

@@ -1,9 +1,9 @@
-"""A history that one process has for others: worker 0 for the workers, a group's leader for the nodes.
+"""Shares one process's channel history with other processes through internal RPC.
 
-    append ─▶ who has it ─▶ its store ─▶ told to all with members, then ``done``
+    append ─▶ the hosting process ─▶ its store ─▶ sent to every process with subscribers, then ``done``
 
-So there is one history for all, in memory, too, with one order and one epoch. ``HistoryServer`` is the side that has
-it.
+Worker 0 hosts it for the other workers, and a Raft leader for the other nodes. All processes thus see one order and one
+epoch, even for an in-memory history. ``RemoteHistory`` is the client and ``HistoryServer`` is the host.
 """
 
 from __future__ import annotations
@@ -22,36 +22,41 @@ from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
 
 PIECE_BYTES: Final = 1_048_576
-"""Publications go there in pieces of this, at least one each."""
+"""The size limit of one append request, which always holds at least one publication."""
 READ_BYTES_MAX: Final = 2_097_152
-"""Of a page without a bound of its own: whoever has not met the end reads on."""
+"""The size limit of one page. A reader that has not reached the end requests another."""
 
 Row = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
-"""An ``HistoryAppend``, on its way."""
+"""The wire form of a ``HistoryAppend``."""
 Stored = tuple[int, str, bool, Error | None]
-"""Offset, epoch, whether it was there before, and what was wrong."""
+"""The result of one append: offset, epoch, whether it was a duplicate, and the error."""
 PageRow = tuple[str, int, int, tuple[Publication, ...], Publication | None, Error | None, int]
 Told = tuple[str, str, str, Publication]
 """Realm, channel, epoch and publication."""
 
 
 class HistoryStore(Protocol):
-    """``IHistory``, as a shape."""
+    """The structural type of ``IHistory``."""
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """A part of a channel's history."""
+        """Read a page of a channel's history."""
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Forget a channel's publications."""
+        """Delete a channel's publications."""
 
 
 @implementer(ISharedHistory)
 class RemoteHistory:
-    """Of the other workers. ``kind``: which of worker 0's; ``version``: of what this worker has. Worker 0 has to know
-    that before it answers: else something could be stored behind a page, and not be told here."""
+    """A proxy for a history that worker 0 hosts.
+
+    Args:
+        kind: Identifies the history on worker 0.
+        version: Returns this worker's interest version. Worker 0 waits for it before serving a read; otherwise a
+            publication stored just after the page might not be forwarded here.
+    """
 
     def __init__(self, kind: str, work: InternalRpc, version: Callable[[], int]) -> None:
         self._kind = kind
@@ -74,17 +79,17 @@ class RemoteHistory:
             self._work.ask(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """A part of a channel's history."""
+        """Read a page of a channel's history."""
         asked = self._version(), wanted
         self._work.ask(0, f"{self._kind} read", asked, PageRow, lambda row, error: done(page_of(row, error)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Forget a channel's publications."""
+        """Delete a channel's publications."""
         self._work.ask(0, f"{self._kind} purge", (realm, channel), None, lambda _, error: done(error))
 
 
 def pieces_of(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppend]]:
-    """For one request each."""
+    """Split ``batch`` into pieces that each fit in one request."""
     start = size = 0
     for at, each in enumerate(batch):
         if size and size + len(each.frame) > PIECE_BYTES:
@@ -95,7 +100,7 @@ def pieces_of(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppend
 
 
 def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
-    """As they are sent."""
+    """Convert appends to their wire form."""
     return [
         (
             each.realm, each.channel, each.frame, each.at_ms, each.retention, each.expires_ms, each.key,
@@ -106,7 +111,7 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
 
 
 def take_stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
-    """Fill in what became of them."""
+    """Copy the results, or the request's error, into the appends."""
     for at, each in enumerate(piece):
         if found is None:
             each.error = error
@@ -116,14 +121,18 @@ def take_stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, erro
 
 
 def page_of(row: PageRow | None, error: RelayError | None) -> HistoryResult:
-    """What a read was answered."""
+    """Convert the response to a read into a ``HistoryResult``."""
     return HistoryResult("", 1, 0, error=error) if row is None else HistoryResult(*row[:5], error_of(row[5]), row[6])
 
 
 @implementer(ISharedHistory)
 class HistoryServer:
-    """``tell(batch, done)`` has all deliver what ``store`` has stored; who stored it hears so behind that.
-    ``when_known(who, version, function)``: when it is known what that one has."""
+    """Serves a local history store to other processes.
+
+    Args:
+        tell: Delivers a stored batch to all subscribers. The publisher gets its response afterwards.
+        when_known: Calls a function once a process's interest is known up to the given version.
+    """
 
     def __init__(
         self,
@@ -146,13 +155,13 @@ class HistoryServer:
         self._store.append(batch, stored)
 
     def serve(self, kind: str, work: InternalRpc) -> None:
-        """Let the other workers use it."""
+        """Register the RPC handlers through which other workers use this history."""
         work.take(f"{kind} append", list[Row], self.far_append)
         work.take(f"{kind} read", tuple[int, HistoryQuery], self.far_read)
         work.take(f"{kind} purge", tuple[str, str], self.far_purge)
 
     def far_append(self, who: int, rows: list[Row], answer: Answer) -> None:
-        """``append`` for another."""
+        """Handle an append request from another process."""
 
         def done(batch: Sequence[HistoryAppend]) -> None:
             answer([(each.offset, each.epoch, each.repeated, error_row(each.error)) for each in batch], None)
@@ -160,7 +169,7 @@ class HistoryServer:
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 
     def far_read(self, who: int, wanted: tuple[int, HistoryQuery], answer: Answer) -> None:
-        """``read`` for another, which has the version that it says."""
+        """Handle a read request, once the requester's interest is known up to the version that it sent."""
         version, part = wanted
 
         def found(page: HistoryResult) -> None:
@@ -171,5 +180,5 @@ class HistoryServer:
         self._when_known(who, version, lambda: self._store.read(part, found))
 
     def far_purge(self, who: int, names: tuple[str, str], answer: Answer) -> None:
-        """``purge`` for another."""
+        """Handle a purge request from another process."""
         self._store.purge(*names, lambda error: answer(None, error))

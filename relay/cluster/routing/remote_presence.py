@@ -1,10 +1,10 @@
-"""Members on other nodes, of the channels whose members somebody watches here.
+"""A local cache of the members on other nodes, for channels whose presence is watched on this node.
 
-    list (the answer to a question), joined, left ─▶ kept ─▶ the next list; and ``left`` for all of a node that is gone
+A node sends member lists and ``joined`` and ``left`` events in one order, so the cache always equals a list plus all
+later events. A watcher whose list is built after some of those events therefore misses none.
 
-A node answers in the same order in which it says ``joined`` and ``left``. So what is kept is, at any time, what a list
-and all changes behind it add up to, and a watcher who gets its list later than some changes misses none. Nobody tells
-that the members of a node that died have left: this does. For more than ``members_max`` of them nothing is kept.
+When a node dies, this module generates the ``left`` events for its members. Beyond ``members_max``, members are only
+counted.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ Name = tuple[str, str]
 
 
 def as_kept(member: Member) -> Member:
-    """``member`` as the core keeps those of this node: what it says of itself as JSON."""
+    """Return ``member`` with its info encoded as JSON, as the core stores it for local members."""
     if member.info is None:
         return member
     return msgspec.structs.replace(member, info=msgspec.Raw(msgspec.json.encode(member.info)))
 
 
 class RemoteMembers:
-    """One channel's members on one node: those known by name, and how many ``more`` there are."""
+    """One channel's members on one node. ``more`` counts those that are not cached individually."""
 
     __slots__ = ("members", "more")
 
@@ -46,12 +46,12 @@ class RemoteMembers:
 
     @property
     def found(self) -> Members:
-        """As a node would answer now."""
+        """The list that the node would return now."""
         return Members(len(self.members) + self.more, tuple(self.members.values()))
 
 
 class RemotePresence:
-    """One per node. ``tell(realm, message)`` gets each ``joined`` and ``left`` that no node says."""
+    """Caches remote members. ``tell(realm, message)`` receives the ``joined`` and ``left`` events generated here."""
 
     def __init__(self, members_max: int, tell: Callable[[str, Message], object]) -> None:
         self._members_max = members_max
@@ -67,7 +67,7 @@ class RemotePresence:
     # --- who watches ----------------------------------------------------------------------------------------------
 
     def watch(self, realm: str, name: str, watched: bool) -> None:
-        """Whether somebody here watches a channel or pattern."""
+        """Record whether a channel or pattern is watched locally, and evict members that are no longer needed."""
         if not is_pattern(name):
             (self._names.add if watched else self._names.discard)((realm, name))
             gone = [] if watched else [(realm, name)]
@@ -85,15 +85,17 @@ class RemotePresence:
                     self._count -= len(seen.members)
 
     def watches(self, realm: str, name: str) -> bool:
-        """Whether somebody here wants to know the members of a channel."""
+        """Return whether a channel is watched locally, by name or by pattern."""
         patterns = self._patterns.get(realm)
         return (realm, name) in self._names or (patterns is not None and bool(patterns.match(name)))
 
     # --- what is told ---------------------------------------------------------------------------------------------
 
     def changed(self, node: int, realm: str, message: Message, moved: bool = False) -> bool:
-        """The ``node`` says ``joined`` or ``left``; False: watchers need not know, the member is on another node.
-        ``moved``: it should be."""
+        """Apply a ``joined`` or ``left`` event from ``node``, and return whether to pass it on to watchers.
+
+        It is not passed on if the member is also on another node. ``moved`` marks an event caused by a migration.
+        """
         try:
             member = as_kept(read(message, Member))
         except BadBody:
@@ -113,7 +115,7 @@ class RemotePresence:
         return (known or not moved) and not self._moved(node, realm, message.name, member.key)
 
     def listed(self, node: int, realm: str, name: str, found: Members) -> None:
-        """The ``node`` has answered who is there."""
+        """Replace the cached members of a channel on ``node`` with the list that it returned."""
         if self.watches(realm, name):
             nodes = self._seen.setdefault((realm, name), {})
             before = nodes.pop(node, None)
@@ -124,17 +126,17 @@ class RemotePresence:
                 self._put(seen, member)
 
     def now(self, node: int, realm: str, name: str, found: Members) -> Members:
-        """What the ``node`` would answer now, that answered ``found`` a moment ago."""
+        """Return the list ``found`` from ``node``, updated with the events received since."""
         seen = self._seen.get((realm, name), {}).get(node)
         return found if seen is None else seen.found
 
     def others(self, realm: str, name: str, answered: int) -> dict[int, Members]:
-        """The members on nodes that are not among those that ``answered``, by node."""
+        """Return a channel's cached members by node, excluding the nodes in the bitmask ``answered``."""
         nodes = self._seen.get((realm, name), {})
         return {bit: seen.found for bit, seen in nodes.items() if not bit & answered and (seen.members or seen.more)}
 
     def members(self, realm: str, name: str) -> list[Members]:
-        """Those on all other nodes."""
+        """Return a channel's cached members on all other nodes."""
         return list(self.others(realm, name, 0).values())
 
     def _put(self, seen: RemoteMembers, member: Member) -> None:
@@ -149,12 +151,12 @@ class RemotePresence:
     # --- nodes that come and go -------------------------------------------------------------------------------------
 
     def of(self, node: int) -> Iterator[Name]:
-        """The channels that a ``node`` which is back has to be asked about again."""
+        """Yield the channels to resynchronize when ``node`` returns."""
         yield from self._names
         yield from (name for name, nodes in self._seen.items() if node in nodes and name not in self._names)
 
     def compare(self, node: int, realm: str, name: str, found: Members) -> None:
-        """A ``node`` that was away says who is there: tell what has changed."""
+        """Store a fresh list from ``node``, and generate events for the differences."""
         before = self._seen.get((realm, name), {}).get(node, RemoteMembers()).members
         after = {each.key: each for each in found.members}
         for key in before.keys() - after.keys():
@@ -166,7 +168,7 @@ class RemotePresence:
         self.listed(node, realm, name, found)
 
     def lost(self, node: int) -> None:
-        """A ``node`` is gone, and its members with it."""
+        """Remove the members of a lost node, and generate their ``left`` events."""
         for (realm, name), nodes in list(self._seen.items()):
             seen = nodes.pop(node, None)
             if seen is None:
@@ -179,7 +181,7 @@ class RemotePresence:
                     self._say(kinds.LEFT, realm, name, member)
 
     def _moved(self, node: int, realm: str, name: str, key: str) -> bool:
-        """Whether the member is on another node than ``node``: its session has moved."""
+        """Return whether the member is also on a node other than ``node``, because its session migrated."""
         nodes = self._seen.get((realm, name), {})
         return any(key in seen.members for other, seen in nodes.items() if other != node)
 

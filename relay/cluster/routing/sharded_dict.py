@@ -1,7 +1,8 @@
-"""A table of bits that never grows in one long step.
+"""A mapping from keys to bitmasks that avoids long resizing pauses.
 
-A dict copies itself when it is full, which takes 4 ms at 87 000 keys, and tables with the same names do so in the same
-step. A large table here is ``PARTS`` dicts, which fill one after the other. A small one is one dict, in its order.
+A dict copies itself when it is full, which takes 4 ms at 87,000 keys, and tables with the same keys all do so at once.
+A large table is therefore split into ``PARTS`` dicts that resize at different times. A small table is a single dict, in
+insertion order.
 """
 
 from __future__ import annotations
@@ -11,15 +12,15 @@ from itertools import chain
 from typing import Final, Generic, TypeVar
 
 WHOLE_MAX: Final = 1024
-"""Keys of a table that is one dict: to part so many takes 0.2 ms."""
+"""The size above which a table is split. Splitting this many keys takes 0.2 ms."""
 PARTS: Final = 31
-"""A prime: the keys of a part must not share the low bits of their hashes, by which a dict finds them."""
+"""A prime, so that the keys in a shard do not share the low hash bits that a dict uses for lookup."""
 
 K = TypeVar("K", bound=Hashable)
 
 
 class ShardedBitmaskDict(Generic[K]):
-    """Keys with bits; one with 0 is not there. Equal to a dict of the same."""
+    """Maps keys to non-zero bitmasks. It compares equal to a dict with the same items."""
 
     __slots__ = ("_parts", "_size")
 
@@ -40,12 +41,12 @@ class ShardedBitmaskDict(Generic[K]):
         return repr(dict(self.items()))
 
     def get(self, key: K) -> int:
-        """The bits of ``key``."""
+        """Return the bits of ``key``, or 0 if it is absent."""
         parts = self._parts
         return parts[hash(key) % len(parts)].get(key, 0)
 
     def put(self, key: K, bits: int, of: int = -1) -> int:
-        """Of the bits ``of``, ``key`` has these from now on; returns all that it had."""
+        """Replace the bits in the mask ``of`` with ``bits``, and return the previous value of ``key``."""
         parts = self._parts
         part = parts[hash(key) % len(parts)]
         before = part.get(key, 0)
@@ -62,17 +63,15 @@ class ShardedBitmaskDict(Generic[K]):
         return before
 
     def pop(self) -> K:
-        """Take some key away; there must be one."""
+        """Remove and return an arbitrary key. The table must not be empty."""
         key, _ = next(filter(None, self._parts)).popitem()
         self._size -= 1
         return key
 
     def items(self) -> Iterator[tuple[K, int]]:
-        """Keys and their bits."""
         return chain.from_iterable(part.items() for part in self._parts)
 
     def copy(self) -> ShardedBitmaskDict[K]:
-        """Another one with the same."""
         other: ShardedBitmaskDict[K] = ShardedBitmaskDict()
         other._parts, other._size = [part.copy() for part in self._parts], self._size
         return other

@@ -1,12 +1,10 @@
-"""A node that has just started meets the others before it serves clients.
+"""Makes a starting node wait for its peers before it serves clients.
 
-Until then it would not find the session that a client wants to go on with, and what its clients say would reach nobody
-on other nodes.
+Until then, it could not find a session that a client wants to resume, and its clients' messages would not reach other
+nodes. The wait ends when messages flow to and from every peer, and the sessions that were migrating have arrived.
 
-    start ─▶ messages go to and from each node ─▶ the sessions that were moving meanwhile have arrived ─▶ over
-
-It gives up nodes that are silent, not those that are slow; and the time in which this node is busy with its own start
-says nothing of theirs.
+Silent peers time out sooner than slow ones. Time in which this node is busy with its own start-up does not count
+against them.
 """
 
 from __future__ import annotations
@@ -26,15 +24,21 @@ log = Logger(namespace="relay.cluster.messages.meeting")
 
 LOOK_S: Final = 0.01
 LATE_S: Final = 0.1
-"""Of the time between two looks no more counts: for the rest this node has not listened."""
+"""The most time that one poll counts. If it is later than this, this node was too busy to listen."""
 SLOW_TIMES: Final = 3
-"""Nodes that say something are waited for so many times as long as silent ones."""
+"""Peers that are sending data get this multiple of the timeout for silent ones."""
 
 
 @implementer(IStartupSync)
 class StartupSync:
-    """One per node. ``over``: clients are served; so they are on a node that never began one. ``ask(done)`` asks the
-    other nodes for the sessions that are on their way there; 0: there are no nodes."""
+    """Waits for the peer nodes at start-up.
+
+    Args:
+        ask: Asks the peers to report when their incoming migrations are complete. Returns the number of peers.
+
+    Attributes:
+        over: Whether clients may be served. It is True until ``begin`` is called.
+    """
 
     def __init__(self, neighbours: PeerNodes, clock: IReactorTime, ask: Callable[[Done], int]) -> None:
         self.over = True
@@ -47,18 +51,17 @@ class StartupSync:
         self._next: IDelayedCall | None = None
 
     def begin(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
-        """It lasts until this node knows each that ``expected()`` gives, or those that it lacks have been
-        silent for ``within_s``."""
+        """Wait until every node in ``expected()`` is usable, or the missing ones are silent for ``within_s``."""
         self.over = False
         self._looked_s = self._clock.seconds()
         self._look(expected, within_s)
 
     def after(self, function: Callable[[], object]) -> None:
-        """``function()`` when it is over, which it is not yet."""
+        """Call ``function`` when the wait ends. Use this only while ``over`` is False."""
         self._waiting.append(function)
 
     def stop(self) -> None:
-        """No further looks."""
+        """Stop polling."""
         if self._next is not None and self._next.active():
             self._next.cancel()
 

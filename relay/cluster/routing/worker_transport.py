@@ -1,21 +1,22 @@
-"""Messages between all processes of a cluster whose nodes have workers, over the links of the nodes.
+"""Lets the worker processes of all nodes exchange frames over the links between the nodes.
 
 ::
 
     worker 2 ─ Unix socket ─▶ worker 0 ══ the node's link ══▶ worker 0 ─ Unix socket ─▶ worker 1        whole frames
 
-To the neighbours every process is a node, by its number of ``relay.wire.internode.process_of``. Worker 0 tells other
-nodes which workers it has (``crew``), and its own workers whom it reaches (``ways``). A way has a new number whenever a
-frame may have been lost on it, and frames of an older one are not passed on. So it keeps a link's promise: a frame is
-lost only with all behind it, and the sender hears of it.
+The routing layer sees every process as a node, numbered by ``relay.wire.internode.process_of``. Worker 0 reports its
+workers to other nodes, and the reachable processes to its workers.
 
-=========  ===========================================================================================================
-record     content; each is a frame of its own
-=========  ===========================================================================================================
-crew       MessagePack ``[[worker, life, waiting bytes]…]``, to other nodes, at least once a second
-ways       MessagePack ``[[process, way, waiting bytes]…]``, to the workers
-handed     ``from u64 · to u64 · u32`` and a frame; the number is the way towards worker 0, and the life from there on
-=========  ===========================================================================================================
+A *way* is a virtual link to a remote process. It gets a new number whenever a frame may have been lost, and frames with
+an old number are dropped. This preserves the guarantee of a link: if a frame is lost, so are all later ones, and the
+sender is notified.
+
+Each of these records has a frame of its own:
+
+    CREW    MessagePack ``[[worker, incarnation, queued bytes]…]``, sent to other nodes at least once a second.
+    WAYS    MessagePack ``[[process, way, queued bytes]…]``, sent to the local workers.
+    HANDED  ``from u64 · to u64 · u32`` and a frame. The u32 is the way's number on the hop to worker 0, and the
+            destination's incarnation after that.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
 
 LOOK_S: Final = 1.0
 BUSY_S: Final = 0.02
-"""Between two words about how much waits, while something does."""
+"""The interval between reports of queue sizes while data is queued."""
 SILENT_S: Final = 5.0
-"""Workers of a node that has not named them for so long are gone."""
+"""A node's workers are considered lost if it has not listed them for this long."""
 NUMBERS: Final = 1 << 32
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
@@ -45,16 +46,16 @@ _HANDED: Final = Struct("<BIBBQQI")
 _ROWS: Final = msgspec.msgpack.Decoder(list[tuple[int, int, int]])
 
 Table = dict[int, tuple[int, int]]
-"""A number that changes with each loss, and the bytes that wait."""
+"""For each process, a number that changes with every loss, and the bytes queued."""
 
 
 def handed(source: int, to: int, number: int, frame: bytes | memoryview) -> bytes:
-    """``frame`` on its way from one process to another."""
+    """Wrap ``frame`` for forwarding from one process to another."""
     return _HANDED.pack(BATCH, _HANDED.size - CONTENT_AT + len(frame), HANDED, 0, source, to, number) + frame
 
 
 def read_handed(frame: bytes) -> tuple[int, int, int, memoryview]:
-    """The opposite. Raises ``RemoteProtocolError``."""
+    """Return the source, destination, number and payload of a HANDED frame. Raises ``RemoteProtocolError``."""
     if len(frame) <= _HANDED.size:
         raise RemoteProtocolError("a frame for another process ends in its head")
     *_, source, to, number = _HANDED.unpack_from(frame)
@@ -74,7 +75,7 @@ def _table(frame: bytes) -> Table:
 
 @implementer(IRaftReceiver)
 class ReceiverCallbacks:
-    """What the links of one kind say, as functions."""
+    """Adapts three functions to ``IRaftReceiver``."""
 
     def __init__(
         self, linked: Callable[[int], None], unlinked: Callable[[int], None], received: Callable[[int, bytes], None]
@@ -84,11 +85,11 @@ class ReceiverCallbacks:
         self.received = received
 
     def unreachable(self, node: int) -> None:
-        """That is no more than a loss."""
+        """Do nothing; the loss of the link has already been reported."""
 
 
 def _compare(upper: IRaftReceiver, before: Table, after: Table) -> None:
-    """Tell of the ways that have ended and begun."""
+    """Report the ways that have ended or started to ``upper``."""
     for process, (way, _) in before.items():
         if process not in after or after[process][0] != way:
             upper.unlinked(process)
@@ -99,8 +100,12 @@ def _compare(upper: IRaftReceiver, before: Table, after: Table) -> None:
 
 @implementer(IRaftTransport)
 class PrimaryWorkerTransport:
-    """Worker 0 of the node ``node``, or its only process. ``outer``: the links to other nodes, whose receiver is
-    ``nodes``. ``first``: any number, another one in each life."""
+    """The transport of worker 0, or of a node's only process. It forwards frames between workers and other nodes.
+
+    Args:
+        outer: The links to other nodes. Their receiver must be ``nodes``.
+        first: The initial way number, which must differ after each restart.
+    """
 
     def __init__(self, node: int, outer: IRaftTransport, clock: IReactorTime, first: int) -> None:
         self.nodes = ReceiverCallbacks(self._linked, self._unlinked, self._received)
@@ -112,12 +117,12 @@ class PrimaryWorkerTransport:
         self._upper: IRaftReceiver = ReceiverCallbacks(_nothing, _nothing, _nothing)
         self._inner: IRaftTransport | None = None
         self._links: dict[int, int] = {}
-        """The nodes that frames go to, each with a number of its link."""
+        """The linked nodes, each with a number that identifies its current link."""
         self._crews: dict[int, tuple[float, Table]] = {}
         self._lives: dict[int, int] = {}
-        """The same of this node's workers."""
+        """The linked local workers, each with a number that identifies its incarnation."""
         self._ways: dict[int, tuple[int, int, int]] = {}
-        """By process: its way, and the link and life that it is made of."""
+        """For each remote process: its way number, and the link and incarnation that the way depends on."""
         self._told: Table = {}
         self._crew: Table = {}
         self._next: IDelayedCall | None = None
@@ -125,17 +130,17 @@ class PrimaryWorkerTransport:
         self._said_s = 0.0
 
     def start(self, upper: IRaftReceiver) -> None:
-        """``upper`` hears of all processes."""
+        """Start reporting frames and link events for all processes to ``upper``."""
         self._upper = upper
         self._look()
 
     def join(self, inner: IRaftTransport) -> IRaftReceiver:
-        """The node has workers, which are 2, 3 … on these links; who hears what they say."""
+        """Attach the links to the local workers, numbered 2, 3, …, and return the receiver for them."""
         self._inner = inner
         return self.workers
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop polling."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -153,7 +158,7 @@ class PrimaryWorkerTransport:
         return way is not None and self._outer.send(node_of(node), lane, handed(self._node, node, way[2], frame))
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What waits on the way there, as far as known."""
+        """Return the last known number of bytes queued along the route to a process."""
         worker, node = worker_of(node), node_of(node)
         if node == self._node:
             return 0 if self._inner is None else self._inner.waiting_bytes(worker + 1, lane)
@@ -237,7 +242,7 @@ class PrimaryWorkerTransport:
             self._next.reset(BUSY_S)
 
     def _look(self) -> None:
-        """Say what has changed; and to other nodes once a second that the workers are there."""
+        """Send changed tables, and repeat the list of workers to other nodes once a second."""
         self._looks_soon = False
         self._next = self._clock.callLater(LOOK_S, self._look)
         now_s, inner = self._clock.seconds(), self._inner
@@ -250,13 +255,13 @@ class PrimaryWorkerTransport:
             self._crew, self._said_s = crew, now_s
             for node in self._links:
                 self._outer.send(node, LANE, _told(CREW, crew))
-            for worker in self._lives:  # again: one that had no room for it has the old ways
+            for worker in self._lives:  # resent in case a worker's queue was full last time
                 inner.send(worker + 1, LANE, _told(WAYS, self._told))
         if any(waiting for _, waiting in (*crew.values(), *self._told.values())):
             self._look_soon()
 
     def _find_ways(self) -> None:
-        """A way lasts as long as its link and the life at its end."""
+        """Recompute the ways. Each lasts until its link or its destination's incarnation changes."""
         ways = {}
         for node, link in self._links.items():
             for worker, (life, _) in {0: (0, 0), **self._crews.get(node, (0.0, {}))[1]}.items():
@@ -275,8 +280,11 @@ class PrimaryWorkerTransport:
 
 @implementer(IRaftTransport)
 class SecondaryWorkerTransport:
-    """Another worker of the node ``node``. On ``inner``, the links to the workers, worker 0 is 1; their receiver is
-    ``workers``."""
+    """The transport of a worker other than worker 0. It reaches other nodes through worker 0.
+
+    Args:
+        inner: The links to the local workers, on which worker 0 is number 1. Their receiver must be ``workers``.
+    """
 
     def __init__(self, node: int, inner: IRaftTransport) -> None:
         self.workers = ReceiverCallbacks(self._linked, self._unlinked, self._received)
@@ -287,11 +295,11 @@ class SecondaryWorkerTransport:
         self._ways: Table = {}
 
     def start(self, upper: IRaftReceiver) -> None:
-        """``upper`` hears of all processes."""
+        """Start reporting frames and link events for all processes to ``upper``."""
         self._upper = upper
 
     def expected(self) -> list[int]:
-        """Worker 0, and the processes of other nodes that it has named."""
+        """Return worker 0 and the remote processes that it has listed."""
         return [self._node, *self._ways]
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
@@ -302,13 +310,13 @@ class SecondaryWorkerTransport:
         return way is not None and self._inner.send(1, lane, handed(0, node, way[0], frame))
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What waits on the way there, as far as known."""
+        """Return the last known number of bytes queued along the route to a process."""
         if node_of(node) == self._node:
             return self._inner.waiting_bytes(worker_of(node) + 1, lane)
         return self._inner.waiting_bytes(1, lane) + self._ways.get(node, (0, 0))[1]
 
     def drop(self, node: int) -> None:
-        """Links to nodes are worker 0's."""
+        """Do nothing, because worker 0 owns the links to other nodes."""
 
     def _linked(self, number: int) -> None:
         self._upper.linked(process_of(self._node, number - 1))
@@ -336,4 +344,4 @@ class SecondaryWorkerTransport:
 
 
 def _nothing(*told: object) -> None:
-    """Before the start."""
+    """Ignore events that arrive before ``start``."""

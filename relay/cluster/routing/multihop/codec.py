@@ -1,15 +1,14 @@
-"""What ``routes`` says to other nodes: frames of one record, whose op a node without routes skips.
+"""The wire format of multi-hop routing.
 
-====  =======  ========================================================================================================
-op    name     content
-====  =======  ========================================================================================================
-64    probe    MessagePack ``LinkProbe``: once a second on every direct link, and first of all on a way that is direct
-65    echo     MessagePack: the time of the probe
-66    paths    MessagePack ``[Path…]``: whom the speaker reaches, by itself or through one other node
-67    passed   ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each`` and a frame. The nodes are the whole
-               path, from who sent the frame to whom it is for. Flag 1, without a frame: that way of the path's last
-               node has lost something
-====  =======  ========================================================================================================
+Each frame holds one record, which nodes without multi-hop support skip. A *way* is one numbered use of a path; see
+``router``.
+
+    64  PROBE   MessagePack ``LinkProbe``. Sent once a second on every direct link, and at the start of a direct way.
+    65  ECHO    MessagePack: the timestamp of the probe.
+    66  PATHS   MessagePack ``[PathAdvertisement…]``: the nodes that the sender reaches in one or two hops.
+    67  PASSED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The
+                nodes are the whole path, from origin to destination. With flag 1 there is no frame, and the record
+                notifies the path's last node that its way has lost data.
 """
 
 from __future__ import annotations
@@ -33,24 +32,30 @@ OP_AT: Final = 5
 CONTENT_AT: Final = 7
 HOPS_MAX: Final = 3
 PATHS_MAX: Final = 2048
-"""More than the nodes of the largest mesh."""
+"""The limit on advertised paths, which is above the size of the largest mesh."""
 
 HUB: Final = 1
-"""Of a node: every other one links to it."""
+"""The role of a node to which all other nodes link."""
 LEAF: Final = 2
-"""It links to hubs only."""
+"""The role of a node that links only to hubs."""
 
 _PASSED: Final = Struct("<BIBBQIQB")
 PASSED_BYTES_MAX: Final = _PASSED.size + 8 * (HOPS_MAX + 1)
-"""By how much a frame grows that other nodes pass on."""
+"""The most bytes that forwarding adds to a frame."""
 
 T = TypeVar("T")
 _Node = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class LinkProbe(msgspec.Struct, array_like=True, frozen=True):
-    """``way``: the number of the speaker's way to the listener if that is this link, else 0; ``begins``: with this
-    frame. ``hears``: the link in the other direction carries something. ``role``: 0, ``HUB`` or ``LEAF``."""
+    """A periodic probe that measures a direct link.
+
+    Attributes:
+        way: The number of the sender's way to the receiver if it uses this link, or 0.
+        begins: Whether this probe starts that way.
+        hears: Whether the sender is receiving data on the link in the other direction.
+        role: 0, ``HUB`` or ``LEAF``.
+    """
 
     boot: Annotated[int, Meta(ge=0)]
     way: int
@@ -61,8 +66,13 @@ class LinkProbe(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PathAdvertisement(msgspec.Struct, array_like=True, frozen=True):
-    """To ``node``, through ``via`` or with 0 directly, with a round trip of ``cost_us``. ``address``: where the speaker
-    dials it."""
+    """Advertises that the sender can reach ``node``.
+
+    Attributes:
+        via: The intermediate node, or 0 for a direct link.
+        cost_us: The round-trip time in microseconds.
+        address: The address at which the sender dials the node.
+    """
 
     node: _Node
     via: _Node
@@ -72,7 +82,7 @@ class PathAdvertisement(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ForwardedHeader(NamedTuple):
-    """The head of a frame that goes through other nodes; what it carries begins ``at``."""
+    """The header of a forwarded frame. ``at`` is the offset of the payload."""
 
     flags: int
     boot: int
@@ -88,12 +98,12 @@ PATH_LISTS: Final = msgspec.msgpack.Decoder(Annotated[list[PathAdvertisement], M
 
 
 def said(op: int, content: object) -> bytes:
-    """The frame of a probe, an echo, or paths."""
+    """Encode a PROBE, ECHO or PATHS frame."""
     return frame_of([plain_record(op, content)])
 
 
 def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
-    """The opposite. Raises ``RemoteProtocolError``."""
+    """Decode a PROBE, ECHO or PATHS frame. Raises ``RemoteProtocolError``."""
     try:
         return decoder.decode(memoryview(frame)[CONTENT_AT:])
     except (msgspec.DecodeError, RecursionError) as error:
@@ -101,14 +111,14 @@ def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
 
 
 def passed(boot: int, way: int, number: int, path: tuple[int, ...], frame: bytes, flags: int = 0) -> bytes:
-    """``frame`` on its way along ``path``."""
+    """Wrap ``frame`` for forwarding along ``path``."""
     length = _PASSED.size - OP_AT + 8 * len(path) + len(frame)
     head = _PASSED.pack(BATCH, length, PASSED, flags, boot, way, number, len(path))
     return b"".join((head, pack(f"<{len(path)}Q", *path), frame))
 
 
 def read_passed(frame: bytes) -> ForwardedHeader:
-    """The opposite. Raises ``RemoteProtocolError``."""
+    """Decode the header of a forwarded frame. Raises ``RemoteProtocolError``."""
     try:
         _, _, _, flags, boot, way, number, count = _PASSED.unpack_from(frame)
         path = unpack_from(f"<{count}Q", frame, _PASSED.size)

@@ -1,16 +1,16 @@
-"""Messages to a node without a direct link go through others: round a link that is lost, and between leaves.
+"""Forwards frames through other nodes when there is no direct link, such as after a failure or between two leaves.
 
 ::
 
-    neighbours ── send ─▶ Routes ── as it is ───────────────────────────────▶ the link to that node
-                             └───── passed: path, way, number ─▶ one or two other nodes ─▶ its Routes ─▶ neighbours
+    PeerNodes ── send ─▶ router ── unchanged ───────────────────────────────▶ the direct link
+                            └───── PASSED: path, way, number ─▶ one or two other nodes ─▶ its router ─▶ PeerNodes
 
-A *way* is what the neighbours take for a link, with a link's promise: frames come in order, and one is lost only with
-all behind it. Frames on a way through others are numbered; the receiver takes none behind a gap, and has the sender
-begin another way. Of two ways it takes the later alone. So to change the path is to lose a link and have it again at
-once, and a path is kept as long as it is good.
+A *way* is a virtual link over one path. It has the guarantees of a real link: frames arrive in order, and if one is
+lost, so are all later ones. Forwarded frames are numbered. After a gap, the receiver drops the rest and asks the sender
+to start a new way, and it accepts only the newest way. Changing the path looks like a reconnect to the layer above, so
+a path is kept for as long as it is good enough.
 
-The direct link is taken whenever it carries something; otherwise the cheapest path (``paths``). The bytes: ``ways``.
+A working direct link is always preferred. Otherwise ``shortest_paths`` picks the cheapest path.
 """
 
 from __future__ import annotations
@@ -42,17 +42,21 @@ log = Logger(namespace="relay.cluster.messages.routes")
 
 LOOK_S: Final = 1.0
 SOON_S: Final = 0.02
-"""From a change of the links to its consequences: many come at once."""
+"""The delay before paths are recomputed, because link changes come in bursts."""
 PATIENCE_LOOKS: Final = 3
-"""A node that is dialled, and that others reach, has so long to answer: most links are back at once."""
+"""The number of polls to wait for a direct link before routing around it. Most links recover immediately."""
 FORGET_LOOKS: Final = 60
 
 
 @implementer(IRaftTransport, IRaftReceiver)
 class MultiHopRouter:
-    """One per node, between ``links`` and who ``start`` names. ``address(node)``: where a node is dialled, '' if it is
-    not. ``passed_bytes_max``: frames of others are passed on while less waits for the link. ``learnt`` hears, before
-    paths are chosen, of the nodes that this one or a node next to it has links to."""
+    """Wraps the transport ``links`` so that nodes without a direct link are still reachable.
+
+    Args:
+        address: Returns the address at which a node is dialled, or '' if it is not dialled.
+        passed_bytes_max: Frames of other nodes are dropped when this much is queued for the next link.
+        learnt: Called before paths are chosen, with the nodes that this node or its peers link to directly.
+    """
 
     def __init__(
         self,
@@ -67,7 +71,7 @@ class MultiHopRouter:
         learnt: Callable[[dict[int, PathAdvertisement]], object] = lambda known: None,
     ) -> None:
         self.peers: dict[int, HopPeer] = {}
-        self.passed = 0  # frames of other nodes
+        self.passed = 0  # frames forwarded for other nodes
         self.not_passed = 0
         self._node = node
         self._boot = boot
@@ -87,19 +91,19 @@ class MultiHopRouter:
         self._looks.clock = clock
 
     def start(self, upper: IRaftReceiver) -> None:
-        """Tell ``upper`` of ways and frames; before the links start."""
+        """Start reporting frames and link events to ``upper``. Call this before the links start."""
         self._upper = upper
         self._looks.start(LOOK_S, now=False)
 
     def stop(self) -> None:
-        """Look for no more paths."""
+        """Stop probing and recomputing paths."""
         if self._looks.running:
             self._looks.stop()
         if self._soon is not None and self._soon.active():
             self._soon.cancel()
 
     def route(self, node: int) -> HopRoute:
-        """How frames go to ``node`` now; without hops: they do not."""
+        """Return the current route to ``node``. It has no hops if the node is unreachable."""
         peer = self.peers.get(node) or HopPeer()
         through = (each for each in self._routes.get(node, ()) if each.hops == peer.hops)
         return next(through, HopRoute(peer.cost_us if peer.hops else 0, peer.hops))
@@ -107,7 +111,7 @@ class MultiHopRouter:
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """Queue ``frame``; False when there is no way, or no room on its first link."""
+        """Queue ``frame``. Return False if there is no route or its first link is full."""
         peer = self.peers.get(node)
         if peer is None or not peer.hops:
             return False
@@ -120,18 +124,18 @@ class MultiHopRouter:
         return taken
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What waits for the first link of the way."""
+        """Return the number of bytes queued on the first link of the route to ``node``."""
         peer = self.peers.get(node)
         return self._links.waiting_bytes(peer.hops[0], lane) if peer is not None and peer.hops else 0
 
     def drop(self, node: int) -> None:
-        """End the link to a node, and dial it no more."""
+        """End the link to a node and stop dialling it."""
         self._links.drop(node)
 
     # --- IRaftReceiver ----------------------------------------------------------------------------------------------
 
     def linked(self, node: int) -> None:
-        """The direct link stands."""
+        """Switch to the direct link to ``node``, which has come up."""
         peer = self.peers.setdefault(node, HopPeer())
         peer.stands = True
         peer.silent = peer.deaf = peer.down = peer.told = 0
@@ -140,7 +144,7 @@ class MultiHopRouter:
         self._decide_soon()
 
     def unlinked(self, node: int) -> None:
-        """It is gone, and so are the ways that began with it."""
+        """End every way that starts with the lost link to ``node``."""
         self.peers.setdefault(node, HopPeer()).stands = False
         for other, peer in list(self.peers.items()):
             if peer.hops[:1] == (node,):
@@ -148,11 +152,11 @@ class MultiHopRouter:
         self._decide_soon()
 
     def unreachable(self, node: int) -> None:
-        """Nobody listens there."""
+        """Pass on the report that ``node`` does not accept connections."""
         self._upper.unreachable(node)
 
     def received(self, node: int, frame: bytes) -> None:
-        """A frame on the direct link from ``node``. Raises ``RemoteProtocolError``."""
+        """Handle a frame from the direct link with ``node``. Raises ``RemoteProtocolError``."""
         peer = self.peers.get(node) or self.peers.setdefault(node, HopPeer())
         peer.heard = True
         op = frame[OP_AT] if len(frame) > OP_AT else 0
@@ -165,7 +169,7 @@ class MultiHopRouter:
             self._probed(node, peer, codec.read(codec.PROBES, frame))
         elif op == codec.ECHO:
             took_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
-            if 0 <= took_s < FORGET_LOOKS * LOOK_S:  # else the clock was set meanwhile
+            if 0 <= took_s < FORGET_LOOKS * LOOK_S:  # otherwise the clock was changed in the meantime
                 if not peer.samples:
                     self._decide_soon()
                 peer.samples.append(max(1, round(took_s * 1e6)))
@@ -178,7 +182,7 @@ class MultiHopRouter:
     def _probed(self, node: int, peer: HopPeer, probe: LinkProbe) -> None:
         self._links.send(node, LANE, codec.said(codec.ECHO, probe.at_s))
         if peer.stands and not peer.samples and probe.begins:
-            self._probe(node, peer, begins=False)  # the first one may have come before the link back
+            self._probe(node, peer, begins=False)  # the first probe may have arrived before the link back was up
         peer.deaf = 0 if probe.hears else peer.deaf or DOUBTED_LOOKS
         if peer.role != probe.role:
             peer.role = probe.role
@@ -187,7 +191,7 @@ class MultiHopRouter:
             return
         if probe.begins:
             peer.boot, peer.their_way, peer.coming, peer.next = probe.boot, probe.way, True, -1
-        else:  # a late frame of its life before has taken this way's place
+        else:  # a delayed frame from the peer's previous process has displaced this way
             self._links.send(node, LANE, codec.passed(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN))
 
     def _pass(self, source: int, head: ForwardedHeader, frame: bytes) -> None:
@@ -231,7 +235,7 @@ class MultiHopRouter:
                 self._probe(node, peer, begins=False)
             elif not peer.hops and not peer.down and peer.silent > FORGET_LOOKS:
                 del self.peers[node]
-                if not peer.way:  # it spoke and was never reached: nothing has said yet that it is gone
+                if not peer.way:  # it was seen but never reached, so its loss has not been reported yet
                     self._upper.unlinked(node)
         self._decide()
 
@@ -245,7 +249,7 @@ class MultiHopRouter:
             self._soon = self._clock.callLater(SOON_S, self._decide)
 
     def _decide(self) -> None:
-        """Choose the way to each node, and tell the others whom this one reaches."""
+        """Choose the path to each node, and advertise the nodes that this one can reach."""
         linked = {node: peer for node, peer in self.peers.items() if peer.carries(DOUBTED_LOOKS)}
         told = (path for peer in linked.values() for path in peer.paths.values())
         direct = {
@@ -285,7 +289,7 @@ class MultiHopRouter:
                 peer.told = self._version
 
     def _take(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
-        """End the way to ``node``, and with ``hops`` begin another."""
+        """End the current way to ``node``, and start a new one along ``hops`` unless that is empty."""
         if peer.hops:
             peer.hops = ()
             self._upper.unlinked(node)

@@ -1,7 +1,7 @@
-"""What a node knows of the links around it, and the cheapest paths that follow from it. No I/O.
+"""Link state and path selection for multi-hop routing, without I/O.
 
-Each node tells those that it is linked to whom it reaches directly, and whom through one other node. It never tells
-what it has heard third-hand, so no node keeps a dead link alive by repeating it, and a path has at most three hops.
+Each node advertises to its peers the nodes that it reaches directly or through one other node. It never repeats
+third-hand information, so advertisements cannot keep a dead link alive, and a path has at most three hops.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from typing import Final, NamedTuple
 from relay.cluster.routing.multihop.codec import PathAdvertisement
 
 SAMPLES: Final = 10
-"""A link costs the shortest of so many round trips: a node that was busy for a moment is no further away."""
+"""A link's cost is the shortest of this many round trips, so that a briefly busy node does not look distant."""
 DOUBTED_LOOKS: Final = 3
-"""A link that carries nothing for so long is not offered to others any more …"""
+"""A link that is silent for this many polls is no longer advertised."""
 SILENT_LOOKS: Final = 6
-"""… and after so long its own node goes round it. Later, so that nobody looks for a way to a node that is stopped."""
+"""After this many, it is bypassed. This comes later, so that a stopped node is no longer advertised by then."""
 HOP_US: Final = 100
-"""Added for each node that passes a frame on: of two paths in one network the shorter is taken."""
+"""The cost added per intermediate node, so that the path with fewer hops wins within one network."""
 BETTER_US: Final = 20_000
-"""A path is left for one that takes half of the time, and so much less: a change loses what is on its way."""
+"""A new path must save this much, and over half the round trip, because switching loses the frames in flight."""
 
 
 class HopRoute(NamedTuple):
-    """``hops``: the nodes behind this one; the last is the one that is meant."""
+    """A path and its cost. ``hops`` lists the nodes after this one, ending with the destination."""
 
     cost_us: int
     hops: tuple[int, ...]
 
 
 class HopPeer:
-    """Another node."""
+    """The routing state for one other node."""
 
     __slots__ = (
         "boot",
@@ -57,37 +57,37 @@ class HopPeer:
     def __init__(self) -> None:
         # The direct links.
         self.stands = False
-        self.heard = False  # since the last look
-        self.silent = 0  # looks since something came from it
-        self.deaf = 0  # looks for which it says that nothing comes from here; 0: something does
-        self.down = 0  # looks for which there is no link to it, and others have one
-        self.samples: deque[int] = deque(maxlen=SAMPLES)  # none: it has not answered a probe, and may know none
+        self.heard = False  # data has arrived since the last poll
+        self.silent = 0  # polls since data last arrived
+        self.deaf = 0  # polls for which it has reported receiving nothing from this node
+        self.down = 0  # polls for which other nodes have a link to it and this one does not
+        self.samples: deque[int] = deque(maxlen=SAMPLES)  # round trips; empty if it never echoed a probe
         self.role = 0
-        self.paths: dict[int, PathAdvertisement] = {}  # what it has told
-        self.told = 0  # the version of this node's paths that it has
-        # The way to it.
-        self.hops: tuple[int, ...] = ()  # none: there is no way
+        self.paths: dict[int, PathAdvertisement] = {}  # the paths that it advertises
+        self.told = 0  # the version of this node's paths last sent to it
+        # The outgoing way.
+        self.hops: tuple[int, ...] = ()  # empty if it is unreachable
         self.way = 0
         self.sent = 0
-        # The way from it.
+        # The incoming way.
         self.boot = 0
         self.their_way = 0
-        self.coming = True  # frames on the direct link are taken
-        self.next = -1  # the number of the next frame that is passed here; -1: none is taken
-        self.complained = False  # since the last look
+        self.coming = True  # frames on the direct link are accepted
+        self.next = -1  # the number of the next forwarded frame expected, or -1 to accept none
+        self.complained = False  # a gap was reported since the last poll
 
     @property
     def cost_us(self) -> int:
-        """The round trip on the direct links; 0: not known."""
+        """The round-trip time on the direct links, or 0 if it is unknown."""
         return min(self.samples, default=0)
 
     def carries(self, looks: int) -> bool:
-        """Whether the direct links stand, and neither has carried nothing for ``looks``."""
+        """Return whether the direct link is up, and neither direction has been silent for ``looks`` polls."""
         return self.stands and (not self.samples or max(self.silent, self.deaf) < looks)
 
 
 def routes(own: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
-    """All paths through other nodes, by where they lead."""
+    """Return all paths through other nodes, grouped by destination."""
     found: dict[int, list[HopRoute]] = {}
     for first, peer in peers.items():
         if not peer.carries(DOUBTED_LOOKS):
@@ -101,7 +101,7 @@ def routes(own: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
 
 
 def chosen(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
-    """The path to take, when ``present`` is taken now."""
+    """Choose a path, keeping ``present`` unless it has gone or another one is much cheaper."""
     best = min(offered)
     cost_us = next((each.cost_us for each in offered if each.hops == present), None)
     if cost_us is None or (best.cost_us * 2 < cost_us and cost_us - best.cost_us > BETTER_US):
@@ -110,7 +110,7 @@ def chosen(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]
 
 
 def differ(told: list[PathAdvertisement], now: list[PathAdvertisement]) -> bool:
-    """Whether the others should hear ``now``: round trips change all the time, and a little decides nothing."""
+    """Return whether the paths have changed enough to advertise again, ignoring small changes in round-trip time."""
     return len(told) != len(now) or any(
         (old.node, old.via, old.role, old.address) != (new.node, new.via, new.role, new.address)
         or abs(old.cost_us - new.cost_us) > max(old.cost_us // 4, BETTER_US // 4)
