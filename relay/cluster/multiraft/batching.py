@@ -1,13 +1,10 @@
-"""The end of a turn: what groups did is joined into one submission to the log and few frames for each node.
+"""Combines the work of all Raft groups into one log submission and a few frames per peer, once per reactor iteration.
 
 ::
 
-    mark ─▶ flush: replica.work of all that are marked ─▶ LogQueue.flush ─▶ Outbounds.flush ─▶ outcomes
-                   ▲                                                                                        │
-                   └────────────── as long as something was marked meanwhile ◀──────────────────────────────┘
-
-:class:`Turn` is what a replica and its snapshots know of their node (``replica.Host``,
-``group_snapshots.SnapshotHost``).
+    mark ─▶ flush: ``work`` on each marked replica ─▶ LogQueue.flush ─▶ PeerBatches.flush ─▶ user callbacks
+                   ▲                                                                             │
+                   └────────────── repeated while more replicas have been marked ◀───────────────┘
 """
 
 from __future__ import annotations
@@ -31,11 +28,14 @@ from relay.interfaces import IRaftTransport
 log = Logger(namespace="relay.cluster.turn")
 
 ROUNDS_MAX: Final = 10_000
-"""Rounds of work in one turn; more means that two groups wake each other for ever, a mistake of ours."""
+"""The limit on rounds per iteration. Reaching it means that a bug makes groups wake each other forever."""
 
 
 class ReadyBatcher:
-    """See the module. After ``fail``, and once ``closed``, nothing is done any more."""
+    """Runs the marked replicas and flushes their output. It implements ``ReplicaHost`` and ``SnapshotHost``.
+
+    No more work is done once it has failed or is ``closed``.
+    """
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class ReadyBatcher:
         on_fatal: Callable[[BaseException], object],
     ) -> None:
         self.node = node
-        self.boot = random_below(1 << 63)  # another number in each life of the process
+        self.boot = random_below(1 << 63)  # identifies this process lifetime
         self.ticks = 0
         self.options = options
         self.stores = stores
@@ -63,7 +63,7 @@ class ReadyBatcher:
         self.active: dict[int, Replica] = {}  # those that are not quiet
         self.queue = LogQueue(stores.log, self._appended)
         self.failed: BaseException | None = None
-        self.closed = False  # failed, or the node has stopped: the log takes nothing more
+        self.closed = False  # failed or stopped; the log accepts no more writes
         self._at_turn_end = at_turn_end
         self._random_below = random_below
         self._on_fatal = on_fatal
@@ -74,48 +74,48 @@ class ReadyBatcher:
     # --- replica.Host -----------------------------------------------------------------------------------------------
 
     def mark(self, replica: Replica) -> None:
-        """Have ``work`` called at the end of the turn."""
+        """Schedule ``replica.work`` for the end of this reactor iteration."""
         self._marked[replica] = None
         if not self._scheduled and not self._flushing:
             self._scheduled = True
             self._at_turn_end(self.flush)
 
     def wake(self, replica: Replica) -> None:
-        """Have ``tick`` called from now on."""
+        """Start ticking ``replica``."""
         self.active[replica.number] = replica
 
     def rest(self, replica: Replica) -> None:
-        """No ticks any more."""
+        """Stop ticking ``replica``."""
         self.active.pop(replica.number, None)
 
     def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
-        """To the log, with this turn's others."""
+        """Add a write to this iteration's log submission."""
         self.queue.add(replica, write, message, must_sync=must_sync)
 
     def random_below(self, bound: int) -> int:
-        """Uniform in [0, bound)."""
+        """Return a uniformly random integer in [0, bound)."""
         return self._random_below(bound)
 
-    # --- group_snapshots.SnapshotHost -------------------------------------------------------------------------------
+    # --- SnapshotHost -----------------------------------------------------------------------------------------------
 
     def note(self, form: str, **values: object) -> None:
-        """A line for the operator."""
+        """Log a warning."""
         log.warn(form, **values)
 
-    # --- the turn ---------------------------------------------------------------------------------------------------
+    # --- flushing ---------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """All work that is marked, and what comes of it."""
+        """Run all marked replicas, then submit their writes, send their messages and call the callbacks."""
         self._scheduled = False
         if self._flushing or self.failed is not None:
             return
         if self.closed:
-            self.tell()  # that nothing is taken any more
+            self.tell()  # deliver the errors for rejected requests
             return
         self._flushing = True
         try:
             self._work()
-        except Exception as error:  # noqa: BLE001 - a core, a machine or a log that contradicts itself must not go on
+        except Exception as error:  # noqa: BLE001 - an inconsistent core, state machine or log must stop the node
             self.fail(error)
         finally:
             self._flushing = False
@@ -145,17 +145,17 @@ class ReadyBatcher:
             self.fail(error)
 
     def tell(self) -> None:
-        """Outcomes to whoever waits for them; a mistake of theirs is theirs."""
+        """Call the callbacks of finished requests. An exception in one does not affect the others."""
         told = self.outcomes[:]
         self.outcomes.clear()
         for done, result, error in told:
             try:
                 done(result, error)
-            except Exception:  # noqa: BLE001 - logged; the others are to be told, too
+            except Exception:  # noqa: BLE001 - logged; the other callbacks must still run
                 log.failure("whoever waited for a proposal or a read met an error")
 
     def fail(self, error: BaseException) -> None:
-        """Going on could lose what was acknowledged: the process is to end."""
+        """End the process, because continuing could lose acknowledged writes."""
         if self.failed is None:
             self.failed = error
             self.stopped = self.closed = True

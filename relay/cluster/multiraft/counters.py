@@ -1,10 +1,10 @@
-"""What a node's groups count beside what they are: plain integers, moved by what is rare, read when somebody looks."""
+"""Counters for elections and snapshots, exposed as metrics."""
 
 from __future__ import annotations
 
 
 class Counters:
-    """All groups of a node together; never reset."""
+    """Totals over all Raft groups of a node. They are never reset."""
 
     __slots__ = (
         "elections", "leader_changes", "snapshots_received", "snapshots_sent", "snapshots_taken",
@@ -13,11 +13,11 @@ class Counters:
 
     def __init__(self) -> None:
         self.elections = 0
-        """Terms in which this node asked for votes; what pre-votes kept from becoming an election is none."""
+        """The terms in which this node requested votes. Failed pre-votes do not count."""
         self.leader_changes = 0
-        """How often a leader became known, the same one again too."""
+        """The number of times a leader became known, even if it was the same node again."""
         self.snapshots_taken = 0
-        """Whole on this node's disk; ``untaken``: given up. Likewise those for other members and from the leader."""
+        """Snapshots written, sent and received in full. The ``un…`` counters hold the failed attempts."""
         self.snapshots_sent = 0
         self.snapshots_received = 0
         self.snapshots_untaken = 0

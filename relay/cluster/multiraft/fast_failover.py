@@ -1,12 +1,11 @@
-"""Looking for another leader at once, where the old one's node is known to be gone.
+"""Starts elections immediately when a leader's node is known to be down, instead of waiting for the timeout.
 
 ::
 
-    node lost ─▶ forget it as leader ─random campaign_ms─▶ campaign (pre-vote) ─▶ again, later, a few times,
-                                                                                 while no leader is known
+    node lost ─▶ forget the leader ─random delay─▶ campaign (pre-vote) ─▶ a few retries while there is no leader
 
-The random time keeps two followers from splitting the votes; a follower that has not noticed yet refuses, as it hears a
-leader, which the second try gets over. Once in an election time-out for each node, however often its link breaks.
+The random delay avoids split votes. The retries cover followers that refuse because they have not noticed the failure
+yet. This happens at most once per election timeout for each node, however often its link breaks.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from relay.cluster.raft.types import LEADER, NONE
 
 
 class FastFailover:
-    """See the module."""
+    """Schedules early campaigns for the Raft groups whose leader was lost."""
 
     __slots__ = ("_calls", "_clock", "_host", "_last", "started")
 
@@ -28,11 +27,11 @@ class FastFailover:
         self._host = host
         self._clock = clock
         self._calls: set[IDelayedCall] = set()
-        self._last: dict[int, int] = {}  # the tick at which each node was lost last
+        self._last: dict[int, int] = {}  # the tick at which each node was last lost
         self.started = 0
 
     def leader_lost(self, node: int, replicas: Iterable[Replica]) -> None:
-        """``node`` is gone: the groups that it led among ``replicas`` look for another leader."""
+        """Start elections in those of ``replicas`` that ``node`` was leading."""
         ticks, options = self._host.ticks, self._host.options
         if ticks - self._last.get(node, -options.election_ticks) < options.election_ticks:
             return
@@ -47,7 +46,7 @@ class FastFailover:
         self._later(led, 1)
 
     def stop(self) -> None:
-        """No campaigns any more."""
+        """Cancel all scheduled campaigns."""
         for call in self._calls:
             if call.active():
                 call.cancel()
@@ -57,7 +56,7 @@ class FastFailover:
         options = self._host.options
         low, high = options.campaign_ms_min, options.campaign_ms_max
         if attempt > 1:
-            # Long enough for the votes of the try before to be written and to come.
+            # Allow time for the votes of the previous attempt to be persisted and returned.
             low, high = high, 2 * high
         delay_ms = low + self._host.random_below(high - low)
         call = self._clock.callLater(delay_ms / 1000, self._campaign, replicas, attempt)
@@ -72,7 +71,7 @@ class FastFailover:
                 replica.raw.campaign()
                 self.started += 1
                 self._host.mark(replica)
-        except Exception as error:  # noqa: BLE001 - a core that contradicts itself must not go on
+        except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             self._host.fail(error)
             return
         if looking and attempt < self._host.options.campaigns:

@@ -1,4 +1,4 @@
-"""What the users of a Raft group hold: :class:`relay.interfaces.IRaftGroup` over a replica of this node."""
+"""The public API of one Raft group: proposals, linearizable reads, membership changes and status."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from relay.interfaces import IRaftGroup
 
 @attrs.frozen
 class MemberProgress:
-    """A member in the leader's eyes."""
+    """The leader's view of one member's replication progress."""
 
     node: int
-    match: int  # its log agrees with the leader's up to here
+    match: int  # its log matches the leader's up to this index
     state: str  # StateProbe, StateReplicate or StateSnapshot
-    active: bool  # heard from since the quorum was last looked at
+    active: bool  # it has responded since the last quorum check
     learner: bool
 
 
 @attrs.frozen
 class GroupStatus:
-    """A group on one node at one moment. Indexes count entries of the log from 1."""
+    """The current state of a Raft group on one node. Log indexes start at 1."""
 
     number: int
     node: int
@@ -42,18 +42,21 @@ class GroupStatus:
     last: int
     committed: int
     applied: int
-    snapshot: int  # the index of the newest snapshot, 0: none
+    snapshot: int  # the index of the newest snapshot, or 0
     voters: tuple[int, ...]
     learners: tuple[int, ...]
     outgoing: tuple[int, ...]  # voters that are being replaced
-    quiet: bool  # no heartbeats, as there is no work
-    waiting: int  # proposals and reads of this node without their outcome
-    progress: tuple[MemberProgress, ...]  # on the leader
+    quiet: bool  # heartbeats are paused because the group is idle
+    waiting: int  # this node's pending proposals and reads
+    progress: tuple[MemberProgress, ...]  # empty except on the leader
 
 
 @implementer(IRaftGroup)
 class RaftGroup:
-    """See :class:`relay.interfaces.IRaftGroup`."""
+    """Implements :class:`relay.interfaces.IRaftGroup` on the local replica.
+
+    Requests report their outcome through ``done(result, error)``, at the end of a reactor iteration.
+    """
 
     __slots__ = ("_replica", "_snapshots", "node", "number")
 
@@ -65,26 +68,26 @@ class RaftGroup:
 
     @property
     def leader(self) -> int:
-        """The leader's node id as far as known, or 0."""
+        """The leader's node ID, or 0 if it is unknown."""
         return self._replica.raw.raft.lead
 
     @property
     def term(self) -> int:
-        """The term."""
+        """The current term."""
         return self._replica.raw.raft.term
 
     @property
     def leading(self) -> bool:
-        """Whether this node leads."""
+        """Whether this node is the leader."""
         return self._replica.raw.raft.role == LEADER
 
     @property
     def applied(self) -> int:
-        """The index that the state machine shows."""
+        """The index of the last entry applied to the state machine."""
         return self._replica.applier.index
 
     def propose(self, data: bytes, done: Done) -> None:
-        """Have ``data`` committed and applied."""
+        """Propose ``data``, and call ``done`` once it has been committed and applied locally."""
         replica = self._replica
         host, proposals = replica.host, replica.proposals
         if not 0 < len(data) <= host.options.proposal_bytes_max:
@@ -99,7 +102,7 @@ class RaftGroup:
             host.mark(replica)
 
     def read_index(self, done: Done) -> None:
-        """Wait until the state machine shows what was acknowledged before this call."""
+        """Call ``done`` once the state machine reflects every write acknowledged before this call."""
         replica = self._replica
         host = replica.host
         if replica.reads.count >= host.options.reads_max:
@@ -112,7 +115,7 @@ class RaftGroup:
             host.mark(replica)
 
     def status(self) -> GroupStatus:
-        """How it stands."""
+        """Return the group's current state on this node."""
         replica = self._replica
         raft = replica.raw.raft
         log = raft.log
@@ -143,7 +146,7 @@ class RaftGroup:
         )
 
     def transfer(self, node: int, done: Done) -> None:
-        """Hand leadership to ``node``, or with 0 to the voter that is best caught up."""
+        """Transfer leadership to ``node``, or to the most up-to-date voter if ``node`` is 0."""
         replica = self._replica
         raft = replica.raw.raft
         if raft.role == LEADER:
@@ -167,7 +170,7 @@ class RaftGroup:
         host.mark(replica)
 
     def add_learner(self, node: int, done: Done) -> None:
-        """Make ``node`` receive the log without a vote."""
+        """Add ``node`` as a learner, which receives the log but does not vote."""
         raft = self._replica.raw.raft
         if node in raft.progress:
             self._tell(done, Conflict(f"node {node} is a member already"))
@@ -177,7 +180,7 @@ class RaftGroup:
             self._change(ConfChange(ADD_LEARNER_NODE, node), done)
 
     def promote(self, node: int, done: Done) -> None:
-        """Make a learner that has caught up a voter."""
+        """Promote a learner that has caught up to a voter."""
         replica = self._replica
         raft = replica.raw.raft
         pr = raft.progress.get(node)
@@ -195,7 +198,7 @@ class RaftGroup:
             self._change(ConfChange(ADD_NODE, node), done)
 
     def remove(self, node: int, done: Done) -> None:
-        """Take ``node`` out of the group."""
+        """Remove ``node`` from the group."""
         raft = self._replica.raw.raft
         if node not in raft.progress:
             self._tell(done, Conflict(f"node {node} is not a member"))
@@ -205,7 +208,7 @@ class RaftGroup:
             self._change(ConfChange(REMOVE_NODE, node), done)
 
     def take_snapshot(self, done: Done) -> None:
-        """Snapshot now, and compact what two snapshots cover."""
+        """Take a snapshot now, and compact the log up to the older of the two retained snapshots."""
         self._snapshots.taking.take(done)
 
     def _change(self, change: ConfChange, done: Done) -> None:
@@ -230,7 +233,7 @@ class RaftGroup:
         replica.host.mark(replica)
 
     def _best_successor(self) -> int:
-        """The voter that has most of the log and is heard from, or 0."""
+        """Return the reachable voter with the longest matching log, or 0."""
         raft = self._replica.raw.raft
         linked = self._replica.host.out.linked_to
         voters = raft.configuration.incoming
@@ -238,12 +241,12 @@ class RaftGroup:
         return -max(found)[1] if found else NONE
 
     def _refuse(self, done: Done, error: RelayError) -> None:
-        """A proposal that is not taken."""
+        """Reject a proposal."""
         self._replica.proposals.not_done += 1
         self._tell(done, error)
 
     def _tell(self, done: Done, error: RelayError | None, result: Any = None) -> None:
-        """The outcome at the end of this turn, as all of them."""
+        """Queue an outcome for the end of this reactor iteration."""
         replica = self._replica
         replica.host.outcomes.append((done, result, error))
         replica.host.mark(replica)

@@ -1,5 +1,4 @@
-"""Frames from other nodes to the groups they are for. What means nothing is a RemoteProtocolError, and the link
-ends."""
+"""Validates incoming Raft frames and dispatches them to their groups. An invalid frame ends the link."""
 
 from __future__ import annotations
 
@@ -23,16 +22,21 @@ from relay.cluster.raft.types import (
 from relay.errors import RemoteProtocolError
 
 NOT_IN_RAFT_FRAMES: Final = LOCAL_MESSAGES | {MSG_FORGET_LEADER, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, MSG_PROP, MSG_SNAP}
-"""Kinds that have frames of their own, or never cross the network."""
+"""Message types that have frame kinds of their own, or never cross the network."""
 SENT_FOR_OTHERS: Final = (MSG_TRANSFER_LEADER, MSG_READ_INDEX)
-"""Kinds whose sender is not the node that sends them: a transfer names the successor, a read whoever asked first; one
-that reaches a node that leads no more is passed on to the next."""
+"""Message types whose ``from_`` may differ from the sending node. A transfer names the successor. A read names its
+original requester, and a former leader forwards it to the new one.
+"""
 READS: Final = (MSG_READ_INDEX, MSG_READ_INDEX_RESP)
 
 
 class FrameDispatcher:
-    """``receive`` is all of it. Frames for groups that are not here are counted in ``unknown`` and dropped. ``said``,
-    when it is not None, gets what other nodes say apart from all groups; it may raise ``RemoteProtocolError``."""
+    """Decodes each frame and passes its contents to the right replica.
+
+    Attributes:
+        unknown: The number of messages dropped because their group does not exist here.
+        said: Receives broadcasts that belong to no group. It may raise ``RemoteProtocolError``.
+    """
 
     __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "said", "unknown")
 
@@ -56,7 +60,7 @@ class FrameDispatcher:
         }
 
     def receive(self, node: int, frame: bytes) -> None:
-        """A frame from ``node``."""
+        """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is invalid."""
         receive = self._receive.get(frame[0] if frame else 0)
         if receive is None:
             raise RemoteProtocolError(f"a frame of kind {frame[0]}" if frame else "an empty frame")

@@ -1,7 +1,7 @@
-"""What groups need of the log and of the snapshots, as shapes: ``relay.store`` has them, a simulator may have others.
+"""The storage interfaces that Raft groups depend on: the write-ahead log and the snapshot store.
 
-``relay.store`` and ``relay.cluster`` are on the same floor and do not import one another; who puts a node together
-passes one to the other (:class:`Stores`).
+``relay.store`` implements them, and the simulator may substitute its own. ``relay.store`` and ``relay.cluster`` are in
+the same layer and do not import each other, so the node's set-up code passes them in as :class:`RaftStores`.
 """
 
 from __future__ import annotations
@@ -16,58 +16,60 @@ from relay.cluster.raft.types import ConfState, Snapshot
 
 
 class GroupStorage(Storage, Protocol):
-    """One group's part of the log, as far as it is durable: ``relay.store.wal.raft_storage.GroupLog``."""
+    """The durable part of one group's log, implemented by ``relay.store.wal.raft_storage.GroupLog``."""
 
     known_snapshot: Snapshot
     """Index, term and configuration of the newest snapshot that the log knows of."""
 
 
 class RaftLogStore(Protocol):
-    """The log of a node: ``relay.store.wal.log.WriteAheadLog``, opened."""
+    """A node's open write-ahead log, implemented by ``relay.store.wal.log.WriteAheadLog``."""
 
     @property
     def no_room(self) -> str | None:
-        """Why entries are refused, while they are: the disk is full."""
+        """The reason for rejecting entries while the disk is full, or None."""
 
     def group(self, group: int) -> GroupStorage:
-        """The storage of a group. Raises LimitExceeded."""
+        """Return the storage of a group. Raises LimitExceeded."""
 
     def submit(
         self, writes: Sequence[Any], done: Callable[[], object] | None = None, *, must_sync: bool = True
     ) -> None:
-        """Queue writes, at most one with entries for a group; ``done`` when they are durable. Raises Full,
-        Unavailable."""
+        """Queue writes, and call ``done`` when they are durable. Raises Full or Unavailable.
+
+        At most one write per group may contain entries.
+        """
 
     def holding_oldest(self) -> list[int]:
-        """The groups that have to be compacted to make room."""
+        """Return the groups that must be compacted before the oldest segment can be deleted."""
 
 
 class SnapshotInfo(Protocol):
-    """What a verified snapshot file says of itself."""
+    """The metadata of a verified snapshot file."""
 
     @property
     def conf_state(self) -> ConfState:
-        """The configuration there."""
+        """The group's configuration at the snapshot's index."""
 
     def as_raft(self, data: bytes = b"") -> Snapshot:
-        """Index, term and configuration."""
+        """Return the index, term and configuration as a Raft ``Snapshot``."""
 
 
 class SnapshotWriter(Protocol):
-    """A snapshot being written: chunks of at most 1 MiB, then one of the other two."""
+    """Writes a snapshot in chunks of at most 1 MiB. Finish with ``commit`` or ``abort``."""
 
     def write(self, chunk: bytes) -> None:
         """Add a chunk. Raises Full."""
 
     def commit(self) -> SnapshotInfo:
-        """Make it durable under its name; all but the newest two of the group are removed."""
+        """Make the snapshot durable, and delete all but the group's two newest."""
 
     def abort(self) -> None:
-        """Give it up."""
+        """Discard the partial snapshot."""
 
 
 class SnapshotReader(Protocol):
-    """The chunks of one snapshot; damage is an error of the iteration."""
+    """Iterates over the chunks of one snapshot, and raises an error if it is corrupt."""
 
     def __iter__(self) -> Iterator[bytes]: ...
 
@@ -76,40 +78,41 @@ class SnapshotReader(Protocol):
 
 
 class Snapshots(Protocol):
-    """The snapshots of a node: ``relay.store.snapshots.SnapshotStore``. Everything blocks."""
+    """A node's snapshot files, implemented by ``relay.store.snapshots.SnapshotStore``. All methods block."""
 
     def kept(self, group: int) -> Sequence[Any]:
-        """The snapshots of a group, newest first."""
+        """Return the snapshots of a group, newest first."""
 
     def newest(self, group: int) -> tuple[SnapshotInfo | None, Sequence[Exception]]:
-        """The newest that is whole, and what is wrong with newer ones."""
+        """Return the newest intact snapshot, and the errors found in newer ones."""
 
     def create(self, group: int, index: int, term: int, conf_state: ConfState) -> SnapshotWriter:
-        """Begin a snapshot."""
+        """Start writing a snapshot."""
 
     def read(self, identity: Any) -> SnapshotReader:
-        """Open a snapshot. Raises FileNotFoundError, and an error of its own for damage."""
+        """Open a snapshot. Raises FileNotFoundError, or the store's own error if it is corrupt."""
 
     def oldest_kept(self, group: int) -> int:
-        """The index up to which the log may be compacted; 0 with fewer than two."""
+        """Return the index up to which the log may be compacted, or 0 if there are fewer than two snapshots."""
 
 
 Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], object]], object]
-"""``background(work, done)``: run ``work`` where it may block, then in the loop ``done(result, error)``. Work is done
-in the order given, so that of one snapshot is in order."""
+"""``background(work, done)`` runs blocking ``work`` off the reactor thread, then calls ``done(result, error)`` on it.
+Jobs run in submission order, which keeps the chunks of a snapshot in order.
+"""
 
 
 @attrs.frozen
 class RaftStores:
-    """Where the groups of a node keep what they must not forget."""
+    """The persistent storage of a node's Raft groups."""
 
     log: RaftLogStore
     snapshots: Snapshots
-    write: Callable[..., Any]  # makes a write for ``log``: ``relay.store.wal.writer.GroupWrite``
+    write: Callable[..., Any]  # builds a ``relay.store.wal.writer.GroupWrite`` for ``log``
     background: Background
 
     def find(self, group: int, index: int, term: int) -> Any:
-        """The identity of a snapshot that is kept. Raises FileNotFoundError."""
+        """Return the identity of a stored snapshot. Raises FileNotFoundError."""
         for identity in self.snapshots.kept(group):
             if (identity.position, identity.term) == (index, term):
                 return identity

@@ -1,8 +1,8 @@
-"""Which node leads: spread evenly while all run, handed over before one stops, and when its disk is full.
+"""Balances Raft leadership across nodes, and transfers it away before shutdown or when the disk is full.
 
-A node knows the leader of every group that it is a member of. Who leads more than its share of the groups (rounded up,
-over the nodes that are linked and this one) hands some over each look, to a voter that leads less and whose log is
-complete. One that has not kept what it was given comes last: its disk may be full.
+A node's fair share is the number of groups divided by the number of reachable nodes, rounded up. At each check, a node
+that leads more transfers some to fully caught-up voters that lead fewer. A voter that did not keep an earlier transfer
+is tried last, because its disk may be full.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from relay.cluster.raft.types import LEADER, NONE
 from relay.errors import RelayError
 
 TRANSFERS_MAX: Final = 16
-"""Leaderships handed over in one look: each is an election, and none is urgent."""
+"""The limit on transfers per check. Each causes an election, and none is urgent."""
 
 
 class LeaderBalancer:
-    """See the module."""
+    """Decides when this node transfers the leadership of its Raft groups, and to which node."""
 
     __slots__ = ("_deadline", "_given", "_groups", "_host", "_replicas", "_retired", "_unwilling", "handed_over")
 
@@ -31,26 +31,26 @@ class LeaderBalancer:
         self._groups = groups
         self._retired: Callable[[], object] | None = None
         self._deadline = 0
-        self._given: dict[int, int] = {}  # by group: to whom, at the last look
+        self._given: dict[int, int] = {}  # the target of each transfer at the last check
         self._unwilling: set[int] = set()
         self.handed_over = 0
 
     def tick(self) -> None:
-        """Look, when it is time."""
+        """Continue retiring, or rebalance if a check is due."""
         if self._retired is not None:
             self._retire_some()
         elif len(self._groups) > 1 and self._host.ticks % self._host.options.spread_ticks == 0:
             self._spread_some()
 
     def retire(self, done: Callable[[], object]) -> None:
-        """Hand over everything; ``done`` when nothing is led here that another could lead, or after two election
-        time-outs."""
+        """Transfer all leaderships that have a reachable successor. Call ``done`` then, or after two election timeouts.
+        """
         self._retired = done
         self._deadline = self._host.ticks + 2 * self._host.options.election_ticks
         self._retire_some()
 
     def relieve(self) -> None:
-        """This node's log takes nothing: what it leads, no one else can write either. Let others lead."""
+        """Transfer all leaderships because the log is full, which would otherwise block every write to those groups."""
         for number, replica in self._replicas.items():
             if replica.raw.raft.lead_transferee == NONE and self._can_give(replica):
                 self._groups[number].transfer(0, self._handed_over)

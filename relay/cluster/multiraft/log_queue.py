@@ -1,11 +1,11 @@
-"""The writes of all groups on their way to the log: one submission a turn, in order, none lost when the log is full.
+"""Batches the log writes of all Raft groups into one ordered submission per reactor iteration.
 
-The core has handed its entries out and counts on their being written, so what the log refuses for lack of room waits
-here and is submitted again with every tick and whenever something became durable. Meanwhile ``blocked`` is set, and the
-node takes no proposals; what followers are sent is bounded by the leader's window, because nothing is acknowledged.
+The Raft core relies on its entries being written, so a submission that a full log rejects stays queued. It is retried
+on every tick and whenever a write completes. Meanwhile ``blocked`` is set and the node appends no proposals. A
+follower's queue is bounded by the leader's in-flight window, because it acknowledges nothing.
 
-An answer leaves when everything that was handed out before it is durable. A commit index alone need not be, so what
-follows only such a write costs no fdatasync: it leaves with the writes under way, or at once if there are none.
+A response is released once all earlier writes are durable. A change to the commit index alone need not be durable, so
+it costs no fdatasync: its responses go out with the writes in flight, or immediately if there are none.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from relay.cluster.raft.types import Message
 from relay.errors import Full
 
 SUBMISSION_BYTES: Final = 4 << 20
-"""Payload after which another submission begins; a single write may have more."""
+"""The payload size after which a new submission is started. A single write may be larger."""
 
 Answers = list[tuple[Replica, Message]]
 
@@ -32,33 +32,32 @@ class _Submission:
     def __init__(self) -> None:
         self.writes: list[Any] = []
         self.answers: Answers = []
-        self.with_entries: set[int] = set()  # the groups; the log takes one such write of each
+        self.with_entries: set[int] = set()  # the log accepts one such write per group
         self.size = 0
         self.must_sync = False
 
 
 class LogQueue:
-    """See the module."""
+    """Queues writes for the log, and calls ``appended`` in order as they become durable."""
 
     __slots__ = ("_appended", "_log", "_under_way", "_waiting", "written")
 
     def __init__(self, log: RaftLogStore, appended: Callable[[Replica, Message], object]) -> None:
         self._log = log
         self._appended = appended
-        # Oldest first; only the last one still grows. Empty between turns, but for a full log.
+        # Oldest first; only the last one grows. It is empty between iterations unless the log is full.
         self._waiting: deque[_Submission] = deque()
-        # The answers of submissions that the log has taken, oldest first.
+        # The responses waiting on submissions that the log has accepted, oldest first.
         self._under_way: deque[Answers] = deque()
         self.written = 0  # submissions that are durable
 
     @property
     def blocked(self) -> bool:
-        """The log is full."""
+        """Whether writes are waiting because the log is full."""
         return len(self._waiting) > 0
 
     def add(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
-        """``appended(replica, message)`` is called when ``write``, if it is one that must, and all before it is
-        durable."""
+        """Queue ``write``. ``appended`` is called once every ``must_sync`` write up to this one is durable."""
         waiting = self._waiting
         submission = waiting[-1] if waiting else None
         exclusive = must_sync and bool(message.entries or message.snapshot)
@@ -80,7 +79,7 @@ class LogQueue:
             submission.answers.append((replica, message))
 
     def flush(self) -> bool:
-        """Submit what waits; False when the log has no room. Raises Unavailable when it failed."""
+        """Submit the queued writes. Return False if the log is full, and raise Unavailable if it has failed."""
         waiting = self._waiting
         while waiting:
             submission = waiting[0]

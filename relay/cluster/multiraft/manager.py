@@ -1,26 +1,18 @@
-"""Many Raft groups on one node: one clock, one log, one set of links.
+"""Manages all Raft groups of a node: their ticks, their incoming frames and the liveness of peers.
 
 ::
 
-    transport ──received──▶ Groups ──▶ Replica ─┐                        ┌─▶ LogQueue ──▶ log.submit
-    clock ──────tick──────▶        ──▶ Replica ─┼─ marked ──▶ flush ─────┼─▶ Outbound, one a node ──▶ transport.send
-    users ──────propose───▶ Group  ──▶ Replica ─┘   once a turn          └─▶ outcomes
+    transport ──received──▶ MultiRaft ──▶ Replica ─┐                     ┌─▶ LogQueue ──▶ log.submit
+    clock ──────tick──────▶           ──▶ Replica ─┼─ marked ──▶ flush ──┼─▶ PeerBatches ──▶ transport.send
+    users ──────propose───▶ RaftGroup ──▶ Replica ─┘                     └─▶ user callbacks
 
-Nothing here has I/O, a clock, threads or random of its own: log, snapshots, background work, transport, clock, turns
-and random are given, so that a simulator drives this very code.
+Storage, the transport, the clock, threads and randomness are all injected, so the simulator runs this same code.
 
-**Time.** ``start`` begins ticking: one timed call for all groups. Only groups that are not quiet are ticked.
+**Ticks.** One timer ticks all groups, except those that are idle ("quiet").
 
-**Liveness of nodes.** Each tick every linked node is sent something, if only the empty beats. A node that was not heard
-for an election time-out is silent: its groups wake, and those that it led look for another leader at once. A transport
-that finds nobody listening (``unreachable``: the process is gone) does the same without the time-out.
-
-**A leader that is gone.** Followers forget it and campaign, with pre-vote, after ``campaign_ms_min`` to
-``campaign_ms_max``, drawn by each node; a node that has not noticed yet refuses, so the campaign is tried again a few
-times. Once in an election time-out for each node that is lost, however often its link breaks.
-
-**Spread.** A node that leads more groups than its share of the live voters hands one over, at most one a look
-(``spread_ticks``). **Retire** hands over all of them.
+**Liveness.** On every tick, each linked node is sent at least a keepalive. If a node is silent for an election timeout,
+its groups wake up, and those that it led hold an election (see ``fast_failover``). The same happens immediately when
+the transport reports it ``unreachable``.
 """
 
 from __future__ import annotations
@@ -46,8 +38,11 @@ from relay.interfaces import IRaftReceiver, IRaftTransport, IStateMachine
 
 @implementer(IRaftReceiver)
 class MultiRaft:
-    """See the module. First ``add`` all groups, then ``start``. ``on_fatal`` is called when going on could lose data:
-    it ends the process, or (in a simulator) this node."""
+    """All Raft groups of one node. Call ``add`` for each group, then ``start``.
+
+    Args:
+        on_fatal: Called when continuing could lose data. It must end the process, or the simulated node.
+    """
 
     def __init__(
         self,
@@ -76,8 +71,11 @@ class MultiRaft:
     # --- life -----------------------------------------------------------------------------------------------------
 
     def add(self, number: int, machine: IStateMachine, *, voters: tuple[int, ...] = ()) -> RaftGroup:
-        """Begin a group whose :func:`relay.cluster.multiraft.startup.prepare` is durable; ``voters`` are what the
-        configuration file says, for the audit. Blocks while it reads a snapshot. Raises Conflict, ConfigError."""
+        """Add a group, once the writes from :func:`relay.cluster.multiraft.startup.prepare` are durable.
+
+        This blocks while it reads a snapshot. ``voters`` are the configured voters, which are checked against the log.
+        Raises Conflict or ConfigError.
+        """
         if number in self.groups:
             raise Conflict(f"group {number} is here")
         turn = self.turn
@@ -92,24 +90,24 @@ class MultiRaft:
         return group
 
     def start(self) -> None:
-        """Begin ticking."""
+        """Start ticking."""
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
 
     def say(self, data: bytes) -> None:
-        """Tell all linked nodes something that is of no group and may be lost; there ``hear`` gets it."""
+        """Broadcast ``data`` to all linked nodes, unreliably and outside any group."""
         self.turn.out.say(data)
 
     def hear(self, said: Callable[[bytes], object]) -> None:
-        """Give ``said`` what other nodes ``say``; it may raise ``RemoteProtocolError``."""
+        """Register the handler for other nodes' broadcasts. It may raise ``RemoteProtocolError``."""
         self.inbound.said = said
 
     def retire(self, done: Callable[[], object]) -> None:
-        """Take no more proposals, and hand over all leaderships; ``done`` when that is so or time is up."""
+        """Reject new proposals and transfer all leaderships. Call ``done`` when finished or timed out."""
         self.turn.stopped = True
         self.spread.retire(done)
 
     def stop(self) -> None:
-        """No more ticks; whoever waits is told that the node stops."""
+        """Stop ticking, and fail all pending requests."""
         turn = self.turn
         turn.stopped = True
         if self._timer is not None and self._timer.active():
@@ -120,11 +118,11 @@ class MultiRaft:
             replica.reads.end(Unavailable("the node is stopping"))
             replica.changes.end("the node is stopping")
         turn.tell()
-        # What becomes durable from here on has nobody to answer to, and what would follow it finds the log closed.
+        # Ignore writes that complete from now on: no request is waiting, and the log is about to close.
         turn.closed = True
 
     def _tick(self) -> None:
-        """The clock's only call. A late one counts once: time that this node missed must not start elections."""
+        """Advance all groups by one tick. A late timer counts once, so that a stall here cannot cause elections."""
         turn = self.turn
         if turn.failed is not None:
             return
@@ -145,11 +143,11 @@ class MultiRaft:
             for node in turn.out.live(turn.ticks, self.options.election_ticks):
                 self._lost(node)
             self.spread.tick()
-        except Exception as error:  # noqa: BLE001 - a core that contradicts itself must not go on
+        except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             turn.fail(error)
 
     def _make_room(self) -> None:
-        """The disk is full: compact what holds the oldest segment."""
+        """Free disk space by snapshotting the groups that pin the oldest log segment."""
         for number in self.turn.stores.log.holding_oldest():
             if number in self.snapshots:
                 self.snapshots[number].taking.take()
@@ -157,7 +155,7 @@ class MultiRaft:
     # --- IRaftReceiver ----------------------------------------------------------------------------------------------
 
     def received(self, node: int, frame: bytes) -> None:
-        """A frame from ``node``. Raises RemoteProtocolError for one that means nothing."""
+        """Handle a frame from ``node``. Raises RemoteProtocolError if it is invalid."""
         turn = self.turn
         if turn.closed:
             return
@@ -174,7 +172,7 @@ class MultiRaft:
             turn.fail(error)
 
     def linked(self, node: int) -> None:
-        """Frames to ``node`` are taken from now on."""
+        """Mark ``node`` as reachable, and wake its groups."""
         outbound = self.turn.out.known(node)
         outbound.linked = True
         outbound.silent = False
@@ -182,7 +180,7 @@ class MultiRaft:
         self._wake(node)
 
     def unlinked(self, node: int) -> None:
-        """The link to ``node`` is gone."""
+        """Fail the forwarded proposals and snapshot transfers that used the lost link to ``node``."""
         turn = self.turn
         turn.out.known(node).linked = False
         for number, replica in self.replicas.items():
@@ -194,16 +192,16 @@ class MultiRaft:
         self._wake(node)
 
     def unreachable(self, node: int) -> None:
-        """Nobody listens there: the process is gone."""
+        """Start failover, because ``node`` no longer accepts connections."""
         self._lost(node)
 
     def _lost(self, node: int) -> None:
-        """``node`` is gone, or silent: groups that it led need another leader."""
+        """Start elections in the groups led by a dead or silent node."""
         self._wake(node)
         self.campaigns.leader_lost(node, self.replicas.values())
 
     def _wake(self, node: int) -> None:
-        """Tick the groups that have ``node`` as a member."""
+        """Resume ticking the groups that have ``node`` as a member."""
         for replica in self.replicas.values():
             if replica.quiet and node in replica.raw.raft.progress:
                 replica.wake()

@@ -1,8 +1,8 @@
-"""What leaves for one node at the end of a turn: messages of all groups, joined into few frames.
+"""Batches the outgoing Raft messages of all groups into a few frames per peer node.
 
-Heartbeats of all groups are one frame, their answers another, votes and acknowledgements a third, appends as few as
-``frame_bytes_max`` allows. The first three are urgent: they pass appends and snapshots that wait. Appends keep their
-order among themselves, which is all that the core needs.
+Each flush sends one frame of votes and acknowledgements, one of heartbeats, one of heartbeat responses, and as few
+frames of appends as ``frame_bytes_max`` allows. The first three are urgent and overtake queued appends and snapshots.
+Appends stay in order with each other, which is all that the Raft core needs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from relay.interfaces import IRaftTransport
 
 
 class PeerBatch:
-    """One node's; ``flush`` empties it."""
+    """The unsent messages and the liveness state for one peer node."""
 
     __slots__ = (
         "_appenders", "_appends", "_appends_bytes", "_backs", "_beats", "_urgent", "heard", "linked", "said", "silent",
@@ -46,16 +46,16 @@ class PeerBatch:
         self._urgent: list[bytes] = []
         self._appends: list[bytes] = []
         self._appends_bytes = 0
-        self._appenders: dict[int, None] = {}  # groups with appends in this turn
-        # Kept by Outbounds and Groups: the link stands; the tick of the last frame from there; something was sent in
-        # this tick; nothing came for an election time-out.
+        self._appenders: dict[int, None] = {}  # groups with appends in this batch
+        # Maintained by PeerBatches and MultiRaft: the link is up; the tick of the last frame received; a frame was sent
+        # in this tick; nothing has arrived for an election timeout.
         self.linked = False
         self.heard = 0
         self.said = False
         self.silent = False
 
     def add(self, group: int, message: Message) -> None:
-        """A message of the core."""
+        """Add a message from the Raft core."""
         kind = message.type
         if kind == MSG_APP:
             part = raft_part(group, encode_message(message))
@@ -70,11 +70,11 @@ class PeerBatch:
             self._urgent.append(raft_part(group, encode_message(message)))
 
     def add_beat(self, beat: Heartbeat) -> None:
-        """A heartbeat that is the group's last."""
+        """Add the last heartbeat of a group that is going quiet."""
         self._beats.append(beat)
 
     def flush(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
-        """Send everything; the groups whose appends were not taken."""
+        """Send the batch, and return the groups whose appends the transport rejected."""
         lost: list[int] = []
         send = transport.send
         if self._urgent:
@@ -92,7 +92,7 @@ class PeerBatch:
         return lost
 
     def live(self, transport: IRaftTransport, node: int) -> None:
-        """Say that this node lives, unless something was said since the last call."""
+        """Send a keepalive, unless a frame was sent since the previous call."""
         if not self.said:
             transport.send(node, URGENT, NOTHING)
         self.said = False
@@ -115,7 +115,7 @@ class PeerBatch:
 
 
 class PeerBatches:
-    """All nodes that are known; ``flush`` at the end of a turn."""
+    """The outgoing batches for all known nodes, flushed at the end of each reactor iteration."""
 
     __slots__ = ("_frame_bytes_max", "_touched", "_transport", "nodes")
 
@@ -126,50 +126,50 @@ class PeerBatches:
         self._touched: dict[int, PeerBatch] = {}
 
     def known(self, node: int) -> PeerBatch:
-        """What is known of ``node``, made when it is new."""
+        """Return the batch for ``node``, creating it if necessary."""
         found = self.nodes.get(node)
         if found is None:
             found = self.nodes[node] = PeerBatch()
         return found
 
     def linked_to(self, node: int) -> bool:
-        """Whether ``node`` can be reached, as far as known."""
+        """Return whether ``node`` is linked and not silent."""
         outbound = self.nodes.get(node)
         return outbound is not None and outbound.linked and not outbound.silent
 
     def send(self, group: int, message: Message) -> None:
-        """A message of the core, with this turn's others."""
+        """Queue a message from the Raft core."""
         self._touch(message.to).add(group, message)
 
     def send_beat(self, node: int, beat: Heartbeat) -> None:
-        """The last heartbeat of a group that becomes quiet."""
+        """Queue the last heartbeat of a group that is going quiet."""
         self._touch(node).add_beat(beat)
 
     def send_propose(self, node: int, frame: Propose) -> bool:
-        """Commands for the leader; False: not sent."""
+        """Forward commands to the leader. Return False if they could not be sent."""
         return self._transport.send(node, BULK, encode_propose(frame))
 
     def send_placed(self, node: int, frame: ProposeResponse) -> None:
-        """The answer to them."""
+        """Send the response to forwarded commands."""
         self._transport.send(node, URGENT, encode_placed(frame))
 
     def send_chunk(self, node: int, frame: SnapshotChunk) -> bool:
-        """A part of a snapshot; False: not sent."""
+        """Send a snapshot chunk. Return False if it could not be sent."""
         return self._transport.send(node, SNAPSHOT, encode_chunk(frame))
 
     def send_chunk_back(self, node: int, frame: SnapshotChunkResponse) -> None:
-        """The answer."""
+        """Send the response to a snapshot chunk."""
         self._transport.send(node, URGENT, encode_chunk_back(frame))
 
     def say(self, data: bytes) -> None:
-        """Tell all linked nodes what is of no group."""
+        """Broadcast ``data`` to all linked nodes, outside any group."""
         frame = encode_said(data)
         for node, outbound in self.nodes.items():
             if outbound.linked:
                 self._transport.send(node, URGENT, frame)
 
     def flush(self) -> list[tuple[int, int]]:
-        """Send everything; the (node, group) whose appends were not taken."""
+        """Send all batches, and return the ``(node, group)`` pairs whose appends were rejected."""
         if not self._touched:
             return []
         touched, self._touched = self._touched, {}
@@ -179,7 +179,7 @@ class PeerBatches:
         return lost
 
     def live(self, ticks: int, silent_ticks: int) -> list[int]:
-        """Once a tick: say to linked nodes that this one lives; those that have become silent."""
+        """Send keepalives, and return the nodes that have just become silent. Call this once per tick."""
         silent = []
         for node, outbound in self.nodes.items():
             if outbound.linked:

@@ -1,18 +1,18 @@
-"""One group on one node: the core, its state machine and its requests, driven in turns.
+"""Drives one Raft group on one node, connecting the Raft core to the log, the network and the state machine.
 
 ::
 
-    received, tick, propose, appended ──▶ mark ──▶ work, once a turn:
-        requests ─▶ core ─▶ Ready ─┬─▶ host.send       messages to other nodes, joined by node
-                                   ├─▶ host.write      MsgStorageAppend: one submission of all groups; then ``appended``
-                                   └─▶ machine.apply   MsgStorageApply, at once; then outcomes of proposals and reads
+    receive, tick, propose, appended ──▶ mark ──▶ work, once per reactor iteration:
+        requests ─▶ core ─▶ Ready ─┬─▶ host.out.send   messages to other nodes, batched by node
+                                   ├─▶ host.write      MsgStorageAppend, batched over all groups; then ``appended``
+                                   └─▶ machine.apply   MsgStorageApply; completes proposals and reads
 
-Nothing is called back to a user in the middle of this: outcomes are collected and told when the turn's work is done.
+User callbacks never run in the middle of this. Outcomes are collected and delivered after the work is done.
 
-**Quiet groups.** A leader whose group had no work for ``quiet_ticks``, with everything replicated to all members that
-are linked, tells them with its last heartbeat and stops ticking; so do followers that find the same. Any message of the
-group, any proposal or read, and any change of a link to a member's node wakes it. That the leader's node lives is seen
-by the node's own beats (``groups``), not the group's.
+**Quiet groups.** When a group has been idle for ``quiet_ticks`` and all linked members are caught up, the leader flags
+its last heartbeat and stops ticking. Followers that are also idle do the same. Any message, proposal or read wakes the
+group, as does a change in the link to a member. Node-level keepalives (see ``manager``) detect a dead leader in the
+meantime.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from relay.interfaces import IFileBackedStateMachine, IStateMachine
 
 
 class ReplicaHost(Protocol):
-    """What a replica needs of its node."""
+    """The node-wide services that a replica depends on."""
 
     node: int
     boot: int
@@ -69,30 +69,30 @@ class ReplicaHost(Protocol):
     out: PeerBatches
     counters: Counters
     outcomes: list[Outcome]
-    stopped: bool  # no proposals and reads are taken any more
-    blocked: bool  # the log is full: no proposals are taken
+    stopped: bool  # new proposals and reads are rejected
+    blocked: bool  # the log is full, so no proposals are appended
 
     def mark(self, replica: Replica) -> None:
-        """Have ``work`` called at the end of the turn."""
+        """Schedule ``replica.work`` for the end of this reactor iteration."""
 
     def wake(self, replica: Replica) -> None:
-        """Have ``tick`` called from now on."""
+        """Start ticking ``replica``."""
 
     def rest(self, replica: Replica) -> None:
-        """No ticks any more."""
+        """Stop ticking ``replica``."""
 
     def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
-        """To the log, with this turn's others; ``appended(message)`` when it is durable."""
+        """Queue a log write, and call ``replica.appended(message)`` once it is durable."""
 
     def random_below(self, bound: int) -> int:
-        """Uniform in [0, bound)."""
+        """Return a uniformly random integer in [0, bound)."""
 
     def fail(self, error: BaseException) -> None:
-        """Going on could lose what was acknowledged."""
+        """End the process, because continuing could lose acknowledged writes."""
 
 
 class Replica:
-    """See the module. ``raw`` is the core; who calls it calls ``host.mark`` afterwards."""
+    """The local member of one Raft group. After any call to ``raw``, the Raft core, call ``host.mark``."""
 
     __slots__ = (
         "_forwarders", "_idle", "_leader", "_paced", "_restored", "_term", "_voted", "applier", "changes", "host",
@@ -103,7 +103,7 @@ class Replica:
         self.number = number
         self.host = host
         self.machine = machine
-        # Ticks are not needed: see the module.
+        # The group is idle and needs no ticks.
         self.quiet = False
         self.proposals = Proposals(host.outcomes)
         self.reads = PendingReads(host.outcomes, host.boot)
@@ -116,9 +116,9 @@ class Replica:
             self._paced = ApplyThrottle(machine, self._apply, partial(host.mark, self))
         self._leader = NONE
         self._term = 0
-        # Term and vote that were handed to the log last; a commit index alone need not be durable.
+        # The term and vote last submitted to the log. Only changes to these must be synced, not the commit index.
         self._voted = (0, NONE)
-        # The content of a snapshot that the core may take over.
+        # A received snapshot and its contents, while the core decides whether to accept it.
         self._restored: tuple[Snapshot, Iterable[bytes]] | None = None
         self._forwarders = ForwardedProposalFilter()
         options = host.options
@@ -146,17 +146,17 @@ class Replica:
     # --- from outside ---------------------------------------------------------------------------------------------
 
     def receive(self, message: Message) -> None:
-        """A message from another node."""
+        """Handle a Raft message from another node."""
         if self.quiet:
             self.wake()
         try:
             self.raw.step(message)
         except PeerNotFound:
-            return  # of a node that was removed a moment ago
+            return  # its sender has just been removed
         self.host.mark(self)
 
     def receive_beat(self, node: int, beat: Heartbeat) -> None:
-        """A heartbeat; ``quiet`` ones are the last."""
+        """Handle a heartbeat, and go quiet if it is flagged as the last one."""
         raft = self.raw.raft
         if self.quiet:
             if beat.quiet and beat.term == raft.term and node == raft.lead:
@@ -171,7 +171,7 @@ class Replica:
             self._rest()
 
     def receive_beat_back(self, node: int, beat: HeartbeatResponse) -> None:
-        """The answer to a heartbeat. One to a quiet group's last beat tells nothing."""
+        """Handle a heartbeat response. The response to a quiet group's last heartbeat is ignored."""
         if self.quiet and beat.term <= self.raw.raft.term:
             return
         message = Message(
@@ -180,7 +180,7 @@ class Replica:
         self.receive(message)
 
     def receive_propose(self, node: int, frame: Propose) -> None:
-        """Commands that another member forwards to this node as the leader. Each is appended once at most."""
+        """Append commands that another member forwarded to this leader, at most once each."""
         if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):
             return
         index = 0
@@ -196,7 +196,7 @@ class Replica:
         )
 
     def receive_snapshot(self, message: Message, chunks: Iterable[bytes]) -> None:
-        """A snapshot is whole on this node's disk: let the core decide whether it is wanted."""
+        """Offer a received snapshot, which is already durable, to the Raft core."""
         assert message.snapshot is not None
         self._restored = (message.snapshot, chunks)
         self.receive(message)
@@ -204,14 +204,14 @@ class Replica:
         self._restored = None
 
     def wake(self) -> None:
-        """Tick again."""
+        """Reset the idle time, and resume ticking if the group was quiet."""
         self._idle = 0
         if self.quiet:
             self.quiet = False
             self.host.wake(self)
 
     def tick(self) -> None:
-        """One tick of the node's clock. Only of groups that are not quiet."""
+        """Advance the Raft core by one tick and expire old requests. This is not called while quiet."""
         if self.raw.raft.role == LEADER and self._becomes_quiet():
             return
         self.raw.tick()
@@ -226,7 +226,7 @@ class Replica:
         self.host.mark(self)
 
     def work(self) -> None:
-        """Requests into the core, and everything out of it that it has to tell."""
+        """Pass queued requests to the Raft core, and process all of its output."""
         raw = self.raw
         if self.proposals.queued:
             self._push_proposals()
@@ -256,7 +256,7 @@ class Replica:
                 self._notice_leader()
 
     def appended(self, message: Message) -> None:
-        """What MsgStorageAppend asked for is durable: its answers may leave."""
+        """Deliver the responses of a MsgStorageAppend whose write is now durable."""
         node = self.host.node
         for response in message.responses:
             if response.to != node:
@@ -265,18 +265,18 @@ class Replica:
             try:
                 self.raw.step(response)
             except PeerNotFound:
-                continue  # this node was removed while it wrote: its own word counts no more
+                continue  # this node was removed during the write, so its acknowledgement is void
         self.host.mark(self)
 
     def leads(self) -> bool:
-        """Whether proposals can be appended here."""
+        """Return whether this node can append proposals: it leads, and is not transferring leadership."""
         raft = self.raw.raft
         return raft.role == LEADER and raft.lead_transferee == NONE
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
     def _append(self, data: list[bytes]) -> int:
-        """Have the core append ``data``; the index of the first, or 0."""
+        """Append ``data`` through the Raft core. Return the first index, or 0 if it was dropped."""
         try:
             self.raw.propose_all(tuple([Entry(data=each) for each in data]))
         except ProposalDropped:
@@ -316,7 +316,7 @@ class Replica:
             self.raw.read_index(context)
 
     def _append_to_log(self, m: Message) -> None:
-        """MsgStorageAppend."""
+        """Handle a MsgStorageAppend."""
         hard_state = HardState(m.term, m.vote, m.commit) if m.term or m.vote or m.commit else None
         snapshot = m.snapshot
         if snapshot is not None:
@@ -324,7 +324,7 @@ class Replica:
             if self._paced is not None:
                 self._paced.finish()
             self.applier.restore(*self._restored)
-        write = None  # only answers, which wait for what was written before
+        write = None  # there may be only responses, which wait for earlier writes
         must_sync = bool(m.entries) or snapshot is not None
         if must_sync or hard_state is not None:
             write = self.host.stores.write(self.number, entries=m.entries, hard_state=hard_state, restore=snapshot)
@@ -334,7 +334,7 @@ class Replica:
         self.host.write(self, write, m, must_sync=must_sync)
 
     def _apply(self, message: Message) -> None:
-        """MsgStorageApply."""
+        """Handle a MsgStorageApply."""
         self.applier.apply(message.entries)
         for response in message.responses:
             self.raw.step(response)
@@ -361,7 +361,7 @@ class Replica:
         self.host.mark(self)
 
     def _settled(self) -> bool:
-        """Everything that is known here is committed and applied, and nobody waits."""
+        """Return whether the whole log is committed and applied, and no request is pending."""
         log = self.raw.raft.log
         return (
             log.last_index == log.committed == self.applier.index == log.applied
@@ -370,7 +370,7 @@ class Replica:
         )
 
     def _becomes_quiet(self) -> bool:
-        """A leader's way to quiet; True when this was its last heartbeat."""
+        """Go quiet if this leader has been idle long enough, and return whether it did."""
         if not self._settled():
             self._idle = 0
             return False
@@ -386,7 +386,7 @@ class Replica:
             return False
         voters = raft.configuration.incoming
         if sum(node in voters for node, _ in reached) + 1 <= len(voters) // 2:
-            return False  # without a quorum check-quorum has to find out
+            return False  # keep ticking, so that check-quorum detects the lost quorum
         for node, _ in reached:
             host.out.send_beat(node, Heartbeat(self.number, raft.term, last, b"", True))
         self._rest()
@@ -396,6 +396,6 @@ class Replica:
     def _rest(self) -> None:
         self.quiet = True
         self._idle = 0
-        # A follower's election time begins anew when it wakes.
+        # Restart the election timeout, so that a follower does not campaign as soon as it wakes.
         self.raw.raft.election_elapsed = 0
         self.host.rest(self)

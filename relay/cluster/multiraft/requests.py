@@ -1,23 +1,22 @@
-"""What users of a group wait for: proposals and reads, from being asked to their outcome.
+"""Tracks a Raft group's pending proposals, reads and membership changes until their outcome is known.
 
-A proposal::
+The states of a proposal::
 
-    queued ──leader here──▶ placed at (index, term) ──that index applied──▶ done: same term: the result
-       │                        ▲                                                 other term: failed for certain
-       └──leader elsewhere──▶ forwarded ──its answer: placed, or refused: failed for certain
+    queued ──local leader──▶ placed at (index, term) ──that index applied──▶ same term: succeeded
+       │                        ▲                                            other term: definitely failed
+       └──remote leader──▶ forwarded ──response: placed, or rejected (definitely failed)
                                 │
-                                └──link lost, another leader, time-out──▶ unknown
+                                └──link lost, new leader or timeout──▶ unknown
 
-The leader appends a command once, at one ``(index, term)``. If another term's entry is applied at that index, the
-command is nowhere (log matching, paper 5.3): so the outcome is certain without an identity in the entry. The same holds
-when a later term's entry is applied before that index, as terms do not fall along the log. What is placed and not
-applied when time is up is unknown: it may still be committed by a later leader.
+The leader appends a command once, at one ``(index, term)``. If an entry of another term is applied at that index, the
+command was discarded (log matching, paper 5.3), so entries need no request ID. The same holds if an entry of a later
+term is applied before that index, because terms never decrease along the log. A placed proposal that times out has an
+unknown outcome, because a later leader may still commit it.
 
-While no leader is known, or leadership is being handed over, proposals stay queued until time is up.
+Proposals stay queued, until they time out, while there is no leader or leadership is being transferred.
 
-A read is asked of the leader together with all others that came before it was sent (one ReadIndex under way at a time),
-and done when this node has applied the index that the answer names. Its context is this process's own, so an answer to
-an earlier life of the node cannot be taken for it.
+Reads are batched, with one ReadIndex request in flight at a time. They complete when this node has applied the index in
+the response. The request's context includes the process's boot number, so responses from before a restart are ignored.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ Outcome = tuple[Done, Any, RelayError | None]
 
 OVERWRITTEN: Final = "another leader's entry took its place"
 BOOTS_MAX: Final = 8
-"""Lives of one node whose forwarded proposals are told apart."""
+"""The number of process lifetimes per node for which forwarded proposals are deduplicated."""
 
 
 class ProposalBlock:
-    """Consecutive proposals in the log: that of ``dones[0]`` at ``first``, all in ``term``."""
+    """Consecutive proposals in the log, starting at index ``first``, all in ``term``."""
 
     __slots__ = ("dones", "first", "term", "tick")
 
@@ -51,8 +50,14 @@ class ProposalBlock:
 
 
 class Proposals:
-    """The proposals of one group on this node. ``outcomes`` is where results go, to be told at the turn's end.
-    ``done``, ``not_done`` and ``unknown`` count how they ended."""
+    """The pending proposals of one Raft group on this node.
+
+    Args:
+        outcomes: The list to which results are added, for delivery at the end of the reactor iteration.
+
+    Attributes:
+        done, not_done, unknown: The number of proposals that ended with each outcome.
+    """
 
     __slots__ = (
         "_forwarded", "_number", "_outcomes", "_placed", "_queued_tick", "count", "done", "not_done", "queued",
@@ -68,14 +73,14 @@ class Proposals:
         self.queued: list[bytes] = []
         self.queued_dones: list[Done] = []
         self._queued_tick = 0
-        # Ascending by ``first``; blocks of different terms may overlap until one of them is applied.
+        # Sorted by ``first``. Blocks of different terms may overlap until one of them is applied.
         self._placed: deque[ProposalBlock] = deque()
-        # By the number of the first: whom it was sent to, what waits, since when.
+        # The target node, callbacks and tick of each forwarded batch, by the number of its first proposal.
         self._forwarded: dict[int, tuple[int, Sequence[Done], int]] = {}
         self._number = 0
 
     def add(self, data: bytes, done: Done, tick: int) -> None:
-        """A new one."""
+        """Queue a proposal."""
         if not self.queued:
             self._queued_tick = tick
         self.queued.append(data)
@@ -83,7 +88,7 @@ class Proposals:
         self.count += 1
 
     def take(self, bytes_max: int) -> tuple[list[bytes], list[Done]]:
-        """The oldest that are queued, up to ``bytes_max``, at least one."""
+        """Remove and return the oldest queued proposals: at least one, and as many as fit in ``bytes_max``."""
         queued, dones = self.queued, self.queued_dones
         size = 0
         for at, data in enumerate(queued):
@@ -95,7 +100,7 @@ class Proposals:
         return queued, dones
 
     def placed(self, first: int, term: int, dones: Sequence[Done], tick: int) -> None:
-        """They stand in the leader's log."""
+        """Record the position of proposals in the leader's log."""
         block = ProposalBlock(first, term, dones, tick)
         blocks = self._placed
         if not blocks or blocks[-1].first <= first:
@@ -104,14 +109,14 @@ class Proposals:
         self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))
 
     def forwarded(self, node: int, dones: Sequence[Done], tick: int) -> int:
-        """They are being sent to the leader; the number to send along."""
+        """Record that proposals are being forwarded to ``node``, and return the number to send with them."""
         number = self._number + 1
         self._number += len(dones)
         self._forwarded[number] = (node, dones, tick)
         return number
 
     def answered(self, number: int, index: int, term: int, applied: int, tick: int) -> None:
-        """The leader said where they are; 0: nowhere."""
+        """Handle the leader's response to forwarded proposals. An ``index`` of 0 means that it rejected them."""
         waiting = self._forwarded.pop(number, None)
         if waiting is None:
             return
@@ -124,7 +129,7 @@ class Proposals:
             self.placed(index, term, dones, tick)
 
     def fail(self, dones: Sequence[Done], error: RelayError) -> None:
-        """They end with ``error``."""
+        """Fail the given proposals with ``error``."""
         self.count -= len(dones)
         if error.outcome == "not_done":
             self.not_done += len(dones)
@@ -133,7 +138,7 @@ class Proposals:
         self._outcomes.extend(zip(dones, repeat(None), repeat(error)))
 
     def applied(self, entries: Sequence[Entry], results: Sequence[object]) -> None:
-        """``entries`` were applied, each with its result at the same place of ``results``."""
+        """Complete the proposals that the applied ``entries`` decide. ``results`` has one item per entry."""
         blocks = self._placed
         if not blocks:
             return
@@ -147,7 +152,7 @@ class Proposals:
             if rest:
                 kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))
             term = block.term
-            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them
+            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded
                 self._outcomes.extend(zip(block.dones[:count], results[at : at + count], repeat(None)))
                 self.count -= count
                 self.done += count
@@ -160,11 +165,11 @@ class Proposals:
                 else:
                     self.fail((done,), Unavailable(OVERWRITTEN))
         blocks.extendleft(reversed(kept))
-        while blocks and blocks[0].term < entries[-1].term:  # an idle group would never get to their places
+        while blocks and blocks[0].term < entries[-1].term:  # an idle group would never reach their indexes
             self.fail(blocks.popleft().dones, Unavailable(OVERWRITTEN))
 
     def skipped(self, index: int) -> None:
-        """A snapshot took the place of the entries up to ``index``: what their outcome was cannot be known here."""
+        """Fail the proposals up to ``index`` with an unknown outcome, because a snapshot replaced their entries."""
         while self._placed and self._placed[0].first <= index:
             block = self._placed.popleft()
             count = min(len(block.dones), index - block.first + 1)
@@ -173,19 +178,19 @@ class Proposals:
                 self._placed.appendleft(ProposalBlock(index + 1, block.term, block.dones[count:], block.tick))
 
     def lost(self, node: int) -> None:
-        """The link to ``node`` ended: what it did not answer may have arrived or not."""
+        """Fail the proposals forwarded on the lost link to ``node``, with an unknown outcome."""
         for number in [each for each, (to, _, _) in self._forwarded.items() if to == node]:
             dones = self._forwarded.pop(number)[1]
             self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))
 
     def led_by(self, leader: int) -> None:
-        """``leader`` leads now. An earlier one that has not answered may have appended them before it fell silent."""
+        """Fail the proposals forwarded to earlier leaders, which may have appended them without responding."""
         for number in [each for each, (to, _, _) in self._forwarded.items() if to != leader]:
             dones = self._forwarded.pop(number)[1]
             self.fail(dones, Unavailable("the leader was replaced before it answered", outcome="unknown"))
 
     def expire(self, before: int) -> None:
-        """What was asked before tick ``before`` ends."""
+        """Time out the proposals that have been waiting since before the tick ``before``."""
         if self.queued and self._queued_tick < before:
             dones, self.queued, self.queued_dones = self.queued_dones, [], []
             self.fail(dones, DeadlineExceeded("no leader was found in time", outcome="not_done"))
@@ -195,7 +200,7 @@ class Proposals:
             self.fail(self._placed.popleft().dones, DeadlineExceeded("no majority confirmed it in time"))
 
     def end(self, reason: str) -> None:
-        """The group ends on this node."""
+        """Fail all proposals, because the group is stopping on this node."""
         dones, self.queued, self.queued_dones = self.queued_dones, [], []
         self.fail(dones, Unavailable(reason))
         for _, forwarded, _ in self._forwarded.values():
@@ -206,7 +211,7 @@ class Proposals:
 
 
 class PendingReads:
-    """The reads of one group on this node."""
+    """The pending linearizable reads of one Raft group on this node."""
 
     __slots__ = (
         "_asked", "_asked_tick", "_boot", "_count", "_outcomes", "_ready", "_since", "_waiting", "_waiting_tick",
@@ -215,26 +220,26 @@ class PendingReads:
     def __init__(self, outcomes: list[Outcome], boot: int) -> None:
         self._outcomes = outcomes
         self._boot = boot.to_bytes(8, "little")
-        self.count = 0  # reads without their outcome
+        self.count = 0  # pending reads
         self._count = 0  # ReadIndex requests made
-        self._waiting: list[Done] = []  # for the next request
+        self._waiting: list[Done] = []  # waiting for the next request
         self._waiting_tick = 0
-        self._asked: list[Done] = []  # for the answer to the last one
-        self._since = 0  # when the oldest of them came
+        self._asked: list[Done] = []  # waiting for the response to the latest request
+        self._since = 0  # when the oldest of those arrived
         self._asked_tick = 0
-        self._ready: deque[tuple[int, list[Done], int]] = deque()  # for the index to be applied; ascending
+        self._ready: deque[tuple[int, list[Done], int]] = deque()  # waiting for an index to be applied; sorted
 
     def add(self, done: Done, tick: int) -> None:
-        """A new one."""
+        """Queue a read."""
         if not self._waiting:
             self._waiting_tick = tick
         self._waiting.append(done)
         self.count += 1
 
     def ask(self, tick: int, again_ticks: int) -> bytes | None:
-        """The context of a request to be made now, or None: no read waits, or one is under way.
+        """Return the context for a new ReadIndex request, or None if no read is waiting or a request is in flight.
 
-        One that was not answered within ``again_ticks`` is made again, with the reads that came since.
+        A request with no response after ``again_ticks`` is repeated, and includes the reads that arrived since.
         """
         if self._asked:
             if tick - self._asked_tick < again_ticks:
@@ -250,26 +255,26 @@ class PendingReads:
         return self._context()
 
     def again(self) -> None:
-        """The leader is another one: ask anew at once."""
+        """Requeue the reads in flight, because the leader has changed."""
         if self._asked:
             self._waiting = self._asked + self._waiting
             self._waiting_tick = self._since
             self._asked = []
 
     def answered(self, context: bytes, index: int, tick: int) -> None:
-        """The last request may be served at ``index``; answers to earlier ones are late."""
+        """Record the read index for the latest request. Responses to earlier requests are ignored."""
         if context == self._context() and self._asked:
             self._ready.append((index, self._asked, tick))
             self._asked = []
 
     def applied(self, index: int) -> None:
-        """This node shows everything up to ``index``."""
+        """Complete the reads that were waiting for an index up to ``index``."""
         ready = self._ready
         while ready and ready[0][0] <= index:
             self._end(ready.popleft()[1], None)
 
     def expire(self, before: int) -> None:
-        """Reads that wait since before tick ``before`` fail."""
+        """Time out the reads that have been waiting since before the tick ``before``."""
         error = DeadlineExceeded("no leader confirmed the read", outcome="not_done")
         if self._asked and self._since < before:
             dones, self._asked = self._asked, []
@@ -281,7 +286,7 @@ class PendingReads:
             self._end(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))
 
     def end(self, error: RelayError) -> None:
-        """All fail."""
+        """Fail all reads with ``error``."""
         self._end([*self._asked, *self._waiting, *(done for _, dones, _ in self._ready for done in dones)], error)
         self._asked, self._waiting = [], []
         self._ready.clear()
@@ -295,28 +300,28 @@ class PendingReads:
 
 
 class PendingConfChanges:
-    """Changes of membership and transfers of leadership that were asked for on this node."""
+    """The pending membership changes and leadership transfers that were requested on this node."""
 
     __slots__ = ("_changes", "_outcomes", "_transfers")
 
     def __init__(self, outcomes: list[Outcome]) -> None:
         self._outcomes = outcomes
-        self._changes: list[tuple[int, int, Done]] = []  # where it stands: index and term
-        self._transfers: list[tuple[int, int, Done]] = []  # give up at this tick; the leader to be
+        self._changes: list[tuple[int, int, Done]] = []  # index, term, callback
+        self._transfers: list[tuple[int, int, Done]] = []  # deadline tick, new leader, callback
 
     def __len__(self) -> int:
         return len(self._changes) + len(self._transfers)
 
     def proposed(self, index: int, term: int, done: Done) -> None:
-        """A change of membership was appended."""
+        """Track a membership change that was appended at ``(index, term)``."""
         self._changes.append((index, term, done))
 
     def transferring(self, until: int, node: int, done: Done) -> None:
-        """Leadership is being handed to ``node``."""
+        """Track a leadership transfer to ``node``, which times out at the tick ``until``."""
         self._transfers.append((until, node, done))
 
     def applied(self, entry: Entry, members: ConfState | None) -> None:
-        """``entry`` was applied; ``members``: it changed them."""
+        """Complete the changes that ``entry`` decides. ``members`` is the new configuration, if it changed."""
         for change in [each for each in self._changes if each[0] <= entry.index]:
             self._changes.remove(change)
             index, term, done = change
@@ -326,19 +331,19 @@ class PendingConfChanges:
                 self._outcomes.append((done, None, Unavailable(OVERWRITTEN)))
 
     def skipped(self) -> None:
-        """A snapshot took the place of entries."""
+        """Fail the pending changes with an unknown outcome, because a snapshot replaced entries."""
         changes, self._changes = self._changes, []
         for _, _, done in changes:
             self._outcomes.append((done, None, Unavailable("replaced by a snapshot", outcome="unknown")))
 
     def led_by(self, leader: int) -> None:
-        """``leader`` leads."""
+        """Complete the transfers whose target is the new ``leader``."""
         for transfer in [each for each in self._transfers if each[1] == leader]:
             self._transfers.remove(transfer)
             self._outcomes.append((transfer[2], None, None))
 
     def expire(self, tick: int) -> None:
-        """Transfers that took too long are given up."""
+        """Fail the transfers that have timed out."""
         for transfer in [each for each in self._transfers if each[0] <= tick]:
             self._transfers.remove(transfer)
             self._outcomes.append(
@@ -346,23 +351,23 @@ class PendingConfChanges:
             )
 
     def end(self, reason: str) -> None:
-        """The group ends on this node."""
+        """Fail all requests, because the group is stopping on this node."""
         for _, _, done in (*self._changes, *self._transfers):
             self._outcomes.append((done, None, Unavailable(reason, outcome="unknown")))
         self._changes, self._transfers = [], []
 
 
 class ForwardedProposalFilter:
-    """Which forwarded proposals were seen: each is appended once at most, whatever the network does."""
+    """Deduplicates forwarded proposals, so that each is appended at most once."""
 
     __slots__ = ("_boots",)
 
     def __init__(self) -> None:
-        # By node, then by life of it, the number of the last one.
+        # The last proposal number seen, by node and process lifetime.
         self._boots: dict[int, dict[int, int]] = {}
 
     def is_new(self, node: int, boot: int, first: int, count: int) -> bool:
-        """Whether ``count`` proposals numbered from ``first`` on come from ``node`` for the first time."""
+        """Record ``count`` proposals from ``node``, numbered from ``first``, and return whether they are new."""
         boots = self._boots.setdefault(node, {})
         if first <= boots.get(boot, 0):
             return False

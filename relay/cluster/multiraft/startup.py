@@ -1,23 +1,27 @@
-"""How a group starts from its log and snapshots, and when it refuses to.
+"""Recovers a Raft group from its log and snapshots at start-up, and refuses to start if they are inconsistent.
 
-==========================================  ==========================================================================
-the log                                     what is done
-==========================================  ==========================================================================
-empty, founding voters given                founded: a restore record at index 1, term 1, with these voters; the same on
-                                            all of them, so their logs agree. Who joins later begins with a snapshot,
-                                            because nothing before index 1 can be sent
-empty, none given                           waits for a leader to send a snapshot
-begins at index 1                           the machine is empty, entries are applied from 2 on
-begins or goes on at the newest snapshot    the machine is restored from it, entries are applied behind it
-ends before the newest snapshot, or has     the snapshot was received, its restore record was not written: written now;
-another term there, not committed           the tail is a former leader's, which nobody has committed
-begins behind the newest whole snapshot     refused: entries are missing
-a committed entry of another term there     refused: it belongs to another log
-==========================================  ==========================================================================
+The action depends on the state of the log:
 
-The log's membership wins over the configuration file (:func:`audit`): the file says who founds a cluster, later it may
-only agree. The record of group :data:`MARKER` ties a log to the directory's identity, so that a log that was removed or
-changed for another one is noticed: who forgot a vote must not vote.
+    Empty, and this node is a founder
+        Bootstrap: write a restore record with the founders at index 1, term 1. It is identical on all founders.
+        A node that joins later starts from a snapshot, because nothing before index 1 can be sent.
+    Empty otherwise
+        Wait for a leader to send a snapshot.
+    Starts at index 1
+        Apply entries from index 2 to an empty state machine.
+    Starts at or contains the newest snapshot's index
+        Restore the snapshot, and apply the entries after it.
+    Ends before the newest snapshot, or has an uncommitted entry of another term at its index
+        The snapshot was received but its restore record was not written, so write it now. The discarded tail
+        came from a former leader and was never committed.
+    Starts after the newest intact snapshot
+        Refuse, because entries are missing.
+    Has a committed entry of another term at the snapshot's index
+        Refuse, because the snapshot belongs to another log.
+
+The membership in the log overrides the configuration file, which only defines the founders and must agree with the log
+afterwards (:func:`audit`). A record in the group :data:`MARKER` ties the log to the data directory's identity. This
+detects a deleted or swapped log, since a node that has forgotten a vote must not vote again.
 """
 
 from __future__ import annotations
@@ -48,14 +52,14 @@ from relay.interfaces import IStateMachine
 FOUNDING_INDEX: Final = 1
 FOUNDING_TERM: Final = 1
 MARKER: Final = 2**32 - 1
-"""The group whose only record says whose log this is."""
+"""A reserved group number, whose only record identifies the log's owner."""
 AUDIT_ENTRIES: Final = 1024
-"""Entries looked at together for changes of membership."""
+"""The number of entries read at a time when scanning for membership changes."""
 
 
 @attrs.frozen
 class GroupStartState:
-    """Where a group goes on."""
+    """The recovered state from which a Raft group resumes."""
 
     storage: ReplicaStorage
     conf_state: ConfState
@@ -64,8 +68,15 @@ class GroupStartState:
 
 
 def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> list[Any]:
-    """The writes, none or one, that tie the log to its directory. ``incarnation`` is a number of 128 bits; ``used``:
-    the directory says that it had a log. Raises ConfigError when this is not that log."""
+    """Return the write, if one is needed, that ties the log to this data directory.
+
+    Args:
+        incarnation: The directory's 128-bit incarnation.
+        used: Whether the directory is recorded as having had a log.
+
+    Raises:
+        ConfigError: The log belongs to another directory, or has been deleted.
+    """
     log = stores.log.group(MARKER)
     told = log.initial_state()[1]
     wanted = ConfState((node,), (incarnation >> 64, incarnation & (1 << 64) - 1))
@@ -82,7 +93,7 @@ def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> 
 
 
 def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
-    """The writes, none or one, that must be durable before :func:`begin`. Raises ConfigError."""
+    """Return the write, if one is needed, that must be durable before :func:`begin`. Raises ConfigError."""
     log = stores.log.group(number)
     hard_state = log.initial_state()[0]
     first, last = log.first_index(), log.last_index()
@@ -118,7 +129,7 @@ def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[An
 
 
 def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStartState:
-    """Restore ``machine``. What :func:`prepare` gave is durable. Blocks while it reads the snapshot."""
+    """Restore ``machine`` from the newest snapshot, blocking while it is read. Call this after :func:`prepare`."""
     log = stores.log.group(number)
     info, _ = stores.snapshots.newest(number)
     if info is None:
@@ -134,10 +145,10 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
 
 
 def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *, file: Iterable[int]) -> None:
-    """Compare the voters that the configuration file names with the log's. Raises ConfigError.
+    """Raise ConfigError unless the voters in the configuration ``file`` agree with the log.
 
-    The log's are those of the restored snapshot and all changes behind it, committed or not: the file may agree with
-    any of them, since a node that was down does not know what the others did meanwhile.
+    They may match the restored snapshot or the result of any later change, committed or not, because a node that was
+    down does not know what the others decided in the meantime.
     """
     wanted = set(file)
     voters = set(conf_state.voters)

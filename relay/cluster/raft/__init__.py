@@ -1,29 +1,28 @@
-"""The Raft consensus algorithm as a machine without I/O, clock or randomness.
+"""The Raft consensus algorithm, as a state machine without I/O, a clock or its own randomness.
 
-The behaviour is that of etcd-io/raft 3.7, message for message; scenario files of that project and of this one compare
-every message and every line of the log (``relay.test.tools.raft_scenarios``). One node of one group is a ``RawNode``.
+It behaves like etcd-io/raft 3.7, message for message. Scenario files from that project and from this one check every
+message and log line (``relay.test.tools.raft_scenarios``). A ``RawNode`` is one node of one group.
 
-====================  ===========================================================================================
-rawnode               the door: step, tick, propose, ready, advance
-types, codec          entries, messages, snapshots, changes of membership; as bytes
-options, errors       how a node is set up; what is refused
-machine               the term of a message, and who handles its kind
-state                 the slots that all rules share, each with its invariant
-election              roles, campaigns, votes
-follower, leader      what each does with messages
-proposals             what a leader appends
-replication           what a leader sends, and when an entry is committed
-tracker, quorum       how far each member is; majorities, joint majorities
-membership            configurations on a running node
-confchange            configurations computed
-reads, read_only      linearizable reads
-log, unstable         the log, and the part of it that is not durable
-storage               what is asked of the durable part; one in memory
-storage_messages      asynchronous storage writes
-describe, status      everything as text
-logger                what a node says about itself
-====================  ===========================================================================================
+    rawnode           the entry point: step, tick, propose, ready, advance
+    types, codec      entries, messages, snapshots and membership changes; their encoding
+    options, errors   node settings; exceptions
+    machine           checks each message's term and dispatches it
+    state             the state that all rules share, with its invariants
+    election          roles, campaigns and votes
+    follower, leader  the message handlers of each role
+    proposals         appending proposals on the leader
+    replication       sending entries and advancing the commit index
+    tracker, quorum   each member's progress; simple and joint majorities
+    membership        applies a configuration to a running node
+    confchange        computes and validates configurations
+    reads, read_only  linearizable reads
+    log, unstable     the log, and its tail that is not yet durable
+    storage           the storage interface, and an in-memory implementation
+    storage_messages  asynchronous storage writes
+    describe, status  text descriptions and status reports
+    logger            the logging interface
 
-Where it differs from its model: a lone voter answers reads only after it has committed in its term; a restart takes
-what was applied for committed; reads that wait are limited; the size of an entry counts 21 bytes beside its payload.
+It differs from etcd in four ways. A single voter serves reads only after committing an entry in its term. After a
+restart, applied entries count as committed. The number of pending reads is limited. An entry's size is its payload plus
+21 bytes.
 """

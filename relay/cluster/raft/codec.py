@@ -1,14 +1,17 @@
-"""Messages and membership changes as bytes: MessagePack arrays in the order of the fields.
+"""Encodes Raft messages and membership changes as MessagePack arrays, in field order.
 
-``[type, to, from, term, log_term, index, [entry…], commit, vote, reject, reject_hint, context, snapshot, []]`` with an
-entry as ``[type, term, index, data]`` and a snapshot as ``[data, index, term, [voters, learners, outgoing, next,
-auto_leave]]``. The format has no version of its own: the handshake of the link carries it, and a change of the fields
-is a new version there. A membership change is ``[type, node, context]`` or ``[transition, [[type, node]…], context]``;
-no bytes at all are an empty change (leave the joint configuration), whose payload therefore counts nothing.
+    message   [type, to, from, term, log_term, index, [entry…], commit, vote, reject, reject_hint, context,
+              snapshot, []]
+    entry     [type, term, index, data]
+    snapshot  [data, index, term, [voters, learners, outgoing, next, auto_leave]]
+    change    [type, node, context] or [transition, [[type, node]…], context]
 
-Decoding is strict: other shapes, negative numbers, unknown kinds, entries that do not follow their predecessor and
-messages that only a node may send to itself raise :class:`CodecError`, and nothing else does. Memory is bounded by the
-input: a length is believed only as far as there are bytes behind it.
+An empty payload is the empty change, which leaves the joint configuration and counts as zero bytes. The format is
+versioned by the link handshake, so changing a field requires a new link version.
+
+Decoding is strict, and raises only :class:`CodecError`: for wrong shapes, negative numbers, unknown types,
+non-consecutive entries and local-only messages. Memory use is bounded by the input, because declared lengths are
+checked against the available bytes.
 """
 
 from __future__ import annotations
@@ -41,13 +44,13 @@ _NEVER_ON_THE_WIRE = LOCAL_MESSAGES | {MSG_FORGET_LEADER}
 
 
 def encode_message(message: Message) -> bytes:
-    """The bytes for another node. Local messages have no encoding: asking for it is a mistake of ours."""
+    """Encode a message for another node. Passing a local message is a bug."""
     assert message.type not in _NEVER_ON_THE_WIRE and not message.responses, "a local message has no encoding"
     return _encode(message)
 
 
 def decode_message(data: bytes | memoryview) -> Message:
-    """The message in ``data``, which must be one that another node may send; else :class:`CodecError`."""
+    """Decode a message from another node. Raises :class:`CodecError` if it is malformed or local-only."""
     try:
         message = _decode_message(data)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -68,7 +71,7 @@ def decode_message(data: bytes | memoryview) -> Message:
 
 
 def encode_conf_change(change: ConfChange | ConfChangeV2 | None) -> tuple[int, bytes]:
-    """``(entry type, payload)`` of a change; None is the empty change with an empty payload."""
+    """Return the entry type and payload for a change. None is the empty change."""
     if change is None:
         return ENTRY_CONF_CHANGE_V2, b""
     if isinstance(change, ConfChange):
@@ -77,7 +80,7 @@ def encode_conf_change(change: ConfChange | ConfChangeV2 | None) -> tuple[int, b
 
 
 def decode_conf_change(entry: Entry) -> ConfChange | ConfChangeV2:
-    """The change in an entry of one of the two types; :class:`CodecError` if its payload is none."""
+    """Decode the membership change in ``entry``. Raises :class:`CodecError` if it is malformed."""
     first_format = entry.type == ENTRY_CONF_CHANGE
     if not entry.data:
         return ConfChange() if first_format else ConfChangeV2()

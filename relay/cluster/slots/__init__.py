@@ -1,21 +1,23 @@
-"""Durable histories and queues that all nodes of a cluster share: in slots, each of which belongs to a Raft group.
+"""Sharded, replicated storage for a cluster's histories, queues, last values and persistent sessions.
 
-    core ── IHistory ─▶ ``history`` ─▶ ``line`` ─▶ the group's leader ─▶ log of a majority
-                                                                         │ on every node
-    subscribers ◀── events ── ``machine`` ◀── the store that shows it ◀──┘
+Each name hashes to one of 256 shards, called slots, and each slot belongs to a Raft group::
 
-================  ======================================================================================================
-``slots``         which group has which channel, and the groups' start
-``members``       the groups have the members of the first one
-``keys``          how long idempotency keys last
-``room``          a full disk holds nobody up; idle groups do not keep the log of others
-``machine``       entries into the store, events out of it
-``line``          commands of this node: each is done once, and in their order
-``history``       publications in, pages out; ``pieces``: a command for each group
-``memory``        histories in memory, asked for; ``memory_leader``: had and handed on; ``memory_node``: joined
-``last_values``   last values of channels without history
-``sessions``      what is new about stored sessions and wills; ``orphans``: those of a node that is gone
-``queues``        the same of messages that wait; ``leading``: which queues run here
-``nodes``         requests for queues that another node leads
-================  ======================================================================================================
+    core ── IHistory ─▶ ``history`` ─▶ ``proposer`` ─▶ the group's leader ─▶ committed by a majority
+                                                                             │ on every node
+    subscribers ◀── events ── ``state_machine`` ◀── the replica store ◀──────┘
+
+The modules:
+
+    manager, membership          map names to groups and start them; keep their members in sync
+    proposer, batching           propose commands once and in order; split batches by group
+    state_machine, interfaces    apply entries to the replica store; that store's interface
+    history, last_values         durable channel history; last values (retained messages)
+    memory_history               the client side of in-memory history, which is hosted by each group's leader
+    memory_leader, memory_node   its leader side and handover; the wiring for both
+    queues                       the replicated queue store
+    queue_leadership             runs the queues of the groups that this node leads
+    queue_locator                finds the node that leads a queue
+    sessions, orphaned_sessions  persistent sessions and wills; adopts those of a lost node
+    idempotency_expiry           expires idempotency keys
+    disk_watch                   handles a full disk, and compacts idle groups
 """

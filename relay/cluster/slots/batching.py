@@ -1,7 +1,7 @@
-"""Many items for the groups that have them: a command for each group, or several where they are large.
+"""Splits a batch of items into one command per Raft group, or several if they are large.
 
-A batch is reported behind the earlier ones with which it shares a group, though one of them may wait for a slower
-group: messages of a queue, and events for groups of subscribers, are delivered as they are reported.
+A batch is reported only after all earlier batches that share a group with it, even if one of those is waiting for a
+slower group. This matters because queue messages and shared subscription events are delivered in the order reported.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from relay.interfaces.slot_commands import Operation
 
 PIECE_BYTES: Final = 262_144
 PIECE_ITEMS: Final = 2000
-"""Of one command, at most; a larger item goes alone."""
+"""The size and item limits of one command. A larger item gets a command of its own."""
 
 Item = TypeVar("Item")
 
 
 class _Batch:
-    """``left``: its commands that have not ended; ``lines``: the batches of each of its groups."""
+    """A batch in flight. ``left`` counts its unfinished commands; ``lines`` has the batch queue of each group."""
 
     __slots__ = ("left", "lines", "report")
 
@@ -35,9 +35,15 @@ class _Batch:
 
 
 class CommandBatcher(Generic[Item]):
-    """``place(item)``: its realm, the name by which it is found, and about how many bytes it takes. ``operation`` makes
-    a command of some, ``take(item, found)`` hears what became of each. ``bytes_max``: the longest command
-    (``cluster.proposal_bytes_max``). ``checked``: whether there has to be room."""
+    """Proposes batches of items to the Raft groups that own them, and collects the results.
+
+    Args:
+        bytes_max: The largest command (``cluster.proposal_bytes_max``).
+        place: Returns an item's realm, the name that determines its slot, and its approximate size.
+        operation: Builds the operation for a list of items.
+        take: Copies the applied result into an item.
+        checked: Whether the items' sizes count against the storage limits.
+    """
 
     def __init__(
         self,
@@ -58,7 +64,7 @@ class CommandBatcher(Generic[Item]):
         self._lines: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
-        """``done(batch)``, once, when each item was stored or has its ``error``."""
+        """Propose ``batch``, and call ``done(batch)`` once every item is stored or has its ``error`` set."""
         groups: dict[int, tuple[SlotGroup, list[tuple[Item, int]]]] = {}
         for each in batch:
             realm, name, size = self._place(each)
@@ -97,7 +103,7 @@ class CommandBatcher(Generic[Item]):
 
 
 def _report(ended: _Batch) -> None:
-    """Report those of its groups whose turn has come, and those that have waited for them."""
+    """Report the finished batches that are now first in all of their groups' queues."""
     due = [line[0] for line in ended.lines]
     while due:
         batch = due.pop()
@@ -109,7 +115,7 @@ def _report(ended: _Batch) -> None:
 
 
 def cut(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
-    """Pieces for one command each."""
+    """Split ``(item, size)`` pairs into lists that each fit in one command."""
     piece: list[Item] = []
     total = 0
     for each, size in items:

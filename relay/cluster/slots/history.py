@@ -1,10 +1,7 @@
-"""Durable histories of a cluster: publications go to the group that has their channel, pages come from this node.
+"""Durable channel history for a cluster: appends go through the channel's Raft group, and reads use the local replica.
 
-    append ─▶ by group, in pieces ─▶ ``line`` ─▶ done, with offset and epoch, when this node has it in its store
-    read   ─▶ this node catches up with the others, then its store
-
-``IHistory``'s promise, with "as safe as the store makes it": a majority of the nodes has it on the disk. Channels of
-different groups have no order among them.
+An append completes, with its offset and epoch, once a majority has it on disk and this node has stored it. A read first
+waits for this node to catch up. There is no ordering between channels in different groups.
 """
 
 from __future__ import annotations
@@ -22,12 +19,12 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.interfaces.slot_commands import PurgeChannel, appends_of
 
 ROW_BYTES: Final = 96
-"""Of a command, for a publication beside its frame and names, at most."""
+"""An upper bound for a publication's overhead in a command, excluding its frame and names."""
 
 
 @implementer(ISharedHistory)
 class SlotHistory:
-    """``command_bytes_max``: the longest that the groups take (``cluster.proposal_bytes_max``)."""
+    """The replicated history store. ``command_bytes_max`` is ``cluster.proposal_bytes_max``."""
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
@@ -38,7 +35,7 @@ class SlotHistory:
         self._pieces.send(batch, done)
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """A part of a channel's history."""
+        """Read a page of a channel's history."""
         try:
             slot = self._slots.of(wanted.realm, wanted.channel)
         except RelayError as error:
@@ -48,7 +45,7 @@ class SlotHistory:
         def look(error: RelayError | None) -> None:
             def found(page: HistoryResult) -> None:
                 if error is not None and page.error is None and page.last < wanted.after:
-                    # Who asks has seen more than this node has, or knows another history.
+                    # The client has seen more than this node has, or its position is from another epoch.
                     page = HistoryResult(
                         "", 1, 0, error=Unavailable(f"this node cannot catch up with the others: {error}")
                     )
@@ -57,13 +54,13 @@ class SlotHistory:
             slot.view.history.read(wanted, found)
 
         if wanted.limit:
-            # What was acknowledged anywhere is in the answer; without a majority it is what this node has.
+            # Include everything acknowledged on any node. Without a majority, fall back to the local data.
             slot.catch_up(look)
         else:
             look(None)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Forget a channel's publications."""
+        """Delete a channel's publications."""
         try:
             slot = self._slots.of(realm, channel)
         except RelayError as error:

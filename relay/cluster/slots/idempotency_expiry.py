@@ -1,8 +1,8 @@
-"""When idempotency keys end: the leader of a group says up to which entry of the log they stand for nothing any more.
+"""Expires idempotency keys consistently on all replicas of a Raft group.
 
-    looks ─▶ (time, entry) … ─▶ one is older than the window, or there are too many keys ─▶ ``ForgetKeys(entry)``
-
-So nodes whose clocks differ agree. Every node measures, from its start: keys from before last up to twice as long.
+Each node periodically records a checkpoint of the time and its applied index. When a checkpoint is older than the
+window, or there are too many keys, the leader proposes ``ForgetKeys(index)``. Expiring by index makes nodes agree even
+if their clocks differ. Checkpoints are not persisted, so keys from before a restart can last up to twice as long.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from relay.interfaces.slot_commands import ForgetKeys
 
 NOTES_MIN: Final = 8
 NOTES_MAX: Final = 10_000
-"""Of one window. Keys end note by note."""
+"""The limits on checkpoints per window. Keys expire one checkpoint at a time."""
 YOUNG_S: Final = 15.0
-"""Between two notes. Younger keys stay however many there are: a node asks again for a put for 10 s, by its key."""
+"""The usual interval between checkpoints. Younger keys survive ``keys_max``, as a node retries an enqueue for 10 s."""
 
 
 class IdempotencyExpiry:
-    """Of one group. ``window_s``: how long keys last; ``keys_max``: how many there are, about."""
+    """Decides when one group's keys expire: after ``window_s``, or when there are more than about ``keys_max``."""
 
     def __init__(self, group: IRaftGroup, view: ReplicaStore, window_s: float, keys_max: int) -> None:
         self._group = group
@@ -33,7 +33,7 @@ class IdempotencyExpiry:
         self._notes: deque[tuple[float, int]] = deque()
 
     def look(self, now_s: float) -> ForgetKeys | None:
-        """Once a second; what is to be proposed."""
+        """Return the expiry command to propose, if one is due. Call this once a second."""
         notes = self._notes
         if not self._view.keys:
             notes.clear()

@@ -1,4 +1,4 @@
-"""What slots need of a store, as shapes: ``relay.store.sqlite.replica.store`` has them."""
+"""The interface of the store behind each slot group, implemented in ``relay.store.sqlite.replica.store``."""
 
 from __future__ import annotations
 
@@ -12,116 +12,115 @@ from relay.interfaces.slot_commands import Command
 
 
 class AppliedEntry(Protocol):
-    """An entry that was applied. ``taken``: its command was the next of its life, and was done; ``batch``: the
-    publications, messages or settlements, each with its place or an error."""
+    """The result of applying one log entry to the store."""
 
     @property
     def command(self) -> Command | None:
-        """What it said; None for one that cannot be read."""
+        """The decoded command, or None if it is unreadable."""
 
     @property
     def taken(self) -> bool:
-        """See the class."""
+        """Whether the command was executed, because it was the next in its proposer's sequence."""
 
     @property
     def batch(self) -> Sequence[Any]:
-        """See the class."""
+        """The publications, messages or settlements, each with its position or an error."""
 
     @property
     def result(self) -> Any:
-        """Of an operation without a batch."""
+        """The result of an operation that has no batch."""
 
 
 class ReplicaLastValueStore(Protocol):
-    """What the log says about last values."""
+    """The replicated last values (retained messages) of one group."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Forget those that have expired; this node's own file only."""
+        """Delete expired values from this node's own file, without replicating that."""
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
-        """All, when what was applied until now can be read."""
+        """Read all values, once the entries applied so far are visible."""
 
 
 class ReplicaSessionStore(Protocol):
-    """What the log says about stored sessions, as of when it is asked."""
+    """The replicated persistent sessions of one group. Reads see the entries applied before the call."""
 
     def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
-        """All who hold a session."""
+        """List all processes that hold a session."""
 
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
-        """The numbers of some of its sessions."""
+        """List the numbers of up to ``limit`` sessions that ``holder`` holds."""
 
     def of_device(self, device: tuple[str, str, str], done: Callable[[list[OwnedSession] | RelayError], None]) -> None:
-        """The session of a realm, user and device, if there is one."""
+        """Find the session of a realm, user and device, if there is one."""
 
     def read(
         self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
     ) -> None:
-        """Those of these sessions that ``holder`` has."""
+        """Read those of the given sessions that ``holder`` holds."""
 
 
 class ReplicaStore(Protocol):
-    """What the log of one group says, as a store: ``relay.store.sqlite.replica.store.SqliteReplica``, opened."""
+    """The store to which one Raft group's log is applied, implemented by ``SqliteReplica``."""
 
     @property
     def history(self) -> IHistory:
-        """To read from."""
+        """The channel histories, for reading only."""
 
     @property
     def queues(self) -> IQueueStore:
-        """As ``history``."""
+        """The queues, for reading only."""
 
     @property
     def last_values(self) -> ReplicaLastValueStore:
-        """Of channels without history, and of those with."""
+        """The last values of all channels, with or without history."""
 
     @property
     def held_sessions(self) -> ReplicaSessionStore:
-        """As ``history``."""
+        """The persistent sessions."""
 
     @property
     def size_bytes(self) -> int:
-        """What a copy has, about."""
+        """The approximate size of a snapshot."""
 
     @property
     def crowded(self) -> bool:
-        """Whether so much waits to be written that no more should be applied now."""
+        """Whether so many writes are pending that no more entries should be applied for now."""
 
     @property
     def full(self) -> str:
-        """A sentence while what is applied waits for room on the disk; else ''."""
+        """An error message while writes are waiting for disk space, or ''."""
 
     @property
     def keys(self) -> int:
-        """How many idempotency keys it has."""
+        """The number of idempotency keys."""
 
     @property
     def place(self) -> int:
-        """The last entry that the store had when it was opened."""
+        """The index of the last entry that the store contained when it was opened."""
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
-        """Work in threads from now on."""
+        """Start the store's threads."""
 
     def queue_bytes(self, realm: str, queue: str) -> int:
-        """What a queue holds, if a message came to it lately; else 0."""
+        """Return the size of a queue if it received a message recently, or else 0."""
 
     def apply(self, index: int, data: bytes, done: Callable[[AppliedEntry], object]) -> None:
-        """Do what an entry says; ``done`` in the order of the entries."""
+        """Apply a log entry. ``done`` is called in log order."""
 
     def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
-        """Some channels that keep nothing, and to which nothing came since then: realm, name and last offset."""
+        """List some empty channels with no publication since ``before_ms``, as (realm, name, last offset)."""
 
     def settle(self, done: Callable[[], object]) -> None:
-        """Call when everything that was applied until now can be read."""
+        """Call ``done`` once all entries applied so far are visible to reads."""
 
     def refusal(self, realm: str, size: int) -> str:
-        """Why ``size`` more bytes of a realm should not be proposed; '' when they may."""
+        """Return the reason why ``size`` more bytes must not be proposed for a realm, or ''."""
 
     def copy(self) -> None:
-        """Write a copy for ``copied``; in another thread."""
+        """Write a copy of the store for a snapshot. This runs in a background thread."""
 
     def copied(self) -> Iterator[bytes]:
-        """The copy in chunks."""
+        """Yield the copy in chunks."""
 
     def restore(self, chunks: Iterable[bytes], applied: int, done: Callable[[], object]) -> int:
-        """Become what ``copied`` gave, unless it is older than the entry ``applied``; up to which entry it goes."""
+        """Replace the store with a snapshot, unless that is older than ``applied``. Return the snapshot's index."""

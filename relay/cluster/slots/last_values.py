@@ -1,10 +1,10 @@
-"""Last values of a cluster: each belongs to the group that has its channel, and every node has them all in memory.
+"""Replicates last values (retained messages) through the Raft group of each channel. Every node caches them all.
 
-    keep ─▶ by group, in pieces ─▶ ``line`` ─▶ log ─▶ every node's store, and ``learn``
-    a start, or another node's state ─▶ the store is read ─▶ ``found``
+    keep ─▶ one command per group ─▶ the log ─▶ every node's store, and ``learn``
+    start-up, or a restored snapshot ─▶ the store is read ─▶ ``found``
 
-Events go from node to node without waiting for the log. So what is heard here is often known, and may be older than
-what came live: whoever has the values decides.
+Events travel between nodes without waiting for the log. A value reported here is therefore often already known, or
+older than a live one, and the cache decides which to use.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from relay.interfaces.slot_commands import SetLastValues, ValueRow
 from relay.interfaces.storage import ILastValues
 
 ROW_BYTES: Final = 64
-"""Of a command, for a value beside its frame and names, at most."""
+"""An upper bound for a value's overhead in a command, excluding its frame and names."""
 
 log = Logger()
 
@@ -36,17 +36,22 @@ Key = tuple[str, str]
 
 @implementer(ILastValues)
 class SlotLastValues:
-    """``command_bytes_max``: the longest that the groups take (``cluster.proposal_bytes_max``)."""
+    """The replicated last value store. ``command_bytes_max`` is ``cluster.proposal_bytes_max``."""
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._bytes_max = command_bytes_max
         self._early: dict[Key, LastValue] | None = {}
-        """What came before the cluster had begun; None: it has."""
+        """Values buffered until the cluster starts, and None afterwards."""
 
     def begin(self, learn: Heard, found: Found, known: Callable[[], object]) -> None:
-        """The groups are there, and nothing has come of them yet. ``learn`` hears what they store from now on,
-        ``found`` what they have, and calls a function when it has looked at that; ``known``: at all there was."""
+        """Start following the groups, before they have applied any entries.
+
+        Args:
+            learn: Called with values as they are replicated.
+            found: Called with a group's stored values, and a function to call once they have been processed.
+            known: Called when the stored values of all groups have been processed.
+        """
         slots = list(self._slots)
         left = len(slots)
 
@@ -65,11 +70,11 @@ class SlotLastValues:
             self.keep(list(early.values()), _told)
 
     def take(self) -> Sequence[LastValue]:
-        """Nothing: ``begin`` tells."""
+        """Return nothing, because stored values are reported through ``begin``."""
         return ()
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """As ``ILastValues``. What has expired is forgotten by each node for itself: nobody has to agree on that."""
+        """Replicate a batch of values. Expired ones are only deleted locally, because that needs no agreement."""
         if self._early is not None:
             self._early.update({(each.realm, each.channel): each for each in batch})
             done(Unavailable("the cluster has not started yet: last values are stored when it has"))
@@ -115,7 +120,7 @@ class SlotLastValues:
 
 
 def _nothing() -> None:
-    """Nobody waits for it."""
+    """Do nothing."""
 
 
 def _told(error: RelayError | None) -> None:

@@ -1,13 +1,14 @@
-"""Which group has which channel, and the life of these groups on this node.
+"""Maps channel and queue names to Raft groups, and starts and maintains those groups on this node.
 
-::
+The first node to start writes the slot map to the key ``relay.slots`` in the key-value store::
 
-    key ``relay.slots`` of the key-value state, written once by whoever is first:
-        {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}              256 slots, as many groups as voters, at least 3
-    known ─▶ each group: its log prepared, its store opened, added to the node's groups ─▶ begun
+    {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}          256 slots; one group per voter, and at least 3
 
-A channel's slot is ``crc32(realm, 0, name) & 255``. Names never go to groups directly, so that a slot can move. The
-groups are founded by the voters that the key names, and have the first group's members from then on (``members``).
+Once a node has the map, it prepares each group's log, opens its store and adds it to ``MultiRaft``.
+
+A name's slot is ``crc32(realm, 0, name) & 255``. Names map to slots instead of directly to groups, so that a slot can
+be moved. The voters in the map bootstrap the groups, whose membership then follows that of group 1 (see
+``membership``).
 """
 
 from __future__ import annotations
@@ -48,34 +49,40 @@ log = Logger(namespace="relay.cluster.slots.slots")
 KEY: Final = "relay.slots"
 SLOTS: Final = 256
 GROUPS_MIN: Final = 3
-"""Also for a cluster that begins with one voter: others may follow."""
+"""This also applies to a cluster that starts with one voter, because more may join."""
 IDLE_LOOKS: Final = 60
-"""Looks between two for channels that are idle."""
+"""The number of maintenance checks between scans for idle channels."""
 ROOM_LOOKS: Final = 10
-"""Looks between two at the size of the log."""
+"""The number of maintenance checks between checks of the log's size."""
 LOOK_S: Final = 1.0
-"""How often the disk, members and keys are looked after."""
+"""The interval between maintenance checks of the disk, membership and idempotency keys."""
 AGAIN_S: Final = 1.0
-"""Before the table is written again, when there was no majority."""
+"""The delay before retrying to write the slot map."""
 ALONE_S: Final = 1.0
-"""Without a leader for so long, nothing is taken any more: an election takes less."""
+"""Requests are rejected after this long without a leader. An election takes less."""
 NOT_YET: Final = "the cluster has not started yet: this node waits for the others"
 
 
 class SlotMap(msgspec.Struct, frozen=True):
-    """Who founds the groups, and the group of each slot."""
+    """The founding voters of the slot groups, and the Raft group of each slot."""
 
     voters: tuple[int, ...]
     groups: tuple[int, ...]
 
 
 def slot_number(realm: str, name: str) -> int:
-    """That of a channel or queue."""
+    """Return the slot of a channel or queue."""
     return crc32(f"{realm}\0{name}".encode()) & (SLOTS - 1)
 
 
 class SlotGroup:
-    """One group of slots on this node."""
+    """The local replica of one Raft group that stores slots.
+
+    Attributes:
+        view: Its replica store.
+        line: Proposes this node's commands to it.
+        ages: Expires its idempotency keys.
+    """
 
     def __init__(
         self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, line: OrderedProposer, ages: IdempotencyExpiry
@@ -90,12 +97,12 @@ class SlotGroup:
         machine.on_restored.append(line.restored)
 
     def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
-        """``values`` hears of last values in the log's order, ``restored`` when the store has become another node's."""
+        """Register callbacks for replicated last values, in log order, and for restored snapshots."""
         self._machine.on_values = values
         self._machine.on_restored.append(restored)
 
     def check(self, realm: str, size: int) -> None:
-        """Raises what keeps ``size`` bytes of ``realm`` from being stored."""
+        """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
         if self._machine.alone_s > ALONE_S:
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
         refusal = self.line.refusal or self.view.refusal(realm, size)
@@ -103,14 +110,14 @@ class SlotGroup:
             raise Full(refusal)
 
     def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
-        """Call when this node's store shows all that was acknowledged anywhere before this call."""
+        """Call ``done`` once the local store has every write that any node acknowledged before this call."""
         if self._machine.alone_s > ALONE_S:
             done(Unavailable("no leader is known"))
             return
         if self.line.refusal:
             done(Unavailable(self.line.refusal))
             return
-        key = object()  # not ``end``: a function that names itself stays until the collector comes
+        key = object()  # using ``end`` as the key would create a reference cycle
 
         def end(error: RelayError | None) -> None:
             if self._catching_up.pop(key, None) is not None:
@@ -126,7 +133,7 @@ class SlotGroup:
         self.group.read_index(read)
 
     def refuse(self, why: str) -> None:
-        """The node's disk is full, and nobody waits for room: requests fail. '': it has room."""
+        """Fail pending and new requests with ``why`` because the disk is full, or accept them again if it is ''."""
         self.line.refuse(why)
         if why:
             waiting, self._catching_up = self._catching_up, {}
@@ -136,23 +143,35 @@ class SlotGroup:
 
 @attrs.frozen
 class SlotOptions:
-    """``timeout_s``: until a command ends as unknown; ``bytes_max``: the longest; ``keys_s``, ``keys_max``: how long
-    idempotency keys last, and how many there may be in a group."""
+    """Limits for the slot groups.
+
+    Attributes:
+        timeout_s: The time after which a command is no longer retried.
+        bytes_max: The largest command.
+        keys_s, keys_max: The lifetime of idempotency keys, and their maximum number per group.
+    """
 
     timeout_s: float
     bytes_max: int
     keys_s: float
     keys_max: int
     log_bytes_max: int = 1 << 29
-    """From this size of the log on, idle groups make room."""
+    """The log size above which idle groups are compacted."""
     idle_s: float = 0.0
-    """After this a channel that keeps nothing is forgotten; 0: never."""
+    """The idle time after which an empty channel is deleted, or 0 for never."""
 
 
 class SlotManager:
-    """One per node. ``open_view`` gives the store of a group, which is started when it has been restored, with
-    ``call_in_loop``; ``refuse`` ends a node that cannot begin, ``begun`` is called when it can. ``wall_s`` gives
-    Unix time."""
+    """Starts this node's slot groups, and finds the group for a name.
+
+    Args:
+        open_view: Opens a group's replica store, which is started with ``call_in_loop`` after it is restored.
+        told: Delivers each stored publication to local subscribers.
+        new_life: Returns a random ID for a proposer's command sequence.
+        refuse: Shuts the node down if the groups cannot start.
+        begun: Called once the groups have started.
+        wall_s: Returns the Unix time.
+    """
 
     def __init__(
         self,
@@ -175,20 +194,20 @@ class SlotManager:
         self._refuse = refuse
         self._on_begun = begun
         self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
-        """Hear that ``told`` was passed over, and for which channels: by realm and name."""
+        """Called when a snapshot skipped publications, with a test ``(realm, name)`` for the affected channels."""
         self._wall_s = wall_s
         self._looked = 0
         self._disk = DiskWatch()
         self._log_bytes: Callable[[], int] = int
         self.on_leader: list[Callable[[int], object]] = []
-        """Hear the number of each group that gets another leader, while entries are applied."""
+        """Called with a group's number when its leader changes, while entries are being applied."""
         self.on_other: list[Callable[[SlotGroup, AppliedEntry], object]] = []
-        """Hear of each applied entry that another node proposed."""
+        """Called with each applied entry that another node proposed."""
         self._by_slot: list[SlotGroup] = []
         self.table: tuple[int, ...] = ()
-        """The group of each slot, once they are there."""
+        """The group number of each slot, once the groups have started."""
         self.numbered: dict[int, SlotGroup] = {}
-        """The groups, from when they are there until the stop."""
+        """The running groups, by number."""
         self._begun = False
         self._stopped = False
         self._groups: MultiRaft | None = None
@@ -199,7 +218,7 @@ class SlotManager:
         self._looks: LoopingCall | None = None
 
     def of(self, realm: str, name: str) -> SlotGroup:
-        """The group that has a channel. Raises ``Unavailable``."""
+        """Return the group that owns a channel or queue. Raises ``Unavailable`` if the groups are not running."""
         if not self._by_slot:
             raise Unavailable("the node is stopping" if self._stopped else NOT_YET)
         return self._by_slot[slot_number(realm, name)]
@@ -210,7 +229,7 @@ class SlotManager:
     # --- life -----------------------------------------------------------------------------------------------------
 
     def start(self, groups: MultiRaft, stores: RaftStores, keys: KeyValueClient, log_bytes: Callable[[], int]) -> None:
-        """The node's groups are there, and the key-value state. ``log_bytes``: how large the log of all groups is."""
+        """Start the groups as soon as the slot map is known. ``log_bytes`` returns the size of the shared log."""
         self._log_bytes = log_bytes
         self._groups, self._stores, self._keys = groups, stores, keys
         self._end = keys.listen(KEY, self._changed)
@@ -220,7 +239,7 @@ class SlotManager:
             self._founding.addErrback(self._not_founded)
 
     def stop(self) -> None:
-        """Nothing is sent any more; before the groups stop."""
+        """Stop proposing commands. Call this before the Raft groups stop."""
         self._stopped = True
         if self._end is not None:
             self._end()
@@ -234,7 +253,7 @@ class SlotManager:
         self._begun = True
 
     async def _found(self, keys: KeyValueClient) -> None:
-        """Write the table, if nobody has."""
+        """Write the slot map, unless another node already has."""
         while not self._begun:
             voters = keys.group.status().voters
             try:
@@ -251,11 +270,11 @@ class SlotManager:
             log.failure("starting the cluster's histories has failed", failure=failure)
 
     def _changed(self, events: list[Event] | None) -> None:
-        # Not now: this is called while entries are applied.
+        # Deferred, because entries are being applied right now.
         self._clock.callLater(0, self._look)
 
     def _look(self) -> None:
-        """Begin when the table is known."""
+        """Start the groups if the slot map is known."""
         assert self._keys is not None
         pair = None if self._begun else self._keys.state.keys.get(KEY)
         if pair is not None:
@@ -301,7 +320,7 @@ class SlotManager:
         self._by_slot, self.numbered = [slots[number] for number in table.groups], slots
         self.table = table.groups
         for number in numbers:
-            self._led(number)  # it may be known already
+            self._led(number)  # the leader may already be known
         looks = self._looks = LoopingCall(self._look_after, self._groups)
         looks.clock = self._clock
         looks.start(LOOK_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
@@ -321,7 +340,7 @@ class SlotManager:
             each(number)
 
     def _look_after(self, groups: MultiRaft) -> None:
-        """The disk, members, and idempotency keys."""
+        """Run periodic maintenance: disk space, membership, idempotency keys and idle channels."""
         assert self._stores is not None
         self._disk.look(list(self), self._stores.log.no_room if groups.turn.blocked else None)
         follow(groups, [slot.number for slot in self])
@@ -340,10 +359,10 @@ class SlotManager:
 
 
 def _forget(slot: SlotGroup, rows: list[tuple[str, str, int]]) -> None:
-    """Have all nodes forget these channels."""
+    """Propose deleting these idle channels on all nodes."""
     if rows:
         slot.line.send(DropIdleChannels(rows), _nothing)
 
 
 def _nothing(entry: object, error: RelayError | None) -> None:
-    """It is tried again at a later look."""
+    """Ignore the outcome; a failure is retried at a later check."""

@@ -1,4 +1,4 @@
-"""The groups of slots have the members of the first group: whoever leads one changes it, one node after the other."""
+"""Keeps the membership of every slot group the same as that of Raft group 1, changing one node at a time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FIRST: Final = 1
 
 
 def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
-    """Take the next step in each group that this node leads, and each further one when that is done."""
+    """Make the pending membership changes, one at a time, in each of the given groups that this node leads."""
     first = groups.groups[FIRST].status()
     if first.outgoing or not first.voters:
         return
@@ -31,7 +31,7 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
             continue
         there = {*own.voters, *own.learners}
         done = partial(_done, groups, number)
-        # Members last: however many come and go, a voter that is replaced does not wait for them.
+        # Non-voting members go last, so that their churn cannot delay the replacement of a voter.
         coming = sorted(wanted - there, key=lambda node: (node in MEMBERS, node))
         going = sorted(there - wanted, key=lambda node: (node in MEMBERS, node))
         waiting = sorted(set(own.learners) & set(first.voters))
@@ -46,7 +46,7 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
 
 
 def _done(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:
-    """What has failed is tried again at the next look."""
+    """Continue with the next change. A failed one is retried at the next check."""
     if error is None:
         follow(groups, [number])
     elif not error.temporary:

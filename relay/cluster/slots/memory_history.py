@@ -1,11 +1,11 @@
-"""Histories in memory of a cluster: each channel's is on the node that leads its group (``memory_leader``).
+"""The client side of a cluster's in-memory history, which sends each request to the leader of the channel's Raft group.
 
-    append, read, purge ─▶ the group's route ─▶ its leader, in the term that is known here ─▶ done
-                                ▲                   │ leads no more: nothing was done
-                                ╰─ in their order ──╯
+    append, read, purge ─▶ ``GroupRequests`` ─▶ the leader, with the locally known term ─▶ done
+                                ▲                   │ no longer the leader: nothing was done
+                                ╰─ retried in order ╯
 
-A route has requests under way to one leader only, so none passes another. What a leader has not answered when it is
-lost may have been done: publications end as ``unknown``, reads are asked again.
+A group's requests are in flight to only one leader at a time, so they stay in order. If that leader is lost, unanswered
+appends fail with the outcome ``unknown``, and reads are retried. ``memory_leader`` is the server side.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ from relay.wire.internode import LED
 
 LOOK_S: Final = 0.02
 WAIT_S: Final = 2.0
-"""So long a request waits for a leader; an election takes less."""
+"""The time for which a request waits for a leader. An election takes less."""
 FIRST_WAIT_S: Final = 10.0
-"""The same while the node has not known one yet."""
+"""The time for which it waits if this node has not reached any leader yet."""
 ANSWER_S: Final = 5.0
-"""A leader that has not answered by then is taken for lost."""
+"""The timeout for a leader's response."""
 FORMER_S: Final = 1.0
-"""The same when another one leads."""
+"""The shorter timeout that applies once that leader is replaced or unreachable."""
 STARTING: Final = 0
-"""Stands for all groups while it is not known which there are."""
+"""The group number of every name until the slot map is known."""
 
 
 class LeaderLookup(Protocol):
-    """Who leads, as far as known here."""
+    """Looks up the Raft group of a name and its last known leader."""
 
     def group(self, realm: str, name: str) -> int:
-        """That of a channel or queue; 0 while there are none."""
+        """Return the group of a channel or queue, or 0 if the groups have not started."""
 
     def leader(self, group: int) -> tuple[int, int]:
-        """The node, 0 for none, and the term."""
+        """Return the leader's node ID, or 0 if it is unknown, and the term."""
 
 
 class Request:
-    """``content()`` goes with group and term; ``done`` gets a ``reply``, or an error."""
+    """A request for a group's leader. ``content()`` builds its body, and ``reply`` is the type of its response."""
 
     __slots__ = ("content", "done", "number", "place", "reply", "since_s", "what")
 
@@ -65,7 +65,7 @@ class Request:
 
 
 class GroupRequests:
-    """Requests of this node for one group."""
+    """Sends this node's requests to one group's leader in order, and retries them when the leader changes."""
 
     def __init__(
         self, group: int, leaders: LeaderLookup, work: InternalRpc, wheel: TimerWheel, now_s: Callable[[], float],
@@ -83,15 +83,15 @@ class GroupRequests:
         self._count = 0
         self._to = (0, 0)
         self._over = (0, 0)
-        """The leader and term that has refused."""
+        """The leader and term that last rejected a request."""
         self._alone_s: float | None = None
-        """Since when none was there, whenever that was tried."""
+        """The time since which every attempt has found no reachable leader."""
         self._tried_s = 0.0
         self._looks = False
         self._sends = False
 
     def send(self, request: Request) -> None:
-        """Behind all before it."""
+        """Queue a request after all earlier ones."""
         self._count += 1
         request.place, request.since_s = self._count, self._now_s()
         self._waiting.append(request)
@@ -111,7 +111,7 @@ class GroupRequests:
             self._wheel.after(LOOK_S, self._look)
 
     def _step(self) -> bool:
-        """Send or fail the next one; False: it has to wait."""
+        """Send or fail the next request. Return False if it must wait."""
         to, now_s = self._leaders.leader(self._group), self._now_s()
         if self._under_way and (self._again or to != self._to):
             return False
@@ -146,7 +146,7 @@ class GroupRequests:
         self._go_on()
 
     def _stands(self) -> bool:
-        """Whether who was asked last would be asked again."""
+        """Return whether the node last used is still the leader, and reachable."""
         return self._leaders.leader(self._group) == self._to and self._reaches(self._to[0])
 
     def _look(self) -> None:
@@ -159,7 +159,7 @@ class GroupRequests:
 
 @implementer(ISharedHistory)
 class LeaderHostedHistory:
-    """``work`` leads to the other nodes, and to this one."""
+    """A proxy for the in-memory histories on the group leaders. ``work`` reaches all nodes, including this one."""
 
     def __init__(
         self,
@@ -206,7 +206,7 @@ class LeaderHostedHistory:
             self._send(group, Request("append", partial(rows_of, piece), list[Stored], partial(stored, piece)))
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """A part of a channel's history; what is stored behind it is told to this node, if that has members."""
+        """Read a page of a channel's history. Later publications are forwarded here if this node has subscribers."""
         request = Request(
             "read", lambda: (self._exchange.interest.version, wanted), PageRow,
             lambda row, error: done(page_of(row, error)),
@@ -214,7 +214,7 @@ class LeaderHostedHistory:
         self._ask(wanted.realm, wanted.channel, request)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Forget a channel's publications."""
+        """Delete a channel's publications."""
         self._ask(realm, channel, Request("purge", lambda: (realm, channel), None, lambda _, error: done(error)))
 
     def _ask(self, realm: str, channel: str, request: Request) -> None:
@@ -233,7 +233,7 @@ class LeaderHostedHistory:
         return bool(there and there.known.bit & neighbours.usable and there.about and LED in there.about.knows)
 
     def _when_begun(self, go_on: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
-        """A node takes clients before it knows the groups."""
+        """Call ``go_on`` once the slot map is known, because a node accepts clients before then."""
         if not self._early and self._leaders.group("", "") != STARTING:
             go_on()
             return

@@ -1,11 +1,15 @@
-"""The histories in memory of the groups that this node leads, and their way from one leader to the next.
+"""Hosts the in-memory histories of the Raft groups that this node leads, and hands them over to the next leader.
 
-    elected ─▶ "elected" to all: who has served until now stops, and says of which term its histories are
-            ─▶ "give" to who has those of the last term that was served, piece by piece
-            ─▶ "serves" to all: older copies are thrown away ─▶ requests are carried out, those that have waited first
+A new leader takes three steps:
 
-Where nobody has them, or a step takes longer than ``STEP_S``, the histories begin anew with other epochs: so an offset
-never stands for two publications, also while a leader that is cut off goes on for a moment.
+1. It sends "elected" to all nodes. The previous host stops serving, and each node reports the term of its copy.
+
+2. It fetches the copy from the last served term, piece by piece, with "give".
+
+3. It sends "serves" to all nodes, which discard their older copies, and then handles the waiting requests.
+
+If no node has that copy, or a step takes longer than ``STEP_S``, the histories restart with new epochs. An offset
+therefore never refers to two publications, even if a partitioned leader keeps serving for a moment.
 """
 
 from __future__ import annotations
@@ -31,77 +35,83 @@ log = Logger()
 STEP_S: Final = 1.0
 HAND_OVER_S: Final = 0.05
 UNLED_LOOKS: Final = 10
-"""Groups without a leader for so many looks of a hand-over: the others have stopped. Any change of leaders takes a
-moment."""
+"""A handover is abandoned after this many polls without a leader, which means that the other nodes have stopped. A
+normal leader change takes only a moment.
+"""
 NOT_LEADING: Final = "this node does not lead the channel's history in that term"
 
 
 class TransferableStore(Protocol):
-    """``relay.store.memory.history_transfer.TransferableHistory``."""
+    """An in-memory history that can be copied: ``relay.store.memory.history_transfer.TransferableHistory``."""
 
     def __len__(self) -> int:
-        """How many channels it has."""
+        """Return the number of channels."""
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """As ``IHistory``."""
+        """Store publications."""
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """As ``IHistory``."""
+        """Read a page of a channel's history."""
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """As ``IHistory``."""
+        """Delete a channel's publications."""
 
     def sweep(self) -> None:
-        """One step of trimming."""
+        """Run one step of trimming."""
 
     def pieces(self) -> Iterator[bytes]:
-        """All of it."""
+        """Serialize the whole store in pieces."""
 
     def take(self, piece: bytes) -> None:
-        """The next of another's ``pieces``."""
+        """Load the next piece of another store."""
 
     def clear(self) -> None:
-        """It is not used any more."""
+        """Discard the contents."""
 
 
 class GroupHistoryState:
-    """What this node has and knows of one group."""
+    """This node's copy of one group's histories, and the state of their handover."""
 
     def __init__(self) -> None:
         self.store: TransferableStore | None = None
         self.term = 0
-        """In which ``store`` was served last."""
+        """The term in which ``store`` was last served."""
         self.served = 0
-        """The last term in which anybody did, as far as known."""
+        """The last term in which any node is known to have served."""
         self.elected = 0
-        """The last term that anybody was heard to lead in."""
+        """The last term in which any node is known to have been elected."""
         self.open: HistoryServer | None = None
         self.waiting: list[Callable[[], None]] = []
         self.giving: tuple[int, Iterator[bytes]] | None = None
         self.stored_s = -1e9
-        """When something was stored last."""
+        """The time of the last append."""
 
     def close(self) -> None:
-        """Serve no more: who waits is refused."""
+        """Stop serving, and retry the waiting requests, which rejects those for an old term."""
         self.open = None
         self.release()
 
     def release(self) -> None:
-        """Those that wait try again."""
+        """Retry the waiting requests."""
         waiting, self.waiting = self.waiting, []
         for each in waiting:
             each()
 
     def keep(self, store: TransferableStore | None, term: int) -> None:
-        """In the place of what there was."""
+        """Replace this node's copy."""
         if self.store is not None and self.store is not store:
             self.store.clear()
         self.store, self.term, self.giving = store, term, None
 
 
 class MemoryLeader:
-    """One per member. ``new`` makes an empty history; ``others()``: the nodes that can be asked; ``settle(then)`` calls
-    when all of them have what this one has told them."""
+    """Serves history requests while this node leads, and takes part in handovers.
+
+    Args:
+        new: Creates an empty history store.
+        others: Returns the other nodes that take part in handovers.
+        settle: Calls a function once those nodes have received everything that this node has sent.
+    """
 
     def __init__(
         self, slots: SlotManager, work: InternalRpc, telling: HistoryFanout, clock: IReactorTime,
@@ -126,19 +136,19 @@ class MemoryLeader:
         work.take("serves", tuple[int, int], self._serves)
 
     def sweep(self) -> None:
-        """One step of trimming."""
+        """Run one step of trimming on each history being served."""
         for each in self.held.values():
             if each.open is not None and each.store is not None:
                 each.store.sweep()
 
     def greet(self, node: int) -> None:
-        """It is there, perhaps with histories that others have begun anew since."""
+        """Send the served terms to a returning node, whose copies may be obsolete."""
         for group, each in self.held.items():
             if each.served:
                 self._work.tell(node, "serves", (group, each.served))
 
     async def hand_over(self) -> None:
-        """The node is about to stop: wait until others lead the groups whose histories it has, and have taken them."""
+        """Before shutdown, transfer leadership and wait until the new leaders have fetched the histories."""
         unled = 0
         while unled < UNLED_LOOKS and (numbers := [number for number, each in self.held.items() if each.store]):
             groups = [self._slots.numbered[number].group for number in numbers]
@@ -159,7 +169,7 @@ class MemoryLeader:
         return slot is not None and slot.group.leading and slot.group.term == term >= self._of(group).elected
 
     def _serve(self, do: Callable[..., None], node: int, asked: tuple[int, int, Any], answer: Answer) -> None:
-        """Any: by the request."""
+        """Run a request, queue it until the handover ends, or reject it if this node does not lead in its term."""
         group, term, content = asked
         if not self._leads(group, term):
             answer(None, Conflict(NOT_LEADING))
@@ -189,7 +199,7 @@ class MemoryLeader:
         self._clock.callLater(STEP_S, self._work.give_up, number)
 
     def _find(self, slot: SlotGroup, held: GroupHistoryState, term: int) -> None:
-        """Who has the newest histories."""
+        """Ask all nodes which one has the newest copy, then fetch it or start empty."""
         others = self._others()
         left = len(others) + 1
         terms: dict[int, int] = {}
@@ -236,7 +246,7 @@ class MemoryLeader:
     def _begin(
         self, slot: SlotGroup, held: GroupHistoryState, term: int, store: TransferableStore | None, giver: int
     ) -> None:
-        """``giver``: its copy has to be void before another offset is given."""
+        """Start serving. The node ``giver`` must discard its copy before any new offset is assigned."""
         kept = self._new() if store is None else store
         held.keep(kept, term)
         held.served = term
@@ -266,11 +276,11 @@ class MemoryLeader:
         if term > held.elected:
             held.elected = term
             held.close()
-        # A node that stops does not stay for an empty one: it would be gone when it is asked for that.
+        # A stopping node does not wait to hand over an empty copy, so it must not offer one.
         offered = bool(held.store) if self._stops else held.store is not None
         found = held.served, held.term if offered else 0
         if held.store:
-            self._settle(lambda: answer(found, None))  # what the next one tells must not pass what this one has told
+            self._settle(lambda: answer(found, None))  # the new leader's events must not overtake ours
         else:
             answer(found, None)
 

@@ -1,5 +1,4 @@
-"""Histories in memory on one node of a cluster, put together: who asks (``memory``), who answers (``memory_leader``),
-and the events that come of it."""
+"""Sets up a cluster's in-memory history on one node: the client, the leader side and the delivery of events."""
 
 from __future__ import annotations
 
@@ -23,27 +22,27 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import LED
 
 SETTLE_S: Final = 0.5
-"""A node that has not answered by then is not waited for."""
+"""The longest time that ``settle`` waits for a node."""
 
 
 class SlotLeaders:
-    """``LeaderLookup`` of a node that has the groups."""
+    """Implements ``LeaderLookup`` on a process that runs the slot groups."""
 
     def __init__(self, slots: SlotManager) -> None:
         self._slots = slots
 
     def group(self, realm: str, name: str) -> int:
-        """That of a channel or queue; 0 while there are none."""
+        """Return the group of a channel or queue, or 0 if the groups have not started."""
         return self._slots.of(realm, name).number if self._slots.numbered else 0
 
     def leader(self, group: int) -> tuple[int, int]:
-        """The node, 0 for none, and the term."""
+        """Return the leader's node ID, or 0 if it is unknown, and the term."""
         slot = self._slots.numbered.get(group)
         return (0, 0) if slot is None else (slot.group.leader, slot.group.term)
 
 
 class MemoryNode:
-    """``history`` is for the core, whose ``histories`` deliver what leaders tell."""
+    """Provides ``history`` to the core, and passes publications from the leaders to ``histories`` for delivery."""
 
     def __init__(
         self,
@@ -62,19 +61,19 @@ class MemoryNode:
         self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
-        """By node: its life, and since when it may have missed something."""
+        """For each lost node, its process lifetime and the time since which it may have missed publications."""
         work.take("stored", list[Told], self._stored)
         work.take("missed", list[int], self._missed)
         work.take("settle", None, lambda node, _, answer: answer(None, None))
         exchange.follow(self._gone, self._back)
 
     def lead(self, slots: SlotManager, new: Callable[[], TransferableStore]) -> MemoryLeader:
-        """This process is a member of the groups; ``new`` makes an empty history."""
+        """Set up the leader side, on a process that runs the slot groups. ``new`` creates an empty history."""
         self.leader = MemoryLeader(slots, self._work, self._telling, self._clock, new, self._members, self.settle)
         return self.leader
 
     def settle(self, then: Callable[[], object]) -> None:
-        """Call when this node and the others have all that they had told each other before; soon, whatever happens."""
+        """Call ``then`` after a round trip to every peer, which flushes earlier messages, or after ``SETTLE_S``."""
         nodes = self._members()
         left = len(nodes) + 1
 
@@ -103,13 +102,13 @@ class MemoryNode:
         self._work.lost(node)
         neighbours = self._exchange.neighbours
         there = neighbours.by_node[node]
-        # Those that never come back are let go with the next.
+        # Drop the entries of nodes that never returned.
         self._lost = {each: since for each, since in self._lost.items() if each in neighbours.by_node}
         if there.about is not None and self._lost.get(node, (0,))[0] != there.about.boot:
             self._lost[node] = there.about.boot, self._clock.seconds() - neighbours.options.silent_s
 
     def _back(self, node: int) -> None:
-        """If something was stored while it was away, its clients come again and recover."""
+        """Notify a returning node if it missed publications, so that its clients reconnect and recover."""
         about = self._exchange.neighbours.by_node[node].about
         boot, since_s = self._lost.pop(node, (0, 0.0))
         if self.leader is None or about is None:

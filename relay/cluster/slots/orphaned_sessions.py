@@ -1,9 +1,10 @@
-"""Stored sessions whose node is gone get another one.
+"""Moves persistent sessions to a live node when the process that held them is lost.
 
-    look ─▶ a holder that no link leads to ─▶ for ``GONE_S`` ─▶ the group's leader adopts its sessions, step by step
-    claim ─▶ this node catches up ─▶ the device's session has such a holder ─▶ it is adopted here, at once
+Once a holder has been unreachable for ``GONE_S``, each Raft group's leader adopts its sessions in batches. If a client
+reconnects sooner, its node catches up with the log and adopts that session immediately.
 
-The log decides between two who adopt. A node that was only cut off hears that it has lost its sessions.
+The log order resolves competing adoptions. A node that was only partitioned learns from the log that it has lost its
+sessions.
 """
 
 from __future__ import annotations
@@ -25,64 +26,64 @@ from relay.interfaces.slot_commands import AdoptSessions
 log = Logger(namespace="relay.cluster.slots.orphans")
 
 GONE_S: Final = 0.5
-"""A link that broke is back sooner."""
+"""The delay before adoption. A link that merely broke recovers sooner."""
 UNKNOWN_S: Final = 2.0
-"""The same for a holder that was never seen: this node has just started, and its links are being made."""
+"""The delay for a holder that was never seen, because this node may have just started and still be connecting."""
 AFTER_S: Final = 2.0
-"""So long after the last one was adopted, not all nodes may know where it is."""
+"""The time after the last adoption for which other nodes may not know where the session is."""
 LOOK_S: Final = 1.0
 HURRY_S: Final = 0.1
-"""Between two looks while there are orphans."""
+"""The poll interval while there are orphans."""
 STEP: Final = 100
-"""Sessions that are adopted at once."""
+"""The number of sessions adopted per command."""
 
 Device = tuple[str, str, str]
 
 
 def slot_of(slots: SlotManager, device: Device) -> SlotGroup:
-    """The group that has the sessions of a realm, user and device. Raises ``Unavailable``."""
+    """Return the group that stores the session of a realm, user and device. Raises ``Unavailable``."""
     realm, user, name = device
     return slots.of(realm, f"{user}\0{name}")
 
 
 class OrphanAdopter:
-    """One per node, whose life is ``holder``. ``adopted`` gets each session that becomes this node's."""
+    """Adopts orphaned sessions for this process, identified by ``holder``, and passes each one to ``adopted``."""
 
     def __init__(
         self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str,
         adopted: Callable[[StoredSession], object],
     ) -> None:  # fmt: skip
         self.any_held = False
-        """Whether a session was ever seen in a group."""
+        """Whether a session has ever been seen in any group."""
         self._slots = slots
         self._neighbours = exchange.neighbours
         self._clock = clock
         self._holder = holder
         self._adopted = adopted
         self._due: dict[int, dict[str, float]] = {}
-        """By group: holders that are gone, and when their sessions are adopted."""
+        """For each group, the unreachable holders and when their sessions will be adopted."""
         self._seen: dict[int, set[str]] = {}
-        """By group: those that were there at the last look."""
+        """For each group, the holders that were reachable at the last poll."""
         self._unlooked: set[int] = set()
-        """Groups that were not looked at since a node was lost."""
+        """The groups that have not been checked since a node was lost."""
         self._working: set[int] = set()
         self._adopting: set[int] = set()
-        """Sessions about which the log is asked."""
+        """The sessions whose adoption is in flight."""
         self._troubled_until_s = 0.0
         self._next: IDelayedCall | None = None
         exchange.follow(self._lost, lambda node: None)
 
     @property
     def troubled(self) -> bool:
-        """Whether there may be any."""
+        """Whether there may be orphaned sessions."""
         return bool(self._unlooked) or self._clock.seconds() < self._troubled_until_s
 
     def start(self) -> None:
-        """The groups are there."""
+        """Start polling, once the slot groups are running."""
         self._next = self._clock.callLater(0, self._look)
 
     def stop(self) -> None:
-        """Adopt nothing more."""
+        """Stop adopting sessions."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -136,8 +137,10 @@ class OrphanAdopter:
         slot.view.held_sessions.held_by(gone, STEP, found)
 
     def _adopt(self, slot: SlotGroup, gone: str, numbers: list[int], then: Callable[[], object]) -> None:
-        """Asked again until the log has answered and the store is read: what may have become this node's must not stay
-        nobody's. ``then`` is called once, behind the first read."""
+        """Propose an adoption, retrying until its outcome is known, so that no session is left without a holder.
+
+        ``then`` is called once, after the first attempt to read the sessions.
+        """
         self._adopting.update(numbers)
 
         def ask(command: AdoptSessions) -> None:
@@ -146,7 +149,7 @@ class OrphanAdopter:
 
         def answered(entry: AppliedEntry | None, error: RelayError | None) -> None:
             if entry is None:
-                # Only to learn what became of it: by then the holder may be back.
+                # Retry with an empty command, only to learn the outcome. The holder may be back by then.
                 self._clock.callLater(HURRY_S, ask, AdoptSessions(gone, self._holder, []))
             else:
                 self._read(slot, numbers, then)
@@ -170,7 +173,7 @@ class OrphanAdopter:
     # --- for a client -----------------------------------------------------------------------------------------------
 
     def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """As ``ISharedSessions``. Without a majority a device of which this node knows nothing has no session."""
+        """Find a device's session, adopting it if orphaned. Without a majority, only the local replica is checked."""
         try:
             slot = slot_of(self._slots, device)
         except RelayError as error:

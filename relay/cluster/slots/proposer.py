@@ -1,17 +1,19 @@
-"""Commands of this node for one group, each done once and in the order in which they were sent.
+"""Proposes this node's commands to one Raft group, so that each is executed at most once and in order.
 
 ::
 
-    send ─▶ proposed ──applied as the next of its life──▶ done
-               │ lost, refused, or applied behind a gap
+    send ─▶ proposed ──applied as the next in its sequence──▶ done
+               │ lost, rejected, or applied after a gap
                ▼
-            proposed again, with all behind it ──``timeout_s`` are over──▶ all fail, and another life begins
+            proposed again, with all later ones ──``timeout_s``──▶ all fail, and a new sequence starts
 
-A command carries the number of a life and its own number in it, and the group does the next one only
-(``relay.interfaces.slot_commands``). So what is proposed twice is done once, and a leader that dies costs its clients a
-moment. Nothing new is proposed behind a known gap, and what stands behind one is proposed again without waiting for its
-outcome: else a steady sender would always have a command behind a gap, and never get out of it.
-What ends without an answer may still be done: its ``outcome`` is ``unknown``.
+Each command carries a sequence ID (``life``) and its number in that sequence, and the group executes only the next
+number (``relay.interfaces.slot_commands``). Retries are therefore safe, and a leader failure only delays clients.
+
+No new command is proposed after a known gap, and those already after it are proposed again without waiting for their
+outcome. Otherwise a steady sender would always have a command after a gap, and never recover.
+
+A command that fails without a response may still be executed, so its ``outcome`` is ``unknown``.
 """
 
 from __future__ import annotations
@@ -29,15 +31,15 @@ from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import Command, Operation, encode
 
 AGAIN_S: Final = 0.02
-"""Before what was lost is proposed again: a tenth of the shortest election."""
+"""The delay before lost commands are proposed again: a tenth of the shortest election."""
 COPIES_MAX: Final = 2
-"""Proposals of one command that are under way at once."""
+"""The maximum number of proposals in flight for one command."""
 
 Done = Callable[[AppliedEntry | None, RelayError | None], object]
 
 
 class _Sent:
-    """``under_way``: its proposals that have neither failed nor been passed over by the store."""
+    """A pending command. ``under_way`` counts its proposals that have neither failed nor been skipped."""
 
     __slots__ = ("data", "done", "since_s", "under_way", "unknown")
 
@@ -46,11 +48,11 @@ class _Sent:
         self.done = done
         self.since_s = since_s
         self.under_way = 0
-        self.unknown = False  # it may be done yet
+        self.unknown = False  # a failed proposal may still be executed
 
 
 class OrderedProposer:
-    """``new_life`` draws a number of 63 bits."""
+    """Numbers, proposes and retries commands. ``new_life`` returns a random 63-bit sequence ID."""
 
     def __init__(
         self, group: IRaftGroup, clock: IReactorTime, new_life: Callable[[], int], timeout_s: float, bytes_max: int
@@ -66,13 +68,13 @@ class OrderedProposer:
         self._again: IDelayedCall | None = None
         self._stopped = False
         self.refusal = ""
-        """Why nothing is sent now: see ``refuse``."""
+        """The reason for rejecting commands, set by ``refuse``, or ''."""
 
     def __len__(self) -> int:
         return len(self._sent)
 
     def send(self, operation: Operation, done: Done) -> None:
-        """Have ``operation`` done; ``done`` gets what became of it on this node."""
+        """Propose ``operation``. ``done`` gets the locally applied entry, or an error."""
         if self._stopped:
             done(None, Unavailable("the node is stopping"))
             return
@@ -90,7 +92,7 @@ class OrderedProposer:
             self._propose(self._last)
 
     def applied(self, entry: AppliedEntry) -> bool:
-        """An entry was applied here; False when it is not of this line."""
+        """Handle an applied entry. Return False if it is not part of this proposer's sequence."""
         command = entry.command
         if command is None or command.life != self._life:
             return False
@@ -100,22 +102,22 @@ class OrderedProposer:
                 sent.done(entry, None)
             return True
         sent = self._sent.get(command.number)
-        if sent is not None:  # else it was done before
-            self._lost(sent)  # one before it is missing
+        if sent is not None:  # otherwise it is a duplicate
+            self._lost(sent)  # an earlier command is missing
         return True
 
     def restored(self) -> None:
-        """This node's state was replaced by a later one: what became of its commands is not told any more."""
+        """Fail all pending commands, because a snapshot may have skipped their entries."""
         self._give_up("this node was far behind the others", unknown=True)
 
     def refuse(self, why: str) -> None:
-        """This node has no room to apply anything, so no command would end: none is waited for or sent. '': it has."""
+        """Fail pending and new commands with ``why`` because the disk is full, or accept them again if it is ''."""
         self.refusal = why
         if why and self._sent:
             self._give_up(why, unknown=True)
 
     def stop(self) -> None:
-        """Nothing is sent any more."""
+        """Fail all pending commands, and reject new ones."""
         self._stopped = True
         self._give_up("the node is stopping")
 
@@ -125,14 +127,14 @@ class OrderedProposer:
         self._group.propose(sent.data, partial(self._ended, self._life, number))
 
     def _ended(self, life: int, number: int, result: object, error: RelayError | None) -> None:
-        """A proposal has ended. One that was applied is heard of in ``applied``."""
+        """Handle a failed proposal. Successful ones are reported through ``applied``."""
         sent = self._sent.get(number) if life == self._life else None
         if sent is not None and error is not None:
             sent.unknown = sent.unknown or error.outcome == "unknown"
             self._lost(sent)
 
     def _lost(self, sent: _Sent) -> None:
-        sent.under_way = max(0, sent.under_way - 1)  # one whose outcome was unknown may be passed over as well
+        sent.under_way = max(0, sent.under_way - 1)  # one with an unknown outcome may also be skipped later
         if not sent.under_way and self._again is None:
             self._again = self._clock.callLater(AGAIN_S, self._propose_again)
 
@@ -148,7 +150,7 @@ class OrderedProposer:
                 self._propose(number)
 
     def _give_up(self, why: str, *, unknown: bool = False) -> None:
-        """Tell all who wait, and begin another life: what is on its way may be done yet, and nothing behind a gap."""
+        """Fail all pending commands and start a new sequence. Those in flight may still run, up to the first gap."""
         if self._again is not None:
             self._again.cancel()
             self._again = None

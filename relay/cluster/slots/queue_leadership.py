@@ -1,7 +1,7 @@
-"""Which queues this node runs: those of the groups that it leads.
+"""Runs the queues of the Raft groups that this node leads.
 
-    elected ─▶ its store has all that was acknowledged ─▶ the queues are taken over ─▶ ``open``
-    another leads ─▶ handed over at once
+A new leader takes over a group's queues once its store has caught up with all acknowledged writes. It stops running
+them as soon as it loses leadership.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ from relay.interfaces.slot_commands import Pause, Puts, Settles
 log = Logger(namespace="relay.cluster.slots.leading")
 
 AGAIN_S = 0.1
-"""Before a store that cannot catch up is asked again."""
+"""The delay before retrying if the store cannot catch up."""
 
 
 class QueueRunner(Protocol):
-    """Who runs the queues: ``relay.core.queues.cluster.failover``."""
+    """The component that runs queues, implemented in ``relay.core.queues.cluster.failover``."""
 
     def take_over(self, states: Sequence[QueueState]) -> None:
-        """They are this node's from now on."""
+        """Start running these queues."""
 
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
-        """Those for whose realm and name ``theirs`` is true are not, any more."""
+        """Stop running the queues for which ``theirs(realm, name)`` is true."""
 
     def came(self, put: QueuePut) -> None:
-        """A message that the leader before had on its way is stored."""
+        """Handle a message that the previous leader proposed and that has now been stored."""
 
     def gone(self, settle: QueueSettlement) -> None:
-        """The same of a settlement."""
+        """Handle a settlement that the previous leader proposed."""
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
-        """The same of a pause."""
+        """Handle a pause or resumption that the previous leader proposed."""
 
     def look(self) -> None:
-        """Other nodes may lead."""
+        """Check for changed queue leaders."""
 
 
 class LedQueues:
-    """One per node. ``open``: the groups whose queues run here."""
+    """Starts and stops queues as leadership changes. ``open`` holds the groups whose queues run here."""
 
     def __init__(self, slots: SlotManager, runs: QueueRunner, clock: IReactorTime) -> None:
         self.open: set[int] = set()
@@ -59,7 +59,7 @@ class LedQueues:
         slots.on_other.append(self._other)
 
     def _changed(self, number: int) -> None:
-        """A group has another leader, or none."""
+        """Handle a change of a group's leader."""
         slot = next((each for each in self._slots if each.number == number), None)
         if slot is None:
             return
@@ -72,7 +72,7 @@ class LedQueues:
         self._runs.look()
 
     def _open(self, slot: SlotGroup) -> None:
-        """Take its queues over, when it is certain what is in them."""
+        """Take over a group's queues once the local store is up to date."""
 
         def caught_up(error: RelayError | None) -> None:
             if error is None:
@@ -95,7 +95,7 @@ class LedQueues:
         slot.catch_up(caught_up)
 
     def _other(self, slot: SlotGroup, entry: AppliedEntry) -> None:
-        """Something that another node had proposed was applied."""
+        """Handle an applied entry that another node proposed."""
         if slot.number not in self.open or entry.command is None:
             return
         operation = entry.command.operation
@@ -106,7 +106,7 @@ class LedQueues:
                 self.happened(each)
 
     def happened(self, what: QueuePut | QueueSettlement | Pause) -> None:
-        """Something has become of a queue that runs here, and not by who runs it."""
+        """Report a change that came from elsewhere to the runner of a local queue."""
         if type(what) is Pause:
             self._runs.paused(what.realm, what.queue, what.paused)
         elif type(what) is QueuePut and what.error is None and not what.repeated:

@@ -1,4 +1,4 @@
-"""Which node of a cluster leads a queue: that which leads its group."""
+"""Finds the node that leads a queue, which is the leader of its Raft group."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relay.interfaces import IQueueRouting
 
 @implementer(IQueueRouting)
 class QueueLocator(QueueTransport):
-    """One per node, whose number is ``node``."""
+    """Adds leader lookup to ``QueueTransport``. ``node`` is this node's number."""
 
     def __init__(self, node: int, slots: SlotManager, exchange: MessageExchange) -> None:
         super().__init__(node, exchange)
@@ -22,14 +22,14 @@ class QueueLocator(QueueTransport):
         self._slots = slots
 
     def leader(self, realm: str, queue: str) -> int:
-        """The node that leads a queue, as far as known."""
+        """Return the node that leads a queue, or 0 if it is unknown."""
         try:
             return self._slots.of(realm, queue).group.leader
         except RelayError:
             return 0
 
     def leads(self, realm: str, queue: str) -> bool:
-        """Whether this node runs it."""
+        """Return whether this node is running the queue."""
         assert self.leading is not None
         try:
             return self._slots.of(realm, queue).number in self.leading.open

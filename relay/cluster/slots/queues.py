@@ -1,6 +1,6 @@
-"""Queues of a cluster as a store: what changes them goes to the group that has the queue, what is read comes from here.
+"""The queue store of a cluster: changes go through the queue's Raft group, and reads use the local replica.
 
-Only the node that leads a group runs its queues (``relay.core.queues.cluster.leader``), so it alone reads.
+Only a group's leader runs its queues (``relay.core.queues.cluster.leader``), so only the leader reads.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from relay.interfaces.records import QueueItem, QueuePut, QueueSettlement, Queue
 from relay.interfaces.slot_commands import Pause, PurgeQueue, puts_of, settles_of
 
 ROW_BYTES: Final = 128
-"""Of a command, for a message beside its frame and names, at most."""
+"""An upper bound for a message's overhead in a command, excluding its frame and names."""
 
 
 @implementer(IQueueStore)
 class SlotQueues:
-    """``command_bytes_max``: the longest that the groups take (``cluster.proposal_bytes_max``)."""
+    """The replicated queue store. ``command_bytes_max`` is ``cluster.proposal_bytes_max``."""
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
@@ -33,7 +33,7 @@ class SlotQueues:
         )  # fmt: skip
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        """Store messages; those of a queue are reported in order."""
+        """Store messages. Those of one queue are reported in order."""
         fitting = []
         for each in batch:
             if each.queue_bytes_max and self._held(each) > each.queue_bytes_max:
@@ -43,24 +43,24 @@ class SlotQueues:
         self._puts.send(fitting, lambda _: done(batch))
 
     def _held(self, put: QueuePut) -> int:
-        """What the queue would hold with ``put``."""
+        """Return the size that the queue would have after ``put``."""
         try:
             view = self._slots.of(put.realm, put.queue).view
         except RelayError:
-            return 0  # it is refused for that
+            return 0  # the batcher reports this error
         return view.queue_bytes(put.realm, put.queue) + len(put.frame) + ROW_BYTES
 
     def settle(
         self, batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None
     ) -> None:
-        """Remove, postpone, bury or revive messages."""
+        """Remove, postpone, dead-letter or requeue messages."""
         self._settles.send(batch, done or (lambda _: None))
 
     def load(
         self, realm: str, queue: str, after: int, limit: int, dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
     ) -> None:  # fmt: skip
-        """Messages of this node's store."""
+        """Read messages from the local replica."""
         try:
             slot = self._slots.of(realm, queue)
         except RelayError as error:
@@ -69,15 +69,15 @@ class SlotQueues:
             slot.view.queues.load(realm, queue, after, limit, dead, done)
 
     def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
-        """None at first: those of a group come when this node begins to lead it."""
+        """Report no queues. A group's queues are loaded when this node becomes its leader."""
         done([])
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
-        """Remove all that wait, or all dead ones."""
+        """Delete a queue's waiting messages, or its dead letters."""
         self._change(realm, queue, PurgeQueue(realm, queue, dead), done)
 
     def pause(self, realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
-        """Keep in mind that a queue is not to be delivered from."""
+        """Store whether delivery from a queue is paused."""
         self._change(realm, queue, Pause(realm, queue, paused), done)
 
     def _change(self, realm: str, queue: str, operation: PurgeQueue | Pause, done: Callable[..., None]) -> None:

@@ -1,8 +1,9 @@
-"""Stored sessions of a cluster: each belongs to the group that has its device, and is held by one life of a node.
+"""Replicates persistent sessions through the Raft group that their device hashes to.
 
-    change ─▶ by group, in pieces ─▶ ``line`` ─▶ log ─▶ every node's store ─▶ ``done``, in the order of the batches
+Changes are split into commands by group, and batches complete in the order in which they were submitted.
 
-A holder is known by what begins the ids of its sessions. ``orphans`` finds another one when it is gone.
+Each session has a *holder*: the process that serves it, identified by the prefix of its session IDs.
+``orphaned_sessions`` finds a new holder when that process is lost.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from relay.wire.internode import SESSIONS
 log = Logger()
 
 ROW_BYTES: Final = 1024
-"""Of a command, for a session beside its parts and messages, at most: names have 255 bytes."""
+"""An upper bound for a session's overhead in a command, excluding its parts and messages. Names are up to 255 bytes."""
 MESSAGE_BYTES: Final = 24
 
 Device = tuple[str, str, str]
@@ -40,7 +41,7 @@ Done = Callable[[RelayError | None], None]
 
 
 class _Batch:
-    """``left``: commands that have not ended."""
+    """A batch in flight. ``left`` counts its unfinished commands."""
 
     __slots__ = ("done", "error", "left")
 
@@ -51,7 +52,7 @@ class _Batch:
 
 
 class _Commands:
-    """Changes for one group, cut into commands of about ``limit`` bytes. A frame is in each of them once."""
+    """Packs one group's changes into commands of about ``limit`` bytes, with each frame stored once per command."""
 
     def __init__(self, holder: str, limit: int, frame_bytes_max: int) -> None:
         self.all = [UpdateSessions(holder, [], [])]
@@ -62,7 +63,7 @@ class _Commands:
         self._frames: dict[int, int] = {}
 
     def add(self, change: SessionChange, first: bool) -> None:
-        """A long one goes on in the next command, with further messages."""
+        """Add a change. If its messages do not fit, they continue in the next command."""
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(
             change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended
@@ -71,7 +72,7 @@ class _Commands:
         self.all[-1].rows.append(row)
         for place, frame in change.messages:
             if len(frame) > self._frame_bytes_max:
-                continue  # it waits in memory
+                continue  # too large to replicate, so it stays in memory only
             if self._take(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
                 row = SessionRow(change.number, messages=[], ends_ms=change.ends_ms)
                 self.all[-1].rows.append(row)
@@ -83,7 +84,7 @@ class _Commands:
             row.messages.append((place, at))
 
     def _take(self, size: int) -> bool:
-        """Whether that has begun another command."""
+        """Reserve ``size`` bytes, and return whether that started a new command."""
         last = self.all[-1]
         full = bool(last.rows) and (size > self._room or len(last.rows) >= PIECE_ITEMS)
         if full:
@@ -96,7 +97,12 @@ class _Commands:
 
 @implementer(ISharedSessions)
 class SlotSessions:
-    """``holder``: this life of the node; ``own``: where the node kept sessions before it had a cluster for them."""
+    """The replicated session store.
+
+    Args:
+        holder: Identifies this process as a holder of sessions.
+        own: The node's local session store from before it used the cluster's, whose sessions are migrated.
+    """
 
     def __init__(
         self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str, first: int,
@@ -105,20 +111,20 @@ class SlotSessions:
     ) -> None:  # fmt: skip
         self.first = first
         self.on_lost: list[Callable[[int], object]] = []
-        """Hear the numbers of sessions that another node has taken, as the core does."""
+        """Called with the number of each session that another node has adopted."""
         self._slots = slots
         self._exchange = exchange
         self._readers = {exchange.delivery.node}
-        """The nodes that have said that they know sessions."""
+        """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
         self._own = own
         self._brought: dict[int, int] = {}
-        """The numbers in ``own`` of those that the cluster does not have yet."""
+        """Maps each session that is not replicated yet to its number in ``own``."""
         self._devices: dict[int, Device] = {}
-        """Of the sessions held here, what says their group."""
+        """The device of each session held here, which determines its group."""
         self._new: set[int] = set()
-        """Those of them that the cluster may not know."""
+        """The sessions held here that may not be replicated yet."""
         self._batches: deque[_Batch] = deque()
         self._core: ISessionHolder | None = None
         self._orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
@@ -126,7 +132,7 @@ class SlotSessions:
         exchange.follow(lambda node: None, self._met)
 
     def serve(self, core: ISessionHolder) -> OrphanAdopter:
-        """``core`` hears of sessions that come and go, once what is returned is started."""
+        """Report adopted and lost sessions to ``core``. Return the adopter, which the caller must start."""
         self._core = core
         return self._orphans
 
@@ -134,21 +140,21 @@ class SlotSessions:
 
     @property
     def troubled(self) -> bool:
-        """Whether there may be sessions whose node is gone."""
+        """Whether there may be orphaned sessions."""
         return self._orphans.troubled
 
     def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Have the session of a device adopted here, if its node is gone."""
+        """Find a device's session, and adopt it if its holder is lost."""
         self._orphans.claim(device, done)
 
     def take(self) -> Sequence[StoredSession]:
-        """Those that the node had by itself, under new numbers; they stay there until the cluster has them."""
+        """Return the sessions from ``own``, renumbered. They stay there until they have been replicated."""
         found = () if self._own is None else self._own.take()
         self._brought = {self.first + at: each.number for at, each in enumerate(found, 1)}
         return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
 
     def change(self, batch: Sequence[SessionChange], done: Done, holder: str = "") -> None:
-        """Store what is new; ``holder``: for another worker of this node."""
+        """Replicate a batch of changes. Pass ``holder`` to act for another worker of this node."""
         waiting = _Batch(done)
         self._batches.append(waiting)
         try:
@@ -161,7 +167,7 @@ class SlotSessions:
         self._ended(waiting)
 
     def _commands(self, batch: Sequence[SessionChange], holder: str) -> Iterator[tuple[SlotGroup, UpdateSessions]]:
-        """Raises ``RelayError``."""
+        """Yield the commands for a batch, with their groups. Raises ``RelayError``."""
         groups: dict[int, tuple[SlotGroup, _Commands]] = {}
         for each in batch:
             if each.owner is not None and each.number not in self._devices:
@@ -195,12 +201,15 @@ class SlotSessions:
             self._readers.add(node)
 
     def _check_versions(self, slot: SlotGroup) -> None:
-        """Raises ``Unavailable`` unless all who have the group can read these commands. One who cannot would pass over
-        all later ones of this node, publications too, as if they stood behind a gap."""
+        """Raise ``Unavailable`` unless every member of the group can decode session commands.
+
+        An older node would see a gap in the sequence, and skip all later commands from this node, including
+        publications.
+        """
         if not self._exchange.delivery.knows(SESSIONS):
             raise Unavailable("a node of the cluster is of an earlier version, which does not keep sessions")
         if self._orphans.any_held:
-            return  # who stored the first one has made sure
+            return  # the node that stored the first session has already checked
         status = slot.group.status()
         for node in (*status.voters, *status.learners):
             if node not in self._readers and node not in MEMBERS:
@@ -214,7 +223,8 @@ class SlotSessions:
         entry: AppliedEntry | None,
         error: RelayError | None,
     ) -> None:
-        """``unknown``: those of which the cluster may not have known when the command was made."""
+        """Handle a finished command. ``unknown`` holds the sessions that were possibly unreplicated when it was built.
+        """
         if entry is None:
             batch.error = error
         else:
@@ -258,6 +268,6 @@ class SlotSessions:
         self._devices[found.number] = found.realm, found.user, found.device
         try:
             self._core.adopt(found)
-        except Exception:  # noqa: BLE001 - one that cannot be read costs the others nothing
+        except Exception:  # noqa: BLE001 - one unreadable session must not affect the others
             log.failure("taking over the session of {device!r} of {user!r}", device=found.device, user=found.user)
             self.change([SessionChange(found.number, ended=True)], lambda error: None)

@@ -1,4 +1,4 @@
-"""What a group of slots replicates: its entries go into a store, and events come out of it on every node."""
+"""The Raft state machine of a slot group, which applies entries to the replica store and emits their events."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from relay.interfaces.records import LastValue, Publication
 from relay.interfaces.slot_commands import Appends, SetLastValues, values_of
 
 Told = Callable[[str, str, str, Publication], object]
-"""Hears the realm, channel and epoch of a publication that was stored, and the publication. False: nobody is there for
-those of the channel that are not retained."""
+"""Called with the realm, channel, epoch and publication for each stored publication. It returns False if the channel
+has no local subscribers, so that its other non-retained publications can be skipped.
+"""
 
 
 @implementer(IFileBackedStateMachine)
 class SlotMachine:
-    """``told`` hears of publications in the order of their offsets. ``on_applied`` is the line's of this
-    node."""
+    """Adapts a ``ReplicaStore`` to Raft. ``told`` gets publications in offset order, and ``on_applied`` every entry."""
 
     def __init__(self, view: ReplicaStore, told: Told, now_s: Callable[[], float]) -> None:
         self.view = view
         self.on_applied: Callable[[AppliedEntry], object] | None = None
         self.on_restored: list[Callable[[], object]] = []
-        """Called when the store has become another node's: what went into it there was not told here."""
+        """Called after a snapshot replaces the store. The entries that it covers produce no events."""
         self.on_leader: Callable[[], object] | None = None
         self.on_values: Callable[[Sequence[LastValue]], object] | None = None
-        """Hears of last values of channels without history."""
+        """Called with the replicated last values of channels without history."""
         self._again: Callable[[], object] | None = None
         self._told = told
         self._now_s = now_s
@@ -38,24 +38,24 @@ class SlotMachine:
 
     @property
     def alone_s(self) -> float:
-        """For how long no leader has been known."""
+        """The seconds for which no leader has been known."""
         return 0.0 if self._alone_since is None else self._now_s() - self._alone_since
 
     @property
     def size_bytes(self) -> int:
-        """What a snapshot has, about."""
+        """The approximate size of a snapshot."""
         return self.view.size_bytes
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
-        """Nobody waits for the results: ``on_applied`` hears them when they can be read."""
+        """Queue entries for the store. Their results go to ``on_applied`` once they are visible to reads."""
         for entry in entries:
-            if entry.index > self._place:  # else it came again after a start
+            if entry.index > self._place:  # otherwise it is being replayed after a restart
                 self._place = entry.index
                 self.view.apply(entry.index, entry.data, self._applied)
         return (None,) * len(entries)
 
     def takes(self, again: Callable[[], object]) -> bool:
-        """Whether the store keeps up; a node that catches up gets entries faster than it writes them."""
+        """Return whether the store can take more entries. If not, call ``again`` once it has caught up."""
         if not self.view.crowded:
             return True
         self._again = again
@@ -80,19 +80,19 @@ class SlotMachine:
             self.on_applied(entry)
 
     def settle(self, done: Callable[[], object]) -> None:
-        """Call when what was applied until now is in the store."""
+        """Call ``done`` once all entries applied so far are in the store."""
         self.view.settle(done)
 
     def copy(self) -> None:
-        """For the next ``snapshot``; in another thread."""
+        """Copy the store for the next ``snapshot``. This runs in a background thread."""
         self.view.copy()
 
     def snapshot(self) -> Iterator[bytes]:
-        """The copy."""
+        """Yield the copy in chunks."""
         return self.view.copied()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Become what another node has, unless this one is as new."""
+        """Replace the store with a snapshot, unless it is already at least as new."""
         place = self.view.restore(chunks, self._place, _nothing)
         if place > self._place:
             self._place = place
@@ -100,7 +100,7 @@ class SlotMachine:
                 each()
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
-        """Who leads decides nothing here."""
+        """Track how long there has been no leader, and call ``on_leader``."""
         if leader:
             self._alone_since = None
         elif self._alone_since is None:
@@ -110,4 +110,4 @@ class SlotMachine:
 
 
 def _nothing() -> None:
-    """What comes next is behind it anyway."""
+    """Do nothing; later operations are queued after the restore anyway."""

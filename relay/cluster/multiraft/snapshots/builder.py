@@ -1,11 +1,11 @@
-"""Snapshots of one group's state machine, written beside the log, which is compacted behind them.
+"""Takes snapshots of a Raft group's state machine, and compacts its log afterwards.
 
 ::
 
-    machine.snapshot() ─chunk in the loop─▶ writer in the background ─▶ … ─▶ commit ─▶ log: snapshot, compact
+    machine.snapshot() ─chunk, on the reactor─▶ background writer ─▶ … ─▶ commit ─▶ log: record snapshot, compact
 
-A chunk is taken from the machine each time the one before is written, so the loop is never held for long. The log is
-compacted up to the older of the two snapshots that are kept.
+The next chunk is generated only after the previous one is written, so the reactor is never blocked for long. The log is
+compacted up to the older of the two retained snapshots.
 """
 
 from __future__ import annotations
@@ -24,18 +24,17 @@ from relay.interfaces import IFileBackedStateMachine
 
 
 class SnapshotHost(ReplicaHost, Protocol):
-    """What snapshots need of the node besides."""
+    """The node-wide services and transfer counts that snapshots need in addition to ``ReplicaHost``."""
 
     sending: int
     receiving: int
 
     def note(self, form: str, **values: object) -> None:
-        """A line for the operator."""
+        """Log a warning."""
 
 
 class ReplicaStorage:
-    """A group's part of the log as the core starts from it: with the configuration of the snapshot that was
-    restored."""
+    """The Raft core's ``Storage``: a group's log, with the configuration of the restored snapshot."""
 
     __slots__ = ("_conf_state", "_log", "snapshot_source")
 
@@ -45,34 +44,30 @@ class ReplicaStorage:
         self.snapshot_source: Callable[[], Snapshot] | None = None
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """See :class:`relay.cluster.raft.storage.Storage`, as all of these."""
+        """Return the log's hard state and the snapshot's configuration."""
         return self._log.initial_state()[0], self._conf_state
 
     def entries(self, low: int, high: int, size_max: int) -> Any:
-        """Of the log."""
         return self._log.entries(low, high, size_max)
 
     def term(self, index: int) -> int:
-        """Of the log."""
         return self._log.term(index)
 
     def last_index(self) -> int:
-        """Of the log."""
         return self._log.last_index()
 
     def first_index(self) -> int:
-        """Of the log."""
         return self._log.first_index()
 
     def snapshot(self) -> Snapshot:
-        """The newest one that everybody may have."""
+        """Return the newest snapshot that can be sent to any member. Raises SnapshotUnavailable."""
         if self.snapshot_source is None:
             raise SnapshotUnavailable
         return self.snapshot_source()
 
 
 class SnapshotBuilder:
-    """See the module. ``available`` is the newest snapshot that is whole on this node's disk, without its data."""
+    """Takes the snapshots of one group. ``available`` is the metadata of the newest complete one on disk."""
 
     __slots__ = ("_filed", "_grown", "_host", "_replica", "_stores", "_taking", "available")
 
@@ -81,9 +76,9 @@ class SnapshotBuilder:
         self._replica = replica
         self._host = host
         self._stores = host.stores
-        self._grown = 0  # the log, since the last snapshot
+        self._grown = 0  # log growth since the last snapshot
         self._filed = replica.machine if IFileBackedStateMachine.providedBy(replica.machine) else None
-        # Who waits for the snapshot that is being taken; None: none is.
+        # The callbacks waiting for the snapshot in progress, or None if there is none.
         self._taking: list[Done] | None = None
 
     @property
@@ -92,14 +87,14 @@ class SnapshotBuilder:
         return self.available.index if self.available is not None else 0
 
     def offer(self, snapshot: Snapshot) -> bool:
-        """A snapshot is whole on the disk; False: one that is later, which reaches into the log, was there before."""
+        """Record a complete snapshot as the newest. Return False if a later one already exists."""
         if snapshot.index < self.newest_index:
             return False
         self.available = snapshot
         return True
 
     def to_send(self) -> Snapshot:
-        """For the core: the newest, if it knows all members; else one is taken. Raises SnapshotUnavailable."""
+        """Return the newest snapshot if it includes all members. Otherwise start one and raise SnapshotUnavailable."""
         available = self.available
         members = self._replica.raw.raft.progress
         if available is not None:
@@ -111,13 +106,15 @@ class SnapshotBuilder:
         raise SnapshotUnavailable
 
     def log_grown(self) -> None:
-        """By ``snapshot_log_bytes``. A large file is copied less often, so that copies cost no more than the log."""
+        """Take a snapshot after ``snapshot_log_bytes`` of growth. A large file waits until the log has grown by its
+        size.
+        """
         self._grown += self._host.options.snapshot_log_bytes
         if self._filed is None or self._grown >= self._filed.size_bytes:
             self.take()
 
     def take(self, done: Done | None = None) -> None:
-        """Snapshot the machine as it is now; ``done`` gets the index. One that is under way is joined."""
+        """Take a snapshot, or join the one in progress. ``done`` gets its index."""
         if self._taking is not None:
             if done is not None:
                 self._taking.append(done)
@@ -145,7 +142,7 @@ class SnapshotBuilder:
         filed.settle(lambda: self._stores.background(filed.copy, copied))
 
     def _create(self, index: int, term: int, state: ConfState) -> None:
-        """Write what the machine shows now."""
+        """Start writing the state machine's current contents."""
         replica = self._replica
         chunks = _cut(replica.machine.snapshot(), self._host.options.snapshot_chunk_bytes)
         create = self._stores.snapshots.create
@@ -159,10 +156,10 @@ class SnapshotBuilder:
         self._stores.background(lambda: create(replica.number, index, term, state), created)
 
     def _write_next(self, writer: SnapshotWriter, chunks: Iterator[bytes]) -> None:
-        """One chunk is taken from the machine each time the one before is written."""
+        """Write the next chunk in the background, or commit if there are no more."""
         try:
             chunk = next(chunks, None)
-        except Exception as error:  # noqa: BLE001 - a machine that cannot show its state contradicts itself
+        except Exception as error:  # noqa: BLE001 - a state machine that cannot be serialized is inconsistent
             self._host.fail(error)
             return
         if chunk is None:
@@ -194,7 +191,7 @@ class SnapshotBuilder:
             try:
                 self._stores.log.submit([write], lambda: self._taken(snapshot.index, None))
             except RelayError as refused:
-                self._taken(0, refused)  # the file is there and good; the log follows with the next one
+                self._taken(0, refused)  # the file is valid; the log catches up with the next snapshot
             else:
                 self._host.counters.snapshots_taken += 1
 
@@ -218,7 +215,7 @@ class SnapshotBuilder:
 
 
 def _cut(chunks: Iterator[bytes], size: int) -> Iterator[bytes]:
-    """The same bytes in pieces of at most ``size``, so that no frame is long."""
+    """Split ``chunks`` into pieces of at most ``size`` bytes, to keep frames small."""
     for chunk in chunks:
         if len(chunk) <= size:
             yield chunk
@@ -228,4 +225,4 @@ def _cut(chunks: Iterator[bytes], size: int) -> Iterator[bytes]:
 
 
 def _ignore(_: object, error: BaseException | None) -> None:
-    """Giving up has no outcome that anybody needs."""
+    """Ignore the result of an abort."""

@@ -1,4 +1,4 @@
-"""The snapshots of one group: taken, sent to members that lack too much, received from the leader."""
+"""Connects the snapshot builder, sender and receiver of one Raft group to its replica."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.cluster.raft.types import Snapshot
 
 
 class GroupSnapshots:
-    """Joins the three parts, and the group's core to them."""
+    """Holds a group's snapshot builder (``taking``), sender and receiver."""
 
     __slots__ = ("receiving", "sending", "taking")
 
@@ -25,12 +25,12 @@ class GroupSnapshots:
         replica.on_log_grown = self.taking.log_grown
 
     def unlinked(self, node: int) -> None:
-        """The link to ``node`` ended."""
+        """Abort the transfers to and from ``node``, whose link was lost."""
         self.sending.unlinked(node)
         self.receiving.unlinked(node)
 
     def tick(self) -> None:
-        """Give up what makes no progress."""
+        """Abort stalled transfers."""
         if self.sending.busy:
             self.sending.tick()
         if self.receiving.busy:

@@ -1,12 +1,12 @@
-"""Snapshots from the leader.
+"""Receives snapshots from the Raft leader and writes them to disk.
 
 ::
 
-    chunk 0 brings the MsgSnap ─▶ writer in the background, each chunk acknowledged when written ─▶ commit, read back
-                               ─▶ core: MsgSnap ─▶ machine.restore and a restore record of the log, or not wanted
+    chunk 0 carries the MsgSnap ─▶ background writer, which acknowledges each chunk ─▶ commit and read back
+                                ─▶ core: MsgSnap ─▶ if accepted, machine.restore and a restore record in the log
 
-It is durable before the core hears of it. After a crash in between, the start finds it and writes the record
-(``group_start``).
+The snapshot is durable before the Raft core sees it. After a crash in between, ``startup`` finds it and writes the
+restore record.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from relay.interfaces import IFileBackedStateMachine
 
 
 class _Receiving:
-    """A snapshot that comes from ``node``."""
+    """The state of an incoming transfer from ``node``."""
 
     __slots__ = ("ended", "expected", "message", "node", "tick", "writer")
 
@@ -39,7 +39,7 @@ class _Receiving:
 
 
 class SnapshotReceiver:
-    """See the module; one group's. ``stored`` is told of each snapshot that became durable."""
+    """Receives the snapshots of one group. ``stored`` is called with each one that becomes durable."""
 
     __slots__ = ("_host", "_receiving", "_replica", "_stored", "_stores")
 
@@ -52,11 +52,11 @@ class SnapshotReceiver:
 
     @property
     def busy(self) -> bool:
-        """Whether ``tick`` is needed."""
+        """Whether a transfer is in progress."""
         return self._receiving is not None
 
     def receive(self, node: int, frame: SnapshotChunk) -> None:
-        """A part of a snapshot came. Raises RemoteProtocolError for one that does not fit its place."""
+        """Handle a snapshot chunk. Raises RemoteProtocolError if a first chunk lacks a valid MsgSnap."""
         receiving = self._receiving
         if frame.number == 0:
             if receiving is not None:
@@ -69,7 +69,7 @@ class SnapshotReceiver:
         if (frame.index, frame.term) != (snapshot.index, snapshot.term):
             return
         if frame.number != receiving.expected:
-            if frame.number > receiving.expected:  # one was lost: begin anew
+            if frame.number > receiving.expected:  # a chunk was lost, so the transfer must restart
                 self._refuse(receiving)
             return
         receiving.expected += 1
@@ -88,7 +88,7 @@ class SnapshotReceiver:
         refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)
         if snapshot.index <= raft.log.committed or message.term < raft.term:
             self._host.out.send_chunk_back(node, refused)
-            self._replica.receive(message)  # the core says what it has
+            self._replica.receive(message)  # the core responds with its own position
             return None
         if self._host.receiving >= self._host.options.snapshots_receiving_max:
             self._host.out.send_chunk_back(node, refused)
@@ -99,7 +99,7 @@ class SnapshotReceiver:
         return self._receiving
 
     def _store(self, receiving: _Receiving, frame: SnapshotChunk) -> None:
-        """Write the chunk in the background; the first one creates the file, the last one makes it whole."""
+        """Write a chunk in the background. The first one creates the file, and the last one commits it."""
         stores, number = self._stores, self._replica.number
         snapshot = receiving.message.snapshot
         assert snapshot is not None
@@ -118,8 +118,8 @@ class SnapshotReceiver:
             if not IFileBackedStateMachine.providedBy(self._replica.machine):
                 return list(_chunks(stores.snapshots, identity))
             for _ in _chunks(stores.snapshots, identity):
-                pass  # it is read to its end once, so that it is known to be whole
-            return _chunks(stores.snapshots, identity)  # it may be larger than the memory
+                pass  # read it once to verify it
+            return _chunks(stores.snapshots, identity)  # streamed, because it may not fit in memory
 
         def stored(chunks: Any, error: BaseException | None) -> None:
             if receiving.ended:
@@ -167,19 +167,19 @@ class SnapshotReceiver:
         self._stores.background(work, _ignore)
 
     def unlinked(self, node: int) -> None:
-        """The link to ``node`` ended."""
+        """Abort the transfer from ``node``, whose link was lost."""
         if self._receiving is not None and self._receiving.node == node:
             self._give_up(self._receiving)
 
     def tick(self) -> None:
-        """Give up what makes no progress."""
+        """Abort the transfer if it has stalled."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         if self._receiving is not None and self._receiving.tick < before:
             self._give_up(self._receiving)
 
 
 def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:
-    """What a snapshot holds; the file is open from the first chunk to the last."""
+    """Yield the chunks of a snapshot, holding the file open until the last one."""
     reader = snapshots.read(identity)
     try:
         yield from reader
@@ -188,4 +188,4 @@ def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:
 
 
 def _ignore(_: object, error: BaseException | None) -> None:
-    """Giving up has no outcome that anybody needs."""
+    """Ignore the result of an abort."""

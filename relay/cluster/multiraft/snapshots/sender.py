@@ -1,12 +1,12 @@
-"""Snapshots to members that lack more than the log has.
+"""Sends snapshots to Raft members that need entries which have been compacted.
 
 ::
 
-    MsgSnap of the core ─▶ reader in the background ─▶ chunks, at most ``snapshot_window`` not acknowledged
-                                                       ─▶ the last one acknowledged ─▶ core: delivered
+    MsgSnap from the core ─▶ background reader ─▶ chunks, at most ``snapshot_window`` unacknowledged
+                                                  ─▶ the last one acknowledged ─▶ core: delivered
 
-Chunks go in the transport's last lane, so that heartbeats and entries pass them. One that fails is told to the core as
-failed; it asks again after the next heartbeat that is answered.
+Chunks have the lowest priority on the link, so heartbeats and entries overtake them. A failed transfer is reported to
+the Raft core, which retries after the member's next heartbeat response.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from relay.cluster.raft.types import Message
 
 
 class _Sending:
-    """A snapshot on its way to ``node``."""
+    """The state of an outgoing transfer to ``node``."""
 
     __slots__ = ("acknowledged", "chunks", "ended", "message", "node", "reader", "reading", "sent", "tick")
 
     def __init__(self, node: int, message: Message, tick: int) -> None:
         self.node = node
         self.message = message
-        self.tick = tick  # of the last progress
+        self.tick = tick  # when it last made progress
         self.reader: Any = None
-        self.chunks: Iterator[bytes] | None = None  # its chunks
+        self.chunks: Iterator[bytes] | None = None  # None before opening and after the last chunk
         self.reading = True
         self.sent = 0
         self.acknowledged = 0
@@ -39,7 +39,7 @@ class _Sending:
 
 
 class SnapshotSender:
-    """See the module; one group's."""
+    """Sends the snapshots of one group, with at most one transfer per member."""
 
     __slots__ = ("_host", "_replica", "_sending", "_stores")
 
@@ -51,11 +51,11 @@ class SnapshotSender:
 
     @property
     def busy(self) -> bool:
-        """Whether ``tick`` is needed."""
+        """Whether any transfer is in progress."""
         return bool(self._sending)
 
     def send(self, message: Message) -> None:
-        """The core wants ``message.to`` to have a snapshot."""
+        """Start the transfer that the core's MsgSnap requests."""
         node, snapshot = message.to, message.snapshot
         assert snapshot is not None
         self._stop_sending(node)
@@ -80,7 +80,7 @@ class SnapshotSender:
         stores.background(lambda: stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term)), opened)
 
     def _pump(self, sending: _Sending) -> None:
-        """Send the next chunk, unless enough are on their way."""
+        """Read and send the next chunk, unless the window is full."""
         if sending.reading or sending.chunks is None or sending.ended:
             return
         if sending.sent - sending.acknowledged >= self._host.options.snapshot_window:
@@ -115,7 +115,7 @@ class SnapshotSender:
         self._pump(sending)
 
     def acknowledged(self, node: int, frame: SnapshotChunkResponse) -> None:
-        """A chunk was written there, or the snapshot was given up."""
+        """Handle the receiver's response to a chunk."""
         sending = self._sending.get(node)
         if sending is None or sending.ended:
             return
@@ -157,13 +157,13 @@ class SnapshotSender:
         self._host.mark(self._replica)
 
     def unlinked(self, node: int) -> None:
-        """The link to ``node`` ended."""
+        """Abort the transfer to ``node``, whose link was lost."""
         sending = self._sending.get(node)
         if sending is not None:
             self._failed(sending, "the link ended")
 
     def tick(self) -> None:
-        """Give up what makes no progress."""
+        """Abort stalled transfers."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         for sending in list(self._sending.values()):
             if sending.tick < before:
@@ -171,4 +171,4 @@ class SnapshotSender:
 
 
 def _ignore(_: object, error: BaseException | None) -> None:
-    """Closing has no outcome that anybody needs."""
+    """Ignore the result of closing a reader."""
