@@ -1,13 +1,13 @@
-"""Changing the configuration: one voter at a time, or any number by joint consensus (thesis 4.1, 4.3; paper 6).
+"""Computes Raft membership changes: one voter at a time, or any number by joint consensus (thesis 4.1, 4.3; paper 6).
 
 ::
 
     (1 2 3)  ── simple v4 ──▶  (1 2 3 4)
     (1 2 3)  ── enter_joint v4 r1 ──▶  (2 3 4)&&(1 2 3)  ── leave_joint ──▶  (2 3 4)
 
-Nothing here changes its arguments: a change that turns out to be impossible leaves no trace. A voter that is to become
-a learner while it is still in the outgoing half waits in ``learners_next``, because no node is voter and learner at
-once. ``describe`` and ``parse`` translate ``v1 l2 r3 u4`` (voter, learner, remove, update).
+Changes are written as ``v1 l2 r3 u4`` (voter, learner, remove, update). They are computed on copies, so an invalid one
+has no effect. A voter that is demoted while still in the outgoing half waits in ``learners_next``, because a node
+cannot be both a voter and a learner.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ _KINDS = {letter: kind for kind, letter in _LETTERS.items()}
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """Who votes and who learns."""
+    """The voters and learners of a Raft group."""
 
     incoming: frozenset[int] = frozenset()
-    """The voters; of a joint configuration the new ones. Disjoint from ``learners``."""
+    """The voters, or the new voters in a joint configuration. Disjoint from ``learners``."""
     outgoing: frozenset[int] = frozenset()
     """The voters being replaced; empty unless the configuration is joint. Disjoint from ``learners``."""
     learners: frozenset[int] = frozenset()
-    """Nodes that receive the log and do not count."""
+    """Nodes that receive the log but do not count towards a quorum."""
     learners_next: frozenset[int] = frozenset()
     """Voters of ``outgoing`` that become learners when the joint configuration is left; a subset of ``outgoing``."""
     auto_leave: bool = False
-    """The leader leaves the joint configuration by itself once it is applied; False when not joint."""
+    """Whether the leader leaves the joint configuration automatically once it is applied. False if not joint."""
 
     def __str__(self) -> str:
         text = "voters=" + describe_joint_voters(self.incoming, self.outgoing)
@@ -56,11 +56,11 @@ class Configuration(msgspec.Struct, frozen=True):
         return text + " autoleave" if self.auto_leave else text
 
     def voters(self) -> list[int]:
-        """The voters of both halves, ascending."""
+        """Return the voters of both halves, sorted."""
         return sorted(self.incoming | self.outgoing)
 
     def conf_state(self) -> ConfState:
-        """The form that snapshots carry."""
+        """Convert to the form that is stored in snapshots."""
         return ConfState(
             tuple(sorted(self.incoming)),
             tuple(sorted(self.learners)),
@@ -71,7 +71,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 Members = dict[int, Progress]
-"""Every member's progress, ids ascending."""
+"""The progress of every member, ordered by ID."""
 
 
 class Changer:
@@ -100,11 +100,11 @@ class Changer:
     ) -> None:
         self.configuration = configuration
         self.progress = progress
-        # Where a new member is probed first.
+        # The index at which a new member is first probed.
         self.last_index = last_index
         self._inflight_max = inflight_max
         self._inflight_bytes_max = inflight_bytes_max
-        # The result in the making; between calls it means nothing.
+        # Working copies, valid only during a change.
         self._incoming: set[int] = set()
         self._outgoing: frozenset[int] = frozenset()
         self._learners: set[int] = set()
@@ -112,7 +112,7 @@ class Changer:
         self._progress: Members = {}
 
     def simple(self, changes: Iterable[ConfChangeSingle]) -> tuple[Configuration, Members]:
-        """At most one voter differs afterwards, so every majority before meets every majority after (thesis 4.1)."""
+        """Apply a change of at most one voter, so that old and new majorities always overlap (thesis 4.1)."""
         self._begin()
         if self._outgoing:
             raise BadConfChange("can't apply simple config change in joint config")
@@ -122,7 +122,7 @@ class Changer:
         return self._finish(auto_leave=False)
 
     def enter_joint(self, auto_leave: bool, changes: Iterable[ConfChangeSingle]) -> tuple[Configuration, Members]:
-        """The voters become the outgoing half, and the changes make the incoming half (thesis 4.3: C_old,new)."""
+        """Make the current voters the outgoing half, and apply ``changes`` to the incoming one (thesis 4.3)."""
         self._begin()
         if self._outgoing:
             raise BadConfChange("config is already joint")
@@ -133,7 +133,7 @@ class Changer:
         return self._finish(auto_leave)
 
     def leave_joint(self) -> tuple[Configuration, Members]:
-        """The incoming half decides alone (C_new); who is in neither half nor a learner is forgotten."""
+        """Drop the outgoing half (C_new), removing the nodes that are no longer voters or learners."""
         self._begin()
         if not self._outgoing:
             raise BadConfChange("can't leave a non-joint config")
@@ -174,7 +174,7 @@ class Changer:
     def _apply(self, changes: Iterable[ConfChangeSingle]) -> None:
         for change in changes:
             if change.node_id == NONE:
-                # The application replaced the id by zero: it decided not to make this step.
+                # The application cancelled this step by setting the ID to zero.
                 continue
             if change.type == ADD_NODE:
                 self._make_voter(change.node_id)
@@ -223,8 +223,8 @@ class Changer:
 
     def _add(self, node: int, is_learner: bool) -> None:
         (self._learners if is_learner else self._incoming).add(node)
-        # Probed from the end of our log; counted as active, so that a check of the quorum right after the change does
-        # not depose us for the silence of somebody who was never asked.
+        # Probe from the end of our log. Count the node as active, so that an immediate quorum check does not depose us
+        # before it has had a chance to respond.
         self._progress[node] = Progress(
             Inflights(self._inflight_max, self._inflight_bytes_max),
             next=max(self.last_index, 1),
@@ -234,7 +234,7 @@ class Changer:
 
 
 def check_invariants(configuration: Configuration, progress: Members) -> None:
-    """Raises :class:`BadConfChange` when a configuration and a progress map cannot belong together."""
+    """Raise :class:`BadConfChange` if the configuration and the progress map are inconsistent."""
     joint = configuration.outgoing
     for node in sorted(configuration.incoming | joint | configuration.learners | configuration.learners_next):
         if node not in progress:
@@ -256,7 +256,7 @@ def check_invariants(configuration: Configuration, progress: Members) -> None:
 
 
 def restore(changer: Changer, state: ConfState) -> tuple[Configuration, Members]:
-    """The configuration that ``state`` describes, built by the changes that lead to it from an empty ``changer``."""
+    """Rebuild the configuration that ``state`` describes, by applying changes to an empty ``changer``."""
     incoming = [ConfChangeSingle(REMOVE_NODE, node) for node in state.voters_outgoing]
     incoming += [ConfChangeSingle(ADD_NODE, node) for node in state.voters]
     incoming += [ConfChangeSingle(ADD_LEARNER_NODE, node) for node in state.learners]
@@ -265,7 +265,7 @@ def restore(changer: Changer, state: ConfState) -> tuple[Configuration, Members]
         for change in incoming:
             changer.adopt(changer.simple((change,)))
     else:
-        # The outgoing half first, as if it were all there is; then everything else at once, as entering it.
+        # Build the outgoing half as a simple configuration, then enter the joint one with all other changes.
         for node in state.voters_outgoing:
             changer.adopt(changer.simple((ConfChangeSingle(ADD_NODE, node),)))
         changer.adopt(changer.enter_joint(state.auto_leave, incoming))
@@ -273,12 +273,12 @@ def restore(changer: Changer, state: ConfState) -> tuple[Configuration, Members]
 
 
 def describe_conf_changes(changes: Sequence[ConfChangeSingle]) -> str:
-    """``v1 l2 r3 u4``."""
+    """Format changes as ``v1 l2 r3 u4``."""
     return " ".join(f"{_LETTERS.get(change.type, 'unknown')}{change.node_id}" for change in changes)
 
 
 def parse_conf_changes(text: str) -> tuple[ConfChangeSingle, ...]:
-    """The inverse of :func:`describe_conf_changes`; :class:`BadConfChange` for anything else."""
+    """Parse changes written as ``v1 l2 r3 u4``. Raises :class:`BadConfChange`."""
     changes = []
     for token in text.split():
         kind = _KINDS.get(token[0])

@@ -1,7 +1,7 @@
-"""Everything the core hands out, as text: the form that the scenario files compare.
+"""Formats Raft entries, messages and states as text, in the form that the scenario files compare.
 
-Ids are hexadecimal, except in the change notation ``v1 l2 r3 u4``. Payloads are shown by a function of the caller, or
-quoted.
+IDs are hexadecimal, except in the change notation ``v1 l2 r3 u4``. Payloads are quoted unless the caller supplies a
+formatter.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ _ESCAPES = {
 
 
 def quote(data: bytes) -> str:
-    """``data`` in double quotes; what is not printable UTF-8 is escaped."""
+    """Return ``data`` in double quotes, escaping anything that is not printable UTF-8."""
     parts = ['"']
     for character in data.decode("utf-8", "surrogateescape"):
         code = ord(character)
         if character in _ESCAPES:
             parts.append(_ESCAPES[character])
-        elif 0xDC80 <= code <= 0xDCFF:  # a byte that is no UTF-8
+        elif 0xDC80 <= code <= 0xDCFF:  # a byte that is not valid UTF-8
             parts.append(f"\\x{code - 0xDC00:02x}")
         elif character.isprintable():
             parts.append(character)
@@ -75,18 +75,18 @@ def quote(data: bytes) -> str:
 
 
 def describe_hard_state(state: HardState) -> str:
-    """``Term:1 Vote:2 Commit:3``, the vote only if there is one."""
+    """Format as ``Term:1 Vote:2 Commit:3``, omitting an absent vote."""
     vote = f" Vote:{state.vote}" if state.vote != NONE else ""
     return f"Term:{state.term}{vote} Commit:{state.commit}"
 
 
 def describe_soft_state(state: SoftState) -> str:
-    """``Lead:1 State:StateLeader``."""
+    """Format as ``Lead:1 State:StateLeader``."""
     return f"Lead:{state.lead} State:{ROLE_NAMES[state.role]}"
 
 
 def describe_conf_state(state: ConfState) -> str:
-    """``Voters:[1 2] VotersOutgoing:[] Learners:[] LearnersNext:[] AutoLeave:false``."""
+    """Format as ``Voters:[1 2] VotersOutgoing:[] Learners:[] LearnersNext:[] AutoLeave:false``."""
     return (
         f"Voters:{_ids(state.voters)} VotersOutgoing:{_ids(state.voters_outgoing)} "
         f"Learners:{_ids(state.learners)} LearnersNext:{_ids(state.learners_next)} AutoLeave:{_bool(state.auto_leave)}"
@@ -94,12 +94,12 @@ def describe_conf_state(state: ConfState) -> str:
 
 
 def describe_snapshot(snapshot: Snapshot) -> str:
-    """``Index:4 Term:1 ConfState:…``."""
+    """Format as ``Index:4 Term:1 ConfState:…``."""
     return f"Index:{snapshot.index} Term:{snapshot.term} ConfState:{describe_conf_state(snapshot.conf_state)}"
 
 
 def describe_conf_change(change: ConfChange | ConfChangeV2) -> str:
-    """``transition:ConfChangeTransitionAuto changes:{type:ConfChangeAddNode node_id:3}``."""
+    """Format as ``transition:ConfChangeTransitionAuto changes:{type:ConfChangeAddNode node_id:3}``."""
     second = as_v2(change)
     parts = [f"transition:{TRANSITION_NAMES[second.transition]}"]
     parts += [f"changes:{{type:{CONF_CHANGE_NAMES[one.type]} node_id:{one.node_id}}}" for one in second.changes]
@@ -109,12 +109,12 @@ def describe_conf_change(change: ConfChange | ConfChangeV2) -> str:
 
 
 def describe_read_states(states: Iterable[ReadState]) -> str:
-    """``[{4 [97 98]}]``: index and the bytes of the context."""
+    """Format as ``[{4 [97 98]}]``: each index with the bytes of its context."""
     return "[" + " ".join(f"{{{state.index} {_ids(state.request_ctx)}}}" for state in states) + "]"
 
 
 def describe_entry(entry: Entry, formatter: EntryFormatter | None = None) -> str:
-    """``1/4 EntryNormal "data"``: term, index, kind, and the payload or the changes."""
+    """Format as ``1/4 EntryNormal "data"``: term, index, type, and the payload or changes."""
     if entry.type == ENTRY_NORMAL:
         text = (formatter or quote)(entry.data)
     else:
@@ -126,17 +126,17 @@ def describe_entry(entry: Entry, formatter: EntryFormatter | None = None) -> str
 
 
 def describe_entries(entries: Iterable[Entry], formatter: EntryFormatter | None = None) -> str:
-    """A line per entry."""
+    """Format entries, one per line."""
     return "".join(describe_entry(entry, formatter) + "\n" for entry in entries)
 
 
 def describe_message(message: Message, formatter: EntryFormatter | None = None) -> str:
-    """``1->2 MsgApp Term:1 Log:1/2 Commit:2 Entries:[1/3 EntryNormal ""]``; longer ones over several lines."""
+    """Format as ``1->2 MsgApp Term:1 Log:1/2 Commit:2 Entries:[1/3 EntryNormal ""]``, on several lines if long."""
     return _describe_message("", message, formatter)
 
 
 def describe_ready(ready: Ready, formatter: EntryFormatter | None = None) -> str:
-    """What a Ready holds, in the order in which it is to be handled."""
+    """Format the contents of a Ready, in the order in which they must be handled."""
     parts = []
     if ready.soft_state is not None:
         parts.append(describe_soft_state(ready.soft_state) + "\n")
@@ -159,7 +159,7 @@ def describe_ready(ready: Ready, formatter: EntryFormatter | None = None) -> str
 
 
 def describe_status(status: Status) -> str:
-    """The status as a line of JSON, ids in hexadecimal."""
+    """Format the status as one line of JSON, with hexadecimal IDs."""
     value = {
         "id": f"{status.id:x}",
         "term": status.hard_state.term,

@@ -1,12 +1,12 @@
-"""Roles and elections (paper 5.2, 5.4.1; thesis 3.4, 3.6, 4.2.3, 6.2, 9.6).
+"""Raft roles and leader election (paper 5.2, 5.4.1; thesis 3.4, 3.6, 4.2.3, 6.2, 9.6).
 
 ::
 
                  times out (pre-vote)          majority of pre-votes         majority of votes
     follower ─────────────────────▶ pre-candidate ──────────▶ candidate ──────────────▶ leader
-       ▲   │  told to by the leader (transfer), or no pre-vote    ▲                        │
+       ▲   │  leadership transfer, or pre-vote is disabled        ▲                        │
        │   └──────────────────────────────────────────────────────┘                        │
-       └── a higher term, a leader of this term, a lost vote, no quorum heard (leader) ◀───┘
+       └── a higher term, a leader of this term, a lost vote, a lost quorum (leader) ◀─────┘
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ CAMPAIGN_PRE_ELECTION: Final = "CampaignPreElection"
 CAMPAIGN_ELECTION: Final = "CampaignElection"
 """Ask for votes."""
 CAMPAIGN_TRANSFER: Final = "CampaignTransfer"
-"""Ask for votes at the leader's own wish: voters ignore their lease."""
+"""Ask for votes during a leadership transfer. Voters ignore the leader's lease."""
 TRANSFER_CONTEXT: Final = CAMPAIGN_TRANSFER.encode()
 
 
 def reset(r: RaftState, term: int) -> None:
-    """What every change of role does: a later term clears the vote; counters, reads and progress start anew."""
+    """Reset the timers, reads and progress for a change of role. A new term also clears the vote."""
     if r.term != term:
         r.term = term
         r.vote = NONE
@@ -65,7 +65,7 @@ def reset(r: RaftState, term: int) -> None:
 
 
 def become_follower(r: RaftState, term: int, lead: int) -> None:
-    """Follow ``lead``, or nobody yet, in ``term``."""
+    """Become a follower of ``lead``, which may be NONE, in ``term``."""
     reset(r, term)
     r.lead = lead
     r.role = FOLLOWER
@@ -73,7 +73,7 @@ def become_follower(r: RaftState, term: int, lead: int) -> None:
 
 
 def become_candidate(r: RaftState) -> None:
-    """Enter the next term and vote for oneself (paper 5.2)."""
+    """Enter the next term and vote for this node (paper 5.2)."""
     if r.role == LEADER:
         raise RaftInvariantError("invalid transition [leader -> candidate]")
     reset(r, r.term + 1)
@@ -83,7 +83,7 @@ def become_candidate(r: RaftState) -> None:
 
 
 def become_pre_candidate(r: RaftState) -> None:
-    """Ask without changing term or vote (thesis 9.6)."""
+    """Start a pre-vote, without changing the term or vote (thesis 9.6)."""
     if r.role == LEADER:
         raise RaftInvariantError("invalid transition [leader -> pre-candidate]")
     r.votes = {}
@@ -93,7 +93,7 @@ def become_pre_candidate(r: RaftState) -> None:
 
 
 def become_leader(r: RaftState) -> None:
-    """Lead the term, beginning with an empty entry of it, which commits what came before (paper 5.4.2, 8)."""
+    """Become leader, and append an empty entry that commits the entries of earlier terms (paper 5.4.2, 8)."""
     if r.role == FOLLOWER:
         raise RaftInvariantError("invalid transition [follower -> leader]")
     reset(r, r.term)
@@ -102,7 +102,7 @@ def become_leader(r: RaftState) -> None:
     own = r.progress[r.id]
     own.become_replicate()
     own.recent_active = True
-    # There may be a change of membership anywhere in the uncommitted tail: propose none before all of it is applied.
+    # The uncommitted tail may contain a membership change, so allow no new one until all of it is applied.
     r.pending_conf_index = r.log.last_index
     if not append_entries(r, (Entry(ENTRY_NORMAL),)):
         raise fail(r.logger, "empty entry was dropped")
@@ -110,7 +110,7 @@ def become_leader(r: RaftState) -> None:
 
 
 def tick_election(r: RaftState) -> None:
-    """A tick of anybody but a leader."""
+    """Advance the election timer of a node that is not the leader."""
     r.election_elapsed += 1
     if r.election_elapsed >= r.randomized_election_timeout and r.promotable():
         r.election_elapsed = 0
@@ -118,15 +118,15 @@ def tick_election(r: RaftState) -> None:
 
 
 def start_election(r: RaftState) -> None:
-    """The election timeout passed, or the application wants a campaign."""
+    """Start an election, after a timeout or at the application's request."""
     hup(r, CAMPAIGN_PRE_ELECTION if r.options.pre_vote else CAMPAIGN_ELECTION)
 
 
 def hup(r: RaftState, campaign_type: str) -> None:
-    """Campaign if this node may.
+    """Campaign if this node is eligible.
 
-    Not with a committed change of membership unapplied: this node's idea of a majority would be the old one
-    (configurations take effect here when they are applied, unlike in thesis 4.1).
+    It must not while a committed membership change is unapplied, because it would use the old majority. Configurations
+    take effect here when they are applied, unlike in thesis 4.1.
     """
     if r.role == LEADER:
         say(r.logger, DEBUG, "%x ignoring MsgHup because already leader", r.id)
@@ -149,7 +149,7 @@ def hup(r: RaftState, campaign_type: str) -> None:
 
 
 def campaign(r: RaftState, campaign_type: str) -> None:
-    """Ask every voter for its vote or pre-vote; the own one too waits until it is durable (paper 5.2)."""
+    """Request votes or pre-votes. This node's own vote also counts only once it is durable (paper 5.2)."""
     if campaign_type == CAMPAIGN_PRE_ELECTION:
         become_pre_candidate(r)
         request, response, term = MSG_PRE_VOTE, MSG_PRE_VOTE_RESP, r.term + 1
@@ -177,17 +177,17 @@ def campaign(r: RaftState, campaign_type: str) -> None:
 
 
 def handle_vote_request(r: RaftState, m: Message) -> None:
-    """Answer MsgVote or MsgPreVote: at most one vote a term, and only for a log as complete as ours (paper 5.2, 5.4.1).
+    """Answer MsgVote or MsgPreVote, granting one vote per term and only to an up-to-date log (paper 5.2, 5.4.1).
 
-    Learners vote too: one that was promoted may not know it yet, and its vote may be the one that is needed.
+    Learners vote too, because one may have been promoted without knowing it yet, and its vote may be needed.
     """
     pre_vote = m.type == MSG_PRE_VOTE
     may_vote = (
-        # The same vote again,
+        # A repeated request,
         r.vote == m.from_
         # the first in a term whose leader is not known,
         or (r.vote == NONE and r.lead == NONE)
-        # or a pre-vote for a later term, which binds to nothing.
+        # or a pre-vote for a later term, which is not binding.
         or (pre_vote and m.term > r.term)
     )
     granted = may_vote and r.log.is_up_to_date(m.log_term, m.index)
@@ -212,7 +212,7 @@ def handle_vote_request(r: RaftState, m: Message) -> None:
     if not granted:
         r.messages_after_append.append(Message(response, m.from_, r.id, r.term, reject=True))
         return
-    # The answer carries the term that was asked for: a pre-candidate's peers ignore answers of their past.
+    # Respond with the requested term, because a pre-candidate ignores responses from earlier terms.
     r.messages_after_append.append(Message(response, m.from_, r.id, m.term))
     if not pre_vote:
         r.election_elapsed = 0
@@ -220,7 +220,7 @@ def handle_vote_request(r: RaftState, m: Message) -> None:
 
 
 def handle_vote_response(r: RaftState, m: Message) -> None:
-    """Count an answer of the present campaign; win, lose, or wait for more (paper 5.2)."""
+    """Count a vote in the current campaign, and act if that decides it (paper 5.2)."""
     say(
         r.logger,
         INFO,
@@ -250,7 +250,7 @@ def handle_vote_response(r: RaftState, m: Message) -> None:
             become_leader(r)
             broadcast_append(r)
     elif result == VOTE_LOST:
-        # The term stays: a rejected pre-vote's higher term was dealt with before the answer came here.
+        # Keep the term. A higher term in a rejected pre-vote has already been handled by ``step``.
         become_follower(r, r.term, NONE)
 
 

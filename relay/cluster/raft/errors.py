@@ -1,17 +1,7 @@
-"""What can go wrong in the core: refusals the caller acts on, and invariants whose loss ends the process.
+"""The exceptions of the Raft core.
 
-================================  =====================================================================================
-:class:`ProposalDropped`          not appended: no leader, a transfer under way, the uncommitted limit; try again later
-:class:`CannotStepLocal`          a message kind that only the node itself may make came from the network
-:class:`PeerNotFound`             an answer from a node that is not in the configuration
-:class:`Compacted`                the log no longer reaches back that far: send a snapshot
-:class:`Unavailable`              the log does not reach that far yet
-:class:`SnapshotOutOfDate`        a snapshot older than the one that is there
-:class:`SnapshotUnavailable`      the storage is making one; ask again later
-:class:`BadConfChange`            a change of membership that cannot be made from this configuration
-:class:`CodecError`               bytes that are no message
-:class:`RaftInvariantError`       the node's state contradicts itself; going on could lose acknowledged writes
-================================  =====================================================================================
+Callers are expected to handle :class:`RaftError` and :class:`CodecError`. :class:`RaftInvariantError` must end the
+process, because continuing could lose acknowledged writes.
 """
 
 from __future__ import annotations
@@ -20,11 +10,14 @@ from relay.errors import InternalError, RelayError, RemoteProtocolError
 
 
 class RaftError(RelayError):
-    """The root of the refusals below."""
+    """The base class for recoverable Raft errors."""
 
 
 class ProposalDropped(RaftError):
-    """The proposal is in nobody's log because of this call: it may be made again."""
+    """The proposal was not appended, and may be retried.
+
+    There is no leader, a leadership transfer is in progress, or too much data is uncommitted.
+    """
 
     temporary = True
 
@@ -33,25 +26,25 @@ class ProposalDropped(RaftError):
 
 
 class CannotStepLocal(RaftError):
-    """A local message kind (a tick, a storage answer) whose sender is not a local thread."""
+    """A local-only message, such as a tick or a storage response, came from the network."""
 
     def __init__(self) -> None:
         super().__init__("raft: cannot step raft local message")
 
 
 class PeerNotFound(RaftError):
-    """An answer from a node that the configuration does not know, usually one just removed."""
+    """A response came from a node that is not in the configuration, usually one that was just removed."""
 
     def __init__(self) -> None:
         super().__init__("raft: cannot step as peer not found")
 
 
 class StorageError(RaftError):
-    """The storage cannot answer; the four below are the only ones the core expects."""
+    """The storage cannot serve a request. The core expects only the four subclasses below."""
 
 
 class Compacted(StorageError):
-    """The entry was compacted away into a snapshot."""
+    """The entry has been compacted, so a snapshot is needed instead."""
 
     def __init__(self) -> None:
         super().__init__("requested index is unavailable due to compaction")
@@ -65,14 +58,14 @@ class Unavailable(StorageError):
 
 
 class SnapshotOutOfDate(StorageError):
-    """The snapshot given is not newer than what is stored."""
+    """The snapshot is not newer than the stored one."""
 
     def __init__(self) -> None:
         super().__init__("requested index is older than the existing snapshot")
 
 
 class SnapshotUnavailable(StorageError):
-    """No snapshot can be had now; the core asks again after the next heartbeat."""
+    """A snapshot is still being prepared. The core retries after the next heartbeat."""
 
     temporary = True
 
@@ -81,12 +74,12 @@ class SnapshotUnavailable(StorageError):
 
 
 class BadConfChange(RaftError):
-    """The change does not fit the configuration it is applied to; the sentence says why."""
+    """A membership change is invalid for the current configuration."""
 
 
 class CodecError(RemoteProtocolError):
-    """Bytes from a peer or from a log that are no message, entry or change."""
+    """Bytes from a peer or the log are not a valid message, entry or membership change."""
 
 
 class RaftInvariantError(InternalError):
-    """Something that must always hold does not: the process stops rather than repair by guessing."""
+    """The node's state is inconsistent. The process stops instead of guessing at a repair."""

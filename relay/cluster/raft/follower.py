@@ -1,4 +1,4 @@
-"""What followers, candidates and pre-candidates do with messages (paper 5.1, 5.3, 7)."""
+"""The Raft message handlers of followers, candidates and pre-candidates (paper 5.1, 5.3, 7)."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from relay.cluster.raft.types import (
 
 
 def handle_append(r: RaftState, m: Message) -> None:
-    """MsgApp from the leader of this term: append, commit, acknowledge, or say where the logs may still agree."""
-    if r.role == FOLLOWER:  # fast path: as in _follow
+    """Handle MsgApp: append, commit and acknowledge, or reject it with a hint of where the logs may match."""
+    if r.role == FOLLOWER:  # fast path: _follow, inlined
         r.election_elapsed = 0
         r.lead = m.from_
     else:
@@ -36,7 +36,7 @@ def handle_append(r: RaftState, m: Message) -> None:
     log = r.log
     index = m.index
     if index < log.committed:
-        # Long known: the leader's idea of us is old.
+        # The leader's view of this node is out of date.
         last: int | None = log.committed
     else:
         last = log.maybe_append(m.log_term, index, m.entries, m.commit)
@@ -54,8 +54,8 @@ def handle_append(r: RaftState, m: Message) -> None:
         index,
         m.from_,
     )
-    # Up to ``index`` the leader's terms are at most m.log_term, so nothing of ours with a higher one can agree: skip it
-    # in one step (paper 5.3, end). The leader does the same with the term returned.
+    # Up to ``index``, the leader's terms are at most m.log_term, so our entries with higher terms cannot match. Skip
+    # them in one step (paper 5.3, end). The leader does the same with the term that we return.
     hint, hint_term = find_conflict_by_term(log, min(index, log.last_index), m.log_term)
     r.messages_after_append.append(
         Message(MSG_APP_RESP, m.from_, r.id, r.term, hint_term, index, (), 0, NONE, True, hint)
@@ -63,14 +63,14 @@ def handle_append(r: RaftState, m: Message) -> None:
 
 
 def handle_heartbeat(r: RaftState, m: Message) -> None:
-    """MsgHeartbeat: the leader lives; its commit index never goes beyond what it knows we have."""
+    """Handle MsgHeartbeat. Its commit index never exceeds what the leader knows this node has."""
     _follow(r, m)
     r.log.commit_to(m.commit)
     r.messages.append(Message(MSG_HEARTBEAT_RESP, m.from_, r.id, r.term, 0, 0, (), 0, NONE, False, 0, m.context))
 
 
 def handle_snapshot(r: RaftState, m: Message) -> None:
-    """MsgSnap: take it, and acknowledge what we have then."""
+    """Handle MsgSnap: restore the snapshot if it is needed, and acknowledge the resulting index."""
     _follow(r, m)
     snapshot = m.snapshot or Snapshot()
     restored = restore_snapshot(r, snapshot)
@@ -88,7 +88,7 @@ def handle_snapshot(r: RaftState, m: Message) -> None:
 
 
 def forward_proposal(r: RaftState, m: Message) -> None:
-    """MsgProp at a follower: pass it to the leader, if there is one and that is wanted."""
+    """Forward MsgProp to the leader, or drop it if there is none or forwarding is disabled."""
     if r.lead == NONE:
         drop_proposal(r, m)
     if r.options.disable_proposal_forwarding:
@@ -98,13 +98,13 @@ def forward_proposal(r: RaftState, m: Message) -> None:
 
 
 def drop_proposal(r: RaftState, m: Message) -> None:
-    """MsgProp where no leader is known."""
+    """Drop MsgProp because no leader is known."""
     say(r.logger, INFO, "%x no leader at term %d; dropping proposal", r.id, r.term)
     raise ProposalDropped
 
 
 def forward_transfer(r: RaftState, m: Message) -> None:
-    """MsgTransferLeader at a follower: the leader decides (thesis 3.10)."""
+    """Forward MsgTransferLeader to the leader (thesis 3.10)."""
     if r.lead == NONE:
         say(r.logger, INFO, "%x no leader at term %d; dropping leader transfer msg", r.id, r.term)
         return
@@ -112,7 +112,7 @@ def forward_transfer(r: RaftState, m: Message) -> None:
 
 
 def forward_read_index(r: RaftState, m: Message) -> None:
-    """MsgReadIndex at a follower: the leader knows the index (thesis 6.4, "followers")."""
+    """Forward MsgReadIndex to the leader (thesis 6.4, "followers")."""
     if r.lead == NONE:
         say(r.logger, INFO, "%x no leader at term %d; dropping index reading msg", r.id, r.term)
         return
@@ -120,7 +120,7 @@ def forward_read_index(r: RaftState, m: Message) -> None:
 
 
 def handle_read_index_response(r: RaftState, m: Message) -> None:
-    """MsgReadIndexResp: a read that this node forwarded may be served at ``index``."""
+    """Handle MsgReadIndexResp by recording the index at which a forwarded read may be served."""
     if len(m.entries) != 1:
         say(
             r.logger,
@@ -135,9 +135,9 @@ def handle_read_index_response(r: RaftState, m: Message) -> None:
 
 
 def forget_leader(r: RaftState, m: Message) -> None:
-    """MsgForgetLeader: the application knows that the leader is gone, so pre-votes and votes need not wait.
+    """Handle MsgForgetLeader: the leader is known to be down, so grant votes without waiting for its lease.
 
-    Refused where reads trust the leader's lease, which rests on nobody voting during it.
+    This is ignored with lease-based reads, which rely on no votes being granted during the lease.
     """
     if r.options.read_only == READ_ONLY_LEASE_BASED:
         say(r.logger, ERROR, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
@@ -148,7 +148,7 @@ def forget_leader(r: RaftState, m: Message) -> None:
 
 
 def campaign_now(r: RaftState, m: Message) -> None:
-    """MsgTimeoutNow: the leader chose us (thesis 3.10). No pre-vote: this is no return from a partition."""
+    """Handle MsgTimeoutNow by campaigning without a pre-vote, since the leader chose this node (thesis 3.10)."""
     say(
         r.logger,
         INFO,
@@ -161,7 +161,7 @@ def campaign_now(r: RaftState, m: Message) -> None:
 
 
 def ignore_campaign_now(r: RaftState, m: Message) -> None:
-    """MsgTimeoutNow at a candidate, which campaigns already."""
+    """Ignore MsgTimeoutNow, because this node is already campaigning."""
     say(
         r.logger,
         DEBUG,
@@ -174,13 +174,13 @@ def ignore_campaign_now(r: RaftState, m: Message) -> None:
 
 
 def count_vote(r: RaftState, m: Message) -> None:
-    """MsgVoteResp or MsgPreVoteResp at a candidate: only that of its present phase counts."""
+    """Count MsgVoteResp or MsgPreVoteResp if it matches the current phase of the campaign."""
     if m.type == (MSG_PRE_VOTE_RESP if r.role == PRE_CANDIDATE else MSG_VOTE_RESP):
         handle_vote_response(r, m)
 
 
 def _follow(r: RaftState, m: Message) -> None:
-    """A message that only the leader of this term sends."""
+    """Recognize the sender of ``m`` as the leader of this term."""
     if r.role == FOLLOWER:
         r.election_elapsed = 0
         r.lead = m.from_

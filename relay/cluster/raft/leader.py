@@ -1,4 +1,4 @@
-"""What a leader does with messages and ticks (paper 5.3; thesis 3.10, 6.2, 10.2)."""
+"""The Raft leader's handlers for messages and ticks (paper 5.3; thesis 3.10, 6.2, 10.2)."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from relay.cluster.raft.types import LEADER, MSG_TIMEOUT_NOW, NONE, READ_ONLY_SA
 
 
 def tick_heartbeat(r: RaftState) -> None:
-    """A tick of the leader: check the quorum each election timeout, send heartbeats each heartbeat timeout."""
+    """Advance the leader's timers, checking the quorum and sending heartbeats when they are due."""
     r.heartbeat_elapsed += 1
     r.election_elapsed += 1
     if r.election_elapsed >= r.options.election_tick:
         r.election_elapsed = 0
         if r.options.check_quorum:
             check_quorum(r)
-        # A transfer that did not end within an election timeout is given up (thesis 3.10).
+        # Abort a transfer that has not finished within an election timeout (thesis 3.10).
         if r.role == LEADER:
             r.lead_transferee = NONE
     if r.role == LEADER and r.heartbeat_elapsed >= r.options.heartbeat_tick:
@@ -37,7 +37,7 @@ def tick_heartbeat(r: RaftState) -> None:
 
 
 def check_quorum(r: RaftState) -> None:
-    """Step down if no quorum was heard from since the last check (thesis 6.2)."""
+    """Step down unless a quorum has been active since the last check (thesis 6.2)."""
     active = {node: pr.recent_active for node, pr in r.progress.items()}
     if joint_vote_result(r.configuration.incoming, r.configuration.outgoing, active) != VOTE_WON:
         say(r.logger, WARNING, "%x stepped down to follower since quorum is not active", r.id)
@@ -47,12 +47,12 @@ def check_quorum(r: RaftState) -> None:
 
 
 def handle_proposal(r: RaftState, m: Message) -> None:
-    """MsgProp."""
+    """Handle MsgProp."""
     propose(r, m.entries)
 
 
 def handle_append_response(r: RaftState, m: Message) -> None:
-    """MsgAppResp, also the leader's own, which comes when its disk is done."""
+    """Handle MsgAppResp, including the leader's own, which arrives when its write is durable."""
     pr = r.progress.get(m.from_)
     if pr is None:
         note_no_progress(r, m)
@@ -62,7 +62,7 @@ def handle_append_response(r: RaftState, m: Message) -> None:
         _handle_rejection(r, m, pr)
         return
     index = m.index
-    # An acknowledgement of nothing new still ends a probe that only asked whether the follower is there.
+    # An acknowledgement of nothing new still ends an empty probe.
     if not (pr.maybe_update(index) or (pr.match == index and pr.state == PROBE)):
         return
     if pr.state == REPLICATE:
@@ -70,7 +70,7 @@ def handle_append_response(r: RaftState, m: Message) -> None:
     elif pr.state == PROBE:
         pr.become_replicate()
     elif pr.match + 1 >= r.log.first_index():
-        # Whatever snapshot it was that the follower got, our log can go on from there.
+        # Whichever snapshot the follower received, our log can continue from it.
         say(
             r.logger,
             DEBUG,
@@ -85,7 +85,7 @@ def handle_append_response(r: RaftState, m: Message) -> None:
         release_pending(r)
         broadcast_append(r)
     elif m.from_ != r.id and pr.can_bump_commit(r.log.committed):
-        # Not needed, a heartbeat would tell it too; but this is sooner.
+        # Optional, but faster than waiting for the next heartbeat.
         send_append(r, m.from_, pr)
     if m.from_ != r.id:
         # The window may have room for several messages now.
@@ -97,14 +97,14 @@ def handle_append_response(r: RaftState, m: Message) -> None:
 
 
 def handle_heartbeat_response(r: RaftState, m: Message) -> None:
-    """MsgHeartbeatResp: the follower is there; what was held back may go on, and reads may be confirmed."""
+    """Handle MsgHeartbeatResp: resume paused appends and confirm pending reads."""
     pr = _progress(r, m)
     if pr is None:
         return
     pr.recent_active = True
     pr.flow_paused = False
-    # If all that fills the window was lost, an empty append finds out. In probe state one is needed even with nothing
-    # to send, to come back to replicate.
+    # If the whole window was lost, an empty append detects it. The probe state needs an append even when there is
+    # nothing to send, in order to return to the replicate state.
     if pr.match < r.log.last_index or pr.state == PROBE:
         send_append(r, m.from_, pr)
     if m.context and r.options.read_only == READ_ONLY_SAFE:
@@ -112,12 +112,12 @@ def handle_heartbeat_response(r: RaftState, m: Message) -> None:
 
 
 def handle_snapshot_status(r: RaftState, m: Message) -> None:
-    """MsgSnapStatus: the application delivered a snapshot, or failed to."""
+    """Handle MsgSnapStatus, the application's report on a snapshot transfer."""
     pr = _progress(r, m)
     if pr is None or pr.state != SNAPSHOT:
         return
     if m.reject:
-        # Else the probe would begin behind a snapshot that the follower does not have.
+        # Otherwise probing would start after a snapshot that the follower does not have.
         pr.pending_snapshot = 0
     pr.become_probe()
     say(
@@ -128,12 +128,12 @@ def handle_snapshot_status(r: RaftState, m: Message) -> None:
         m.from_,
         pr,
     )
-    # Delivered: its acknowledgement comes first. Failed: not again before a heartbeat is answered.
+    # After a success, wait for the acknowledgement. After a failure, wait for a heartbeat response.
     pr.flow_paused = True
 
 
 def handle_unreachable(r: RaftState, m: Message) -> None:
-    """MsgUnreachable: the transport lost something, probably appends of the pipeline."""
+    """Handle MsgUnreachable by probing again, because pipelined appends were probably lost."""
     pr = _progress(r, m)
     if pr is None:
         return
@@ -143,7 +143,7 @@ def handle_unreachable(r: RaftState, m: Message) -> None:
 
 
 def handle_transfer(r: RaftState, m: Message) -> None:
-    """MsgTransferLeader to ``from_``: bring it up to date, then tell it to campaign (thesis 3.10)."""
+    """Handle MsgTransferLeader: bring ``from_`` up to date, then ask it to campaign (thesis 3.10)."""
     pr = _progress(r, m)
     if pr is None:
         return
@@ -169,7 +169,7 @@ def handle_transfer(r: RaftState, m: Message) -> None:
         say(r.logger, DEBUG, "%x is already leader. Ignored transferring leadership to self", r.id)
         return
     say(r.logger, INFO, "%x [term %d] starts to transfer leadership to %x", r.id, r.term, target)
-    # It has an election timeout from now.
+    # The transfer must finish within one election timeout.
     r.election_elapsed = 0
     r.lead_transferee = target
     if pr.match == r.log.last_index:
@@ -187,15 +187,15 @@ def handle_transfer(r: RaftState, m: Message) -> None:
 
 
 def note_no_progress(r: RaftState, m: Message) -> None:
-    """Any other message: of no use to a leader."""
+    """Ignore a message that a leader does not handle, and log it if the sender is unknown."""
     _progress(r, m)
 
 
 def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
-    """The follower's log has no such entry: probe further back, a whole term at a time (paper 5.3, end).
+    """Probe further back after a rejected append, skipping whole terms (paper 5.3, end).
 
-    The follower said that its entry at ``reject_hint`` is of term ``log_term``. Where our terms are higher than that,
-    the logs cannot agree below ``reject_hint``: terms never fall along a log.
+    The follower's entry at ``reject_hint`` has the term ``log_term``. Terms never decrease along a log, so our earlier
+    entries with a higher term cannot match.
     """
     say(
         r.logger,

@@ -1,12 +1,12 @@
-"""A node's log: the storage, the unstable tail behind it, and how far it is committed and applied.
+"""The Raft log: the stored entries, the unstable tail, and the commit and apply positions.
 
 ::
 
     ── compacted ──┃── applied ── applying ── committed ──────── last
                 first_index
 
-The rules of the log (paper 5.3): entries are only appended at the end, by replacing a conflicting tail that is not
-committed; two logs with the same term at an index are equal up to it, so one comparison decides whether an append fits.
+Entries are only appended, possibly replacing a conflicting tail that is not committed. Two logs with the same term at
+an index are identical up to it, so one comparison decides whether an append fits (paper 5.3).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from relay.cluster.raft.unstable import Unstable
 
 
 class RaftLog:
-    """The log as the rules see it, whatever part of it is durable."""
+    """Presents the durable and unstable entries as one log."""
 
     __slots__ = (
         "_applying_paused",
@@ -44,18 +44,18 @@ class RaftLog:
         self._logger = logger
         # The entries and the snapshot that the storage does not have yet.
         self.unstable = Unstable(last + 1, logger)
-        # The highest index known to be on a quorum. Never falls. committed <= last_index.
+        # The highest index known to be on a quorum. Never decreases. committed <= last_index.
         self.committed = first - 1
-        # The highest index handed out to be applied. applied <= applying <= committed.
+        # The highest index submitted for applying. applied <= applying <= committed.
         self.applying = first - 1
-        # The highest index whose effect is in the state machine. Never falls.
+        # The highest index applied to the state machine. Never decreases.
         self.applied = first - 1
-        # The last entry's index and term, or the snapshot's if there is no entry. Kept, because each message asks.
+        # The position of the last entry, or of the snapshot if there is none. Cached because every message needs it.
         self.last_index = last
         self.last_term = storage.term(last)
-        # How many bytes of entries may be handed out and not yet applied; may be overshot by one entry.
+        # The limit on bytes submitted but not yet applied. One entry may exceed it.
         self.applying_size_max = applying_size_max
-        # How many are. Only counted when there is a limit.
+        # The bytes submitted but not yet applied. Counted only if there is a limit.
         self._applying_size = 0
         # The limit is reached, or the next entry would pass it.
         self._applying_paused = False
@@ -69,11 +69,11 @@ class RaftLog:
         )
 
     def maybe_append(self, term: int, index: int, entries: tuple[Entry, ...], committed: int) -> int | None:
-        """Append what a leader sent behind its entry ``(term, index)``; the last index it covers, or None: no match.
+        """Append a leader's entries after ``(term, index)``. Return their last index, or None if the log has no match.
 
-        AppendEntries, receiver steps 2 to 5 (paper figure 2).
+        This is AppendEntries, receiver steps 2 to 5 (paper figure 2).
         """
-        if index == self.last_index and term == self.last_term:  # fast path: behind the end, so nothing conflicts
+        if index == self.last_index and term == self.last_term:  # fast path: nothing can conflict at the end
             if entries:
                 self.append(entries)
             last_new = index + len(entries)
@@ -96,12 +96,12 @@ class RaftLog:
         return last_new
 
     def append(self, entries: tuple[Entry, ...]) -> int:
-        """Put ``entries`` (at least one) behind the entry before the first of them; the new last index."""
+        """Append one or more entries, replacing any that they overlap, and return the new last index."""
         after = entries[0].index - 1
         if after < self.committed:
             raise fail(self._logger, "after(%d) is out of range [committed(%d)]", after, self.committed)
         unstable = self.unstable
-        if after == self.last_index:  # fast path: behind the end
+        if after == self.last_index:  # fast path: appending at the end
             unstable.entries.extend(entries)
         else:
             unstable.truncate_and_append(entries)
@@ -111,20 +111,20 @@ class RaftLog:
         return last.index
 
     def next_committed_entries(self, allow_unstable: bool) -> tuple[Entry, ...]:
-        """The entries to hand out to be applied; unless ``allow_unstable``, durable ones only."""
+        """Return the next entries to apply. They must be durable unless ``allow_unstable`` is set."""
         if not self.has_next_committed_entries(allow_unstable):
             return ()
         high = self.committed if allow_unstable else self._appliable(allow_unstable)
         return self.slice(self.applying + 1, high + 1, self.applying_size_max - self._applying_size)
 
     def has_next_committed_entries(self, allow_unstable: bool) -> bool:
-        """Whether there are any. Not while a snapshot waits: it comes first."""
+        """Return whether there are entries to apply. A pending snapshot must be applied first."""
         if self.applying >= self.committed or self._applying_paused or self.unstable.snapshot is not None:
             return False
         return allow_unstable or self.applying < self._appliable(allow_unstable)
 
     def accept_applying(self, index: int, size: int, allow_unstable: bool) -> None:
-        """Everything up to ``index``, ``size`` bytes more, was handed out to be applied."""
+        """Record that ``size`` bytes of entries, up to ``index``, were submitted for applying."""
         if self.committed < index:
             raise fail(
                 self._logger,
@@ -136,13 +136,13 @@ class RaftLog:
         self.applying = index
         if self.applying_size_max != NO_LIMIT:
             self._applying_size += size
-            # If less was handed out than there is, the next entry would have passed the limit.
+            # If some entries were held back, the next one would have exceeded the limit.
             self._applying_paused = self._applying_size >= self.applying_size_max or index < self._appliable(
                 allow_unstable
             )
 
     def applied_to(self, index: int, size: int) -> None:
-        """Everything up to ``index`` is applied, which frees ``size`` bytes."""
+        """Record that ``size`` bytes of entries, up to ``index``, have been applied."""
         if self.committed < index or index < self.applied:
             raise fail(
                 self._logger,
@@ -159,7 +159,7 @@ class RaftLog:
             self._applying_paused = self._applying_size >= self.applying_size_max
 
     def commit_to(self, index: int) -> None:
-        """Everything up to ``index`` is committed; an index already passed changes nothing."""
+        """Advance the commit index to ``index``, unless it is already there or beyond."""
         if self.committed < index:
             if self.last_index < index:
                 raise fail(
@@ -171,7 +171,7 @@ class RaftLog:
             self.committed = index
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace everything by a snapshot from the leader (paper 7)."""
+        """Replace the whole log with a snapshot from the leader (paper 7)."""
         say(
             self._logger,
             INFO,
@@ -186,16 +186,16 @@ class RaftLog:
         self.last_term = snapshot.term
 
     def snapshot(self) -> Snapshot:
-        """The latest snapshot; :class:`SnapshotUnavailable` from the storage passes through."""
+        """Return the latest snapshot. The storage may raise :class:`SnapshotUnavailable`."""
         return self.unstable.snapshot or self._storage.snapshot()
 
     def first_index(self) -> int:
-        """The first index that is not compacted."""
+        """Return the first index that is not compacted."""
         snapshot = self.unstable.snapshot
         return self._storage.first_index() if snapshot is None else snapshot.index + 1
 
     def term(self, index: int) -> int:
-        """The term at ``index``, from the entry before the first on; :class:`Compacted` or :class:`Unavailable`."""
+        """Return the term at ``index``, which may be ``first_index - 1``. Raises ``Compacted`` or ``Unavailable``."""
         if index == self.last_index:
             return self.last_term
         if index > self.last_index:
@@ -210,25 +210,25 @@ class RaftLog:
         return self._storage.term(index)
 
     def term_or_zero(self, index: int) -> int:
-        """The term at ``index``, or 0 where it is compacted or not there."""
+        """Return the term at ``index``, or 0 if the entry is compacted or missing."""
         try:
             return self.term(index)
         except StorageError:
             return 0
 
     def matches(self, term: int, index: int) -> bool:
-        """Whether the entry at ``index`` is of ``term``."""
+        """Return whether the entry at ``index`` has ``term``."""
         try:
             return self.term(index) == term
         except StorageError:
             return False
 
     def is_up_to_date(self, term: int, index: int) -> bool:
-        """Whether a log that ends with ``(term, index)`` is at least as complete as this one (paper 5.4.1)."""
+        """Return whether a log ending with ``(term, index)`` is at least as up to date as this one (paper 5.4.1)."""
         return term > self.last_term or (term == self.last_term and index >= self.last_index)
 
     def slice(self, low: int, high: int, size_max: int) -> tuple[Entry, ...]:
-        """Entries ``low`` to ``high - 1``, cut to ``size_max`` bytes but at least one; :class:`Compacted`."""
+        """Return entries ``low`` to ``high - 1``, within ``size_max`` bytes but at least one. Raises ``Compacted``."""
         unstable = self.unstable
         offset = unstable.offset
         if low >= offset:
@@ -257,9 +257,9 @@ class RaftLog:
 
 
 def find_conflict_by_term(log: RaftLog, index: int, term: int) -> tuple[int, int]:
-    """The highest ``(index', term')`` with index' <= index and term' <= term: where two logs may still agree.
+    """Return the index and term of the last entry that is not above ``index`` and ``term``. The term is 0 if unknown.
 
-    The term is 0 where it is unknown. Both sides use it to skip whole terms of a diverging tail (paper 5.3, end).
+    Two diverging logs may still match there, so both sides use this to skip whole terms (paper 5.3, end).
     """
     while index > 0:
         try:
@@ -273,7 +273,7 @@ def find_conflict_by_term(log: RaftLog, index: int, term: int) -> tuple[int, int
 
 
 def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entry], bool]) -> bool:
-    """Whether ``found`` is true of an entry from ``low`` to ``high - 1``, read in pages of ``size_max`` bytes."""
+    """Return whether any entry from ``low`` to ``high - 1`` satisfies ``found``, reading in pages of ``size_max``."""
     while low < high:
         page = log.slice(low, high, size_max)
         if not page:
@@ -285,7 +285,7 @@ def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entr
 
 
 def _find_conflict(log: RaftLog, logger: Logger, entries: tuple[Entry, ...]) -> int:
-    """The index of the first entry that this log does not have, 0 if it has all."""
+    """Return the index of the first of ``entries`` that the log does not have, or 0 if it has all."""
     for entry in entries:
         if not log.matches(entry.term, entry.index):
             if entry.index <= log.last_index:

@@ -1,7 +1,7 @@
-"""What the core says about itself: a level and a line, both free when nobody listens.
+"""The logging interface of the Raft core.
 
-The levels are numbers, so the test for them is one comparison; a line is formatted only behind it. There is no line on
-the path of a message that goes well.
+Levels are integers, so a disabled message costs one comparison and is never formatted. Nothing is logged on the normal
+message path.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ LEVEL_NAMES: Final = ("DEBUG", "INFO", "WARN", "ERROR", "FATAL", "NONE")
 
 
 class Logger(Protocol):
-    """Takes the lines of one node."""
+    """Receives the log lines of one Raft node."""
 
     level: int
-    """Lines below it are not even formatted."""
+    """The lowest level that is logged."""
 
     def write(self, level: int, line: str) -> None:
-        """One line, without its end."""
+        """Write one line, which has no trailing newline."""
 
 
 class SilentLogger:
-    """Listens to nothing."""
+    """A logger that discards everything."""
 
     level: int = SILENT
 
     def write(self, level: int, line: str) -> None:
-        """Nothing: no line is at or above the level."""
+        """Do nothing."""
 
 
 def say(logger: Logger, level: int, form: str, *values: object) -> None:
-    """Write ``form % values`` if the logger listens at ``level``."""
+    """Log ``form % values`` if ``level`` is enabled."""
     if logger.level <= level:
         logger.write(level, form % values)
 
 
 def fail(logger: Logger, form: str, *values: object) -> RaftInvariantError:
-    """Write at FATAL and return the error to raise: an invariant is lost."""
+    """Log a violated invariant at FATAL, and return the error to raise."""
     line = form % values
     if logger.level <= FATAL:
         logger.write(FATAL, line)

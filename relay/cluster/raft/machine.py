@@ -1,7 +1,7 @@
-"""The machine: one message in, the state changed, messages out (paper figure 2, "rules for servers").
+"""Creates a Raft node's state, and dispatches messages to their handlers (paper figure 2, "rules for servers").
 
-The term of a message is judged first, the same for every role (paper 5.1). Then one table per role says which function
-handles the kind of message; kinds that mean nothing to a role are in no table.
+A message's term is checked first, in the same way for every role (paper 5.1). A table per role then maps the message
+type to its handler. Types without a handler are ignored.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ Handler = Callable[[RaftState, Message], None]
 
 
 def new_raft(options: Options) -> RaftState:
-    """A node as its storage remembers it, following nobody. ``options`` is checked first."""
+    """Validate ``options``, and restore a node from its storage as a follower without a leader."""
     options = options.checked()
     log = RaftLog(options.storage, options.logger, options.committed_size_max)
     r = RaftState(options, log)
@@ -73,7 +73,7 @@ def new_raft(options: Options) -> RaftState:
         r.term = hard_state.term
         r.vote = hard_state.vote
     if options.applied > 0:
-        # What was applied was committed, even if the commit index, which need not be durable, was lost in a crash.
+        # Applied entries were committed, even if a crash lost the commit index, which need not be durable.
         log.commit_to(options.applied)
         log.applied_to(options.applied, 0)
     election.become_follower(r, r.term, NONE)
@@ -93,7 +93,7 @@ def new_raft(options: Options) -> RaftState:
 
 
 def tick(r: RaftState) -> None:
-    """One tick of the clock."""
+    """Advance the node's clock by one tick."""
     if r.role == LEADER:
         leader.tick_heartbeat(r)
     else:
@@ -101,7 +101,7 @@ def tick(r: RaftState) -> None:
 
 
 def step(r: RaftState, m: Message) -> None:
-    """Handle one message. :class:`ProposalDropped` is raised for a proposal that nobody appended."""
+    """Handle one message. Raises :class:`ProposalDropped` if a proposal is neither appended nor forwarded."""
     term = m.term
     if term != r.term and term != 0 and _judge_term(r, m):
         return
@@ -111,11 +111,11 @@ def step(r: RaftState, m: Message) -> None:
 
 
 def storage_appended(r: RaftState, term: int, log_term: int, index: int, snapshot: Snapshot | None) -> None:
-    """Everything handed out while the term was ``term`` is durable: the log up to ``index``, and ``snapshot``."""
+    """Record that the writes submitted in ``term`` are durable: the log up to ``index``, and ``snapshot``."""
     if index:
         if 0 < term < r.term:
-            # A write of a later term may be on its way that replaces these entries: they must stay here until then, or
-            # a read of the storage would see neither. The answer to that later write will free them.
+            # A pending write from a later term may replace these entries. They must stay unstable until it completes,
+            # or a read of the storage would see neither version. That write's response frees them.
             say(
                 r.logger,
                 INFO,
@@ -133,14 +133,14 @@ def storage_appended(r: RaftState, term: int, log_term: int, index: int, snapsho
 
 
 def storage_applied(r: RaftState, index: int, count: int, size: int) -> None:
-    """``count`` entries of ``size`` bytes, the last at ``index``, are in the state machine."""
+    """Record that ``count`` entries of ``size`` bytes, ending at ``index``, have been applied."""
     applied_to(r, index, size)
     if r.uncommitted_size:
         count_applied(r, size - count * ENTRY_OVERHEAD_BYTES)
 
 
 def _judge_term(r: RaftState, m: Message) -> bool:
-    """A message of another term than ours: follow a later one, refuse an earlier one. True if that is all."""
+    """Adopt a message's later term, or reject an earlier one. Return True if the message needs no more handling."""
     if m.term < r.term:
         _refuse_past(r, m)
         return True
@@ -149,7 +149,7 @@ def _judge_term(r: RaftState, m: Message) -> bool:
         options = r.options
         in_lease = options.check_quorum and r.lead != NONE and r.election_elapsed < options.election_tick
         if in_lease and m.context != election.TRANSFER_CONTEXT:
-            # Who hears a leader helps nobody to depose it (thesis 4.2.3).
+            # A node with an active leader does not help to depose it (thesis 4.2.3).
             say(
                 r.logger,
                 INFO,
@@ -168,7 +168,7 @@ def _judge_term(r: RaftState, m: Message) -> bool:
             )
             return True
     if kind == MSG_PRE_VOTE or (kind == MSG_PRE_VOTE_RESP and not m.reject):
-        # Neither is of a term that anybody has entered yet. A rejection is: that of the node that rejects.
+        # No node has entered this term yet. A rejection, however, carries the rejecting node's real term.
         return False
     say(
         r.logger,
@@ -185,14 +185,14 @@ def _judge_term(r: RaftState, m: Message) -> bool:
 
 
 def _refuse_past(r: RaftState, m: Message) -> None:
-    """A message of an earlier term (paper 5.1)."""
+    """Handle a message from an earlier term (paper 5.1)."""
     kind = m.type
     if kind in (MSG_HEARTBEAT, MSG_APP) and (r.options.check_quorum or r.options.pre_vote):
-        # A leader that lags behind. Our votes do not reach it (leases, pre-votes), so without this answer it would not
-        # learn our term, and we could neither win nor follow.
+        # A stale leader ignores our vote requests (leases, pre-votes). Without this response it would never learn our
+        # term, and we could neither win an election nor follow it.
         r.messages_after_append.append(Message(MSG_APP_RESP, m.from_, r.id, r.term))
     elif kind == MSG_PRE_VOTE:
-        # Without an answer, nodes with and without pre-vote could wait for each other for ever.
+        # Without a response, nodes with and without pre-vote could deadlock.
         say(
             r.logger,
             INFO,
@@ -298,4 +298,4 @@ _HANDLERS = (
     _table(_NO_USE, _EVERYBODY, _LEADING),
     _table(_EVERYBODY, _NOT_LEADING, _CAMPAIGNING),
 )
-"""By role, then by kind of message."""
+"""The handlers, indexed by role and then by message type."""

@@ -1,8 +1,8 @@
-"""Configurations on a running node: restored with a snapshot, changed by an applied entry, left by themselves.
+"""Installs Raft configurations on a running node, from snapshots and from applied membership changes.
 
-A change takes effect when its entry is *applied*, not when it is appended (thesis 4.1 does the latter). Both are safe
-as long as one change at a time is under way and nobody campaigns with a committed change unapplied, which
-``pending_conf_index`` and ``election.hup`` see to.
+A change takes effect when its entry is *applied*, whereas thesis 4.1 uses the moment it is appended. This is safe as
+long as only one change is in progress and no node campaigns with a committed change unapplied. ``pending_conf_index``
+and ``election.hup`` enforce that.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from relay.cluster.raft.types import (
 
 
 def apply_conf_change(r: RaftState, change: ConfChangeV2) -> ConfState:
-    """A committed change was applied: make it the configuration. :class:`BadConfChange` if it does not fit."""
+    """Apply a committed membership change. Raises :class:`BadConfChange` if it is invalid."""
     changer = r.changer()
     if leaves_joint(change):
         result = changer.leave_joint()
@@ -41,7 +41,7 @@ def apply_conf_change(r: RaftState, change: ConfChangeV2) -> ConfState:
 
 
 def restore_configuration(r: RaftState, state: ConfState) -> None:
-    """Make the stored ``state`` the configuration, as at a start or with a snapshot."""
+    """Install a stored configuration, at start-up or from a snapshot."""
     restored = switch_to(r, *restore(r.changer(anew=True), state))
     wanted = ConfState(
         tuple(sorted(state.voters)),
@@ -57,20 +57,20 @@ def restore_configuration(r: RaftState, state: ConfState) -> None:
 
 
 def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> ConfState:
-    """Install a configuration, and as leader act on it: step down, commit by the new quorum, greet new members."""
+    """Install a configuration. A leader may then step down, commit under the new quorum or probe new members."""
     state = r.install(configuration, progress)
     say(r.logger, INFO, "%x switched to configuration %s", r.id, configuration)
     if r.role != LEADER:
         return state
     if r.id not in progress or r.is_learner:
-        # Removed or demoted (thesis 4.2.2): leads on, without counting itself, until deposed, or steps down if told to.
+        # Removed or demoted (thesis 4.2.2). By default it leads, without counting itself, until it is deposed.
         if r.options.step_down_on_removal:
             become_follower(r, r.term, NONE)
         return state
     if not configuration.incoming:
         return state
     if maybe_commit(r):
-        # A smaller quorum may have more in common.
+        # A smaller quorum may have committed more entries.
         broadcast_append(r)
     else:
         # A new member need not wait for the next heartbeat.
@@ -82,15 +82,15 @@ def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> 
 
 
 def applied_to(r: RaftState, index: int, size: int) -> None:
-    """Everything up to ``index`` is applied; a leader then leaves a joint configuration that is to be left."""
+    """Record that entries up to ``index`` are applied. A leader then proposes to leave an automatic joint state."""
     log = r.log
     log.applied_to(max(index, log.applied), size)
     if r.configuration.auto_leave and r.role == LEADER and log.applied >= r.pending_conf_index:
         try:
-            # An empty payload: the limit of uncommitted bytes cannot refuse it.
+            # The payload is empty, so the limit on uncommitted bytes cannot reject it.
             propose(r, (Entry(ENTRY_CONF_CHANGE_V2),))
         except ProposalDropped as error:
-            # A transfer is under way. Tried again with the next applied entry, here or by the next leader.
+            # A transfer is in progress. This or the next leader retries after the next applied entry.
             say(
                 r.logger,
                 DEBUG,
@@ -103,23 +103,23 @@ def applied_to(r: RaftState, index: int, size: int) -> None:
 
 
 def applied_snapshot(r: RaftState, snapshot: Snapshot) -> None:
-    """A snapshot is durable and in the state machine."""
+    """Record that a snapshot is durable and has been applied."""
     r.log.unstable.stable_snapshot_to(snapshot.index)
     applied_to(r, snapshot.index, 0)
 
 
 def restore_snapshot(r: RaftState, snapshot: Snapshot) -> bool:
-    """Replace log and configuration by a snapshot from the leader (paper 7); False if not needed or not usable."""
+    """Replace the log and configuration with a snapshot (paper 7). Return False if it is unneeded or unusable."""
     index, term = snapshot.index, snapshot.term
     if index <= r.log.committed:
         return False
     if r.role != FOLLOWER:
-        # Cannot be: whoever receives one became a follower first. If it were, a new term is the safe way out.
+        # Unreachable, because a node becomes a follower before it restores. A new term is the safe fallback.
         say(r.logger, WARNING, "%x attempted to restore snapshot as leader; should never happen", r.id)
         become_follower(r, r.term + 1, NONE)
         return False
     state = snapshot.conf_state
-    # Who is in learners_next is in voters_outgoing too.
+    # Nodes in learners_next are also in voters_outgoing.
     if r.id not in state.voters and r.id not in state.learners and r.id not in state.voters_outgoing:
         say(
             r.logger,

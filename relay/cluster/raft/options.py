@@ -1,4 +1,4 @@
-"""How one node of a group is set up."""
+"""The settings of one Raft node."""
 
 from __future__ import annotations
 
@@ -13,50 +13,51 @@ from relay.errors import ConfigError
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything a node needs to know besides what its storage remembers. Sizes in bytes, times in ticks."""
+    """The settings of one Raft node. Sizes are in bytes and times in ticks."""
 
     id: int
-    """Who this node is; never 0, never reused for an emptied disk."""
+    """This node's ID. It must not be 0, and must not be reused after the disk is wiped."""
     storage: Storage
     random_below: Callable[[int], int]
-    """``random_below(n)`` is uniform in [0, n): it spreads elections (paper 5.2). Injected, so that runs repeat."""
+    """Returns a uniform integer in [0, n), to randomize elections (paper 5.2). Injected so that runs are repeatable."""
     election_tick: int = 10
-    """A follower that hears no leader for ``election_tick`` to ``2 * election_tick - 1`` ticks campaigns."""
+    """A follower campaigns after ``election_tick`` to ``2 * election_tick - 1`` ticks without a leader."""
     heartbeat_tick: int = 1
-    """The leader's heartbeats are this many ticks apart; less than ``election_tick``."""
+    """The interval between heartbeats. It must be less than ``election_tick``."""
     applied: int = 0
     """The index up to which the state machine is already applied at a restart."""
     async_storage_writes: bool = False
-    """Ready carries MsgStorageAppend and MsgStorageApply in place of needing ``advance``."""
+    """Request storage work through MsgStorageAppend and MsgStorageApply, instead of using ``advance``."""
     message_size_max: int = 256 * 1024
-    """Entries of one append are cut to this; 0: one entry each."""
+    """The size limit of one append. 0 means one entry per append."""
     committed_size_max: int = 0
-    """Entries handed out and not yet applied are cut to this; 0: as ``message_size_max``."""
+    """The size limit of entries submitted but not yet applied. 0 means ``message_size_max``."""
     uncommitted_size_max: int = 0
-    """Payload that a leader appends without commitment before it drops proposals; 0: no limit (paper 5.3 has none)."""
+    """The uncommitted payload size above which a leader drops proposals. 0 means no limit, as in paper 5.3."""
     inflight_max: int = 256
-    """Appends to one node that are not acknowledged."""
+    """The maximum number of unacknowledged appends per node."""
     inflight_size_max: int = 0
-    """The same in payload bytes; 0: no limit; else at least ``message_size_max``."""
+    """The maximum unacknowledged payload per node: at least ``message_size_max``, or 0 for no limit."""
     waiting_reads_max: int = 10_000
-    """Reads that wait for a round of heartbeats, and reads that wait for the term's first commit; more are dropped."""
+    """The limit on reads waiting for heartbeats, and on those waiting for the term's first commit. More are dropped."""
     check_quorum: bool = False
-    """A leader that does not hear a quorum for ``election_tick`` steps down, and nobody votes while it hears a leader
-    (thesis 6.2, 4.2.3)."""
+    """Make a leader step down after ``election_tick`` without an active quorum, and make nodes with an active leader
+    ignore vote requests (thesis 6.2, 4.2.3).
+    """
     pre_vote: bool = False
-    """Ask before campaigning, so that a node that was cut off does not depose anybody (thesis 9.6)."""
+    """Run a pre-vote before campaigning, so that a node that was partitioned cannot depose the leader (thesis 9.6)."""
     read_only: int = READ_ONLY_SAFE
     """READ_ONLY_SAFE or READ_ONLY_LEASE_BASED; the second needs ``check_quorum`` and clocks that do not drift."""
     disable_proposal_forwarding: bool = False
-    """Followers drop proposals in place of passing them to the leader."""
+    """Make followers drop proposals instead of forwarding them to the leader."""
     disable_conf_change_validation: bool = False
-    """Propose changes of membership that do not fit the present configuration; something above must order them."""
+    """Allow membership changes that do not fit the current configuration. The application must then order them."""
     step_down_on_removal: bool = False
-    """A leader that applied its own removal or demotion steps down at once (thesis 4.2.2)."""
+    """Make a leader step down as soon as it applies its own removal or demotion (thesis 4.2.2)."""
     logger: Logger = SilentLogger()
 
     def checked(self) -> Options:
-        """The same with its defaults filled in; :class:`ConfigError` for what cannot be."""
+        """Return a copy with the defaults filled in. Raises :class:`ConfigError` if the options are invalid."""
         if self.id == NONE:
             raise ConfigError("cannot use none as id")
         if self.id in LOCAL_TARGETS:

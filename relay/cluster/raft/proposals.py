@@ -1,4 +1,4 @@
-"""What a leader does with proposals (paper 5.3; changes of membership: thesis 4.1)."""
+"""Validates and appends proposals on the Raft leader (paper 5.3; thesis 4.1 for membership changes)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from relay.cluster.raft.types import ENTRY_NORMAL, NONE, Entry, as_v2
 
 
 def propose(r: RaftState, entries: tuple[Entry, ...]) -> None:
-    """Append ``entries`` and send them to everybody; :class:`ProposalDropped` if they are not appended.
+    """Append ``entries`` and send them to all peers. Raises :class:`ProposalDropped` if they are not appended.
 
-    A change of membership that is not allowed now is appended as an empty entry: its index is spent, its effect is not.
+    A membership change that is not currently allowed is replaced by an empty entry.
     """
     if not entries:
         raise RaftInvariantError(f"{r.id:x} stepped empty MsgProp")
@@ -41,7 +41,7 @@ def propose(r: RaftState, entries: tuple[Entry, ...]) -> None:
 
 
 def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """The entries with refused changes emptied; notes where the last accepted one will stand."""
+    """Replace disallowed membership changes with empty entries, and record the index of the last allowed one."""
     checked = []
     for offset, entry in enumerate(entries, 1):
         if entry.type != ENTRY_NORMAL:
@@ -66,7 +66,7 @@ def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Ent
 
 
 def _refusal(r: RaftState, leaves: bool) -> str:
-    """Why a change may not be appended now, or nothing. Judged by the applied configuration, so perhaps too strict."""
+    """Return the reason to refuse a change now, or ''. It uses the applied configuration, so it may be too strict."""
     joint = bool(r.configuration.outgoing)
     if r.pending_conf_index > r.log.applied:
         return f"possible unapplied conf change at index {r.pending_conf_index} (applied to {r.log.applied})"

@@ -1,13 +1,11 @@
-"""Majorities, and majorities of two configurations at once (paper 5.3, 5.4; thesis 4.3).
+"""Quorum arithmetic for votes and commit indexes, in simple and joint configurations (paper 5.3, 5.4; thesis 4.3).
 
-A configuration is a set of voters, as a frozenset of ids. A joint configuration is two of them, ``incoming`` (the new
-one) and ``outgoing`` (the old one, empty when the configuration is not joint): what it decides needs a majority of
-each. The empty set decides everything and is passed by every index, which makes it the neutral second half.
+A configuration is a set of voter IDs. A joint configuration needs a majority of both ``incoming`` (the new voters) and
+``outgoing`` (the old ones). An empty set wins every vote and has committed every index, so a simple configuration is a
+joint one with an empty ``outgoing``.
 
-=============  =================================================================================
-acknowledged   a function from an id to the index it acknowledged, or None if nothing is known
-votes          a mapping from an id to yes or no; absent means not voted yet
-=============  =================================================================================
+In these functions, ``acknowledged`` returns the index that a voter has acknowledged, or None if it is unknown.
+``votes`` maps each voter that has voted to True or False.
 """
 
 from __future__ import annotations
@@ -18,21 +16,21 @@ from typing import Final
 from relay.cluster.raft.types import NO_LIMIT
 
 EVERY_INDEX: Final = NO_LIMIT
-"""The index that the empty configuration has committed; written ∞."""
+"""The commit index of the empty configuration, printed as ∞."""
 
 VOTE_PENDING: Final = 1
-"""Neither side has it yet: more votes can still decide."""
+"""The outcome depends on the remaining votes."""
 VOTE_LOST: Final = 2
-"""No majority of yes is possible any more."""
+"""A majority in favour is no longer possible."""
 VOTE_WON: Final = 3
-"""A majority said yes."""
+"""A majority voted in favour."""
 VOTE_NAMES: Final = ("", "VotePending", "VoteLost", "VoteWon")
 
 Acknowledged = Callable[[int], int | None]
 
 
 def committed_index(voters: Collection[int], acknowledged: Acknowledged) -> int:
-    """The greatest index that a majority of ``voters`` has acknowledged (paper 5.3); unknown counts as 0."""
+    """Return the greatest index that a majority of ``voters`` has acknowledged (paper 5.3). Unknown counts as 0."""
     if not voters:
         return EVERY_INDEX
     indexes = sorted(acknowledged(voter) or 0 for voter in voters)
@@ -40,12 +38,12 @@ def committed_index(voters: Collection[int], acknowledged: Acknowledged) -> int:
 
 
 def joint_committed_index(incoming: Collection[int], outgoing: Collection[int], acknowledged: Acknowledged) -> int:
-    """The greatest index that a majority of each half has acknowledged."""
+    """Return the greatest index that a majority of each half has acknowledged."""
     return min(committed_index(incoming, acknowledged), committed_index(outgoing, acknowledged))
 
 
 def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> int:
-    """VOTE_WON, VOTE_LOST or VOTE_PENDING (paper 5.2: a candidate needs the votes of a majority)."""
+    """Return VOTE_WON, VOTE_LOST or VOTE_PENDING for a simple majority (paper 5.2)."""
     if not voters:
         # By convention, so that the empty half of a joint configuration never holds an election up.
         return VOTE_WON
@@ -63,7 +61,7 @@ def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> int:
 
 
 def joint_vote_result(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> int:
-    """Won if both halves are won, lost as soon as one is lost, else pending."""
+    """Return VOTE_WON if both halves are won, VOTE_LOST if either is lost, and otherwise VOTE_PENDING."""
     first = vote_result(incoming, votes)
     second = vote_result(outgoing, votes)
     if first == second:
@@ -72,24 +70,24 @@ def joint_vote_result(incoming: Collection[int], outgoing: Collection[int], vote
 
 
 def describe_voters(voters: Iterable[int]) -> str:
-    """``(1 2 a)``: the ids ascending, in hexadecimal."""
+    """Format as ``(1 2 a)``, with sorted hexadecimal IDs."""
     return "(" + " ".join(f"{voter:x}" for voter in sorted(voters)) + ")"
 
 
 def describe_joint_voters(incoming: Collection[int], outgoing: Collection[int]) -> str:
-    """``(1 2 3)`` or ``(1 2 3)&&(1 4)``."""
+    """Format as ``(1 2 3)`` or ``(1 2 3)&&(1 4)``."""
     if not outgoing:
         return describe_voters(incoming)
     return f"{describe_voters(incoming)}&&{describe_voters(outgoing)}"
 
 
 def describe_index(index: int) -> str:
-    """The index in decimal, or ∞."""
+    """Format an index in decimal, or as ∞."""
     return "∞" if index == EVERY_INDEX else str(index)
 
 
 def describe_acknowledged(voters: Collection[int], acknowledged: Acknowledged) -> str:
-    """A table with a line per voter, whose bar grows with the rank of the voter's index; ``?`` where none is known."""
+    """Format a bar chart of the voters' ranks by acknowledged index, with ``?`` for an unknown one."""
     if not voters:
         return "<empty majority quorum>"
     width = len(voters)
@@ -112,5 +110,5 @@ def describe_acknowledged(voters: Collection[int], acknowledged: Acknowledged) -
 def describe_joint_acknowledged(
     incoming: Collection[int], outgoing: Collection[int], acknowledged: Acknowledged
 ) -> str:
-    """The table over the voters of both halves."""
+    """Format the bar chart for the voters of both halves."""
     return describe_acknowledged(frozenset(incoming) | frozenset(outgoing), acknowledged)

@@ -1,8 +1,8 @@
-"""The door to the core: step, tick and propose on one side, Ready on the other.
+"""The entry point of the Raft core: ``RawNode`` takes messages, ticks and proposals, and returns work as ``Ready``.
 
 The caller's loop::
 
-    node.step(message) / node.tick() / node.propose(data)         as they come
+    node.step(message) / node.tick() / node.propose(data)         as they arrive
     while node.has_ready():
         ready = node.ready()
         write ready.hard_state, ready.snapshot, ready.entries     in this order, and fsync if ready.must_sync
@@ -10,8 +10,8 @@ The caller's loop::
         apply ready.snapshot, then ready.committed_entries        membership changes by node.apply_conf_change
         node.advance()
 
-A leader may send its MsgApp before its own write is done (thesis 10.2.1); acknowledgements and votes may not. With
-``async_storage_writes`` the two are told apart by messages (see ``storage_messages``), and there is no ``advance``.
+A leader may send MsgApp before its own write is durable (thesis 10.2.1), but acknowledgements and votes must wait. With
+``async_storage_writes``, the core separates the two itself (see ``storage_messages``), and ``advance`` is not used.
 """
 
 from __future__ import annotations
@@ -54,51 +54,51 @@ from relay.cluster.raft.types import (
 )
 
 _GUARDED = tuple(kind in LOCAL_MESSAGES or kind in RESPONSE_MESSAGES for kind in range(len(MESSAGE_NAMES)))
-"""Kinds whose sender is looked at."""
+"""For each message type, whether its sender must be checked."""
 
 
 class Ready(msgspec.Struct, gc=False):
-    """What the caller has to do now. With asynchronous storage writes only ``messages`` and the states matter."""
+    """The work that the caller must do next. With asynchronous storage writes, only messages and states matter."""
 
     messages: list[Message]
-    """To be sent, in order for each receiver where the transport can."""
+    """The messages to send, in order for each recipient if the transport can do that."""
     must_sync: bool = False
     """An fsync is needed: entries, term or vote changed. A commit index alone need not be durable."""
     entries: tuple[Entry, ...] = ()
-    """To be appended, over what the storage has from the first of them on, before ``messages`` leave."""
+    """The entries to write, replacing any that they overlap, before ``messages`` are sent."""
     hard_state: HardState | None = None
-    """To be durable before ``messages`` leave; None if it did not change."""
+    """The state to persist before ``messages`` are sent, or None if it is unchanged."""
     committed_entries: tuple[Entry, ...] = ()
-    """To be applied, in order. May include ``entries``, which are then to be written first."""
+    """The entries to apply, in order. Any that are also in ``entries`` must be written first."""
     snapshot: Snapshot | None = None
-    """To replace the storage and the state machine, before ``entries`` are appended behind it."""
+    """A snapshot that replaces the storage and the state machine, before ``entries`` are appended."""
     soft_state: SoftState | None = None
     """Leader and role, if they changed."""
     read_states: tuple[ReadState, ...] = ()
-    """Reads that may be served once applied far enough."""
+    """The reads that may be served once their index is applied."""
 
 
 class RawNode:
-    """One node of one group. Nothing happens but inside a call; no call may be made during another."""
+    """One node of one Raft group. It acts only during calls, and is not re-entrant."""
 
     __slots__ = ("_async", "_hard_state", "_lead", "_own_messages", "_pending", "_role", "raft")
 
     def __init__(self, options: Options) -> None:
-        # The state, for the rules; others look at ``status``.
+        # The internal state. Prefer ``status`` for inspecting it.
         self.raft: RaftState = new_raft(options)
         self._async = options.async_storage_writes
-        # What the last Ready told, to tell only changes.
+        # The values in the last Ready, so that only changes are reported.
         self._hard_state = self.raft.hard_state()
         self._lead = self.raft.lead
         self._role = self.raft.role
-        # Messages of this node to itself that wait for advance. Not empty only between ready and advance.
+        # This node's messages to itself, held between ``ready`` and ``advance``.
         self._own_messages: list[Message] = []
-        # Between ready and advance, what advance will report: term, last term and last index of the log if any of it is
-        # unstable, snapshot; last index, number and size of the entries applied.
+        # The values that ``advance`` will report: the term, the log's last term and index if any of it is unstable, the
+        # snapshot, and the last index, count and size of the applied entries.
         self._pending: tuple[int, int, int, Snapshot | None, int, int, int] | None = None
 
     def tick(self) -> None:
-        """One tick of the clock passed."""
+        """Advance the clock by one tick."""
         tick(self.raft)
 
     def campaign(self) -> None:
@@ -106,7 +106,7 @@ class RawNode:
         step(self.raft, Message(MSG_HUP))
 
     def propose(self, data: bytes) -> None:
-        """Propose one entry; :class:`ProposalDropped` if it was neither appended nor forwarded."""
+        """Propose one entry. Raises :class:`ProposalDropped` if it is neither appended nor forwarded."""
         self.propose_all((Entry(data=data),))
 
     def propose_all(self, entries: tuple[Entry, ...]) -> None:
@@ -118,18 +118,18 @@ class RawNode:
             step(r, Message(MSG_PROP, from_=r.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2 | None) -> None:
-        """Propose a change of membership; None leaves a joint configuration. Refused ones become empty entries."""
+        """Propose a membership change, or None to leave a joint configuration. A refused one becomes an empty entry."""
         kind, data = encode_conf_change(change)
         step(self.raft, Message(MSG_PROP, entries=(Entry(kind, data=data),)))
 
     def apply_conf_change(self, change: ConfChange | ConfChangeV2) -> ConfState:
-        """A change among the committed entries was applied. Not to be called if the application rejects it."""
+        """Apply a committed membership change. Do not call this for a change that the application rejects."""
         return apply_conf_change(self.raft, as_v2(change))
 
     def step(self, message: Message) -> None:
-        """A message from another node or from a storage thread.
+        """Handle a message from another node or from a storage thread.
 
-        Raises :class:`CannotStepLocal`, :class:`PeerNotFound`, and :class:`ProposalDropped` for a forwarded proposal.
+        Raises :class:`CannotStepLocal`, :class:`PeerNotFound`, or :class:`ProposalDropped` for a forwarded proposal.
         """
         kind = message.type
         if _GUARDED[kind] and message.from_ not in LOCAL_TARGETS:
@@ -140,7 +140,7 @@ class RawNode:
         step(self.raft, message)
 
     def has_ready(self) -> bool:
-        """Whether :meth:`ready` has anything to tell."""
+        """Return whether :meth:`ready` has any work to return."""
         r = self.raft
         if r.messages or r.messages_after_append or r.read_states:
             return True
@@ -159,7 +159,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Take what is to be done. Before the next call, :meth:`advance` (but for asynchronous storage writes)."""
+        """Return the pending work. Call :meth:`advance` before the next call, unless writes are asynchronous."""
         if self._pending is not None:
             raise RaftInvariantError("two accepted Ready structs without call to Advance")
         r = self.raft
@@ -195,7 +195,7 @@ class RawNode:
         return ready
 
     def advance(self) -> None:
-        """All of the last Ready is done: written, sent and applied."""
+        """Report that the last Ready has been written, sent and applied."""
         if self._async:
             raise RaftInvariantError("Advance must not be called when using AsyncStorageWrites")
         pending = self._pending
@@ -215,31 +215,31 @@ class RawNode:
             storage_applied(r, applied_index, applied_count, applied_size)
 
     def status(self) -> Status:
-        """A picture of the node, with a copy of what a leader knows about each member."""
+        """Return the node's current status. On a leader it includes a copy of each member's progress."""
         return status_of(self.raft)
 
     def report_unreachable(self, node: int) -> None:
-        """The transport could not deliver the last message to ``node``."""
+        """Report that the transport could not deliver the last message to ``node``."""
         step(self.raft, Message(MSG_UNREACHABLE, from_=node))
 
     def report_snapshot(self, node: int, *, failed: bool) -> None:
-        """The snapshot sent to ``node`` arrived, or ``failed``; needed, or nothing is sent to it again."""
+        """Report the outcome of a snapshot transfer. Replication to ``node`` is paused until this is called."""
         step(self.raft, Message(MSG_SNAP_STATUS, from_=node, reject=failed))
 
     def transfer_leadership(self, node: int) -> None:
-        """Hand leadership to ``node``; it has an election timeout for it, during which proposals are dropped."""
+        """Transfer leadership to ``node``. Proposals are dropped meanwhile, for up to one election timeout."""
         step(self.raft, Message(MSG_TRANSFER_LEADER, from_=node))
 
     def forget_leader(self) -> None:
-        """On a follower: the leader is known to be gone, so help to elect another at once."""
+        """Make a follower forget a leader that is known to be down, so that it can vote for another immediately."""
         step(self.raft, Message(MSG_FORGET_LEADER))
 
     def read_index(self, request_ctx: bytes) -> None:
-        """Ask at which index a read named ``request_ctx`` is linearizable: a ReadState will tell, or be lost."""
+        """Request the index for a linearizable read. A ReadState carries the result, unless the request is lost."""
         step(self.raft, Message(MSG_READ_INDEX, entries=(Entry(data=request_ctx),)))
 
     def _write_by_messages(self, ready: Ready) -> None:
-        """With asynchronous writes: messages to the storage threads, which carry what waits for durability."""
+        """Add the messages for the storage threads, including the responses that must wait for durability."""
         r = self.raft
         write = storage_append(r, ready.entries, ready.hard_state, ready.snapshot)
         if write is not None:
@@ -250,7 +250,7 @@ class RawNode:
             r.log.accept_applying(ready.committed_entries[-1].index, entries_size(ready.committed_entries), False)
 
     def _hold_back(self, ready: Ready) -> None:
-        """Without: what waits for durability leaves with the Ready, or is for this node and stepped by advance."""
+        """For synchronous writes, add the responses to the Ready, and hold this node's own for ``advance``."""
         r = self.raft
         log = r.log
         if r.messages_after_append:

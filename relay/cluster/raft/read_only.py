@@ -1,9 +1,11 @@
-"""Reads that cost no entry of the log (ReadIndex, thesis 6.4).
+"""Tracks the ReadIndex requests that are waiting for a quorum to confirm the leader (thesis 6.4).
 
-The leader notes its commit index, makes sure by a round of heartbeats that nobody deposed it meanwhile, and answers
-with the index. Reads are numbered from 1 in each leadership; a heartbeat carries the number of the last one waiting,
-its answer acknowledges all up to that number, and what a quorum acknowledged is found like a commit index. The number
-is the leader's own, so a late answer cannot confirm a read that came after it, whatever names the clients chose.
+The leader records its commit index, confirms by a round of heartbeats that it has not been deposed, and responds with
+that index.
+
+Reads are numbered from 1 in each term. A heartbeat carries the number of the last waiting read, and its response
+acknowledges all reads up to that number. The confirmed number is then computed like a commit index. Because the leader
+assigns the numbers, a late response cannot confirm a newer read, whatever contexts the clients chose.
 """
 
 from __future__ import annotations
@@ -18,35 +20,35 @@ _CONTEXT_BYTES = 8
 
 
 class ReadOnly:
-    """The reads of one leadership that wait for their round of heartbeats."""
+    """The reads of one term that are waiting for heartbeat responses."""
 
     __slots__ = ("_acknowledged", "_confirmed", "_waiting", "_waiting_max")
 
     def __init__(self, waiting_max: int) -> None:
         # The highest read number each node acknowledged; at most _confirmed + len(_waiting).
         self._acknowledged: dict[int, int] = {}
-        # (MsgReadIndex, the commit index when it came), in order of coming. Read number of the first: _confirmed + 1.
+        # (MsgReadIndex, the commit index on arrival), in order. The first has the number _confirmed + 1.
         self._waiting: deque[tuple[Message, int]] = deque()
         self._waiting_max = waiting_max
-        # How many reads were answered in this leadership. Never falls.
+        # The number of reads confirmed in this term. Never decreases.
         self._confirmed = 0
 
     def add(self, request: Message, index: int) -> bool:
-        """``request`` waits, to be answered with ``index``; False if too many wait already."""
+        """Queue ``request`` to be answered with ``index``. Return False if the queue is full."""
         if len(self._waiting) >= self._waiting_max:
             return False
         self._waiting.append((request, index))
         return True
 
     def acknowledge(self, node: int, context: bytes) -> None:
-        """``node`` answered a heartbeat that carried ``context``; a late answer changes nothing."""
+        """Record ``node``'s response to a heartbeat that carried ``context``. A stale one is ignored."""
         if len(context) == _CONTEXT_BYTES:
             number = int.from_bytes(context, "little")
             if number > self._acknowledged.get(node, 0):
                 self._acknowledged[node] = number
 
     def advance(self, incoming: Collection[int], outgoing: Collection[int]) -> list[tuple[Message, int]]:
-        """Take the reads that a quorum has confirmed, in order."""
+        """Remove and return the reads that a quorum has confirmed, in order."""
         number = joint_committed_index(incoming, outgoing, self._acknowledged.get)
         if number <= self._confirmed or number == EVERY_INDEX:
             return []
@@ -55,7 +57,7 @@ class ReadOnly:
         return [self._waiting.popleft() for _ in range(count)]
 
     def context(self) -> bytes:
-        """What the next heartbeat carries: the number of the last waiting read, or nothing."""
+        """Return the context for the next heartbeat: the number of the last waiting read, or b''."""
         if not self._waiting:
             return b""
         return (self._confirmed + len(self._waiting)).to_bytes(_CONTEXT_BYTES, "little")

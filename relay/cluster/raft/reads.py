@@ -1,4 +1,4 @@
-"""Linearizable reads without an entry in the log (thesis 6.4)."""
+"""Serves linearizable reads on the Raft leader, without appending to the log (thesis 6.4)."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from relay.cluster.raft.types import MSG_READ_INDEX_RESP, NONE, READ_ONLY_SAFE, 
 
 
 def handle_read_index(r: RaftState, m: Message) -> None:
-    """A read reached the leader.
+    """Handle MsgReadIndex on the leader, holding it until an entry of this term is committed.
 
-    The commit index may be behind what an earlier leader acknowledged until something of the own term is committed
-    (thesis 6.4, step 1). That holds for the only voter too: those removed before may have committed more than it knows.
+    Before that, the commit index may be lower than what an earlier leader acknowledged (thesis 6.4, step 1). This
+    applies even to a single voter, because voters that were removed may have committed more than it knows.
     """
     if committed_in_term(r):
         _confirm(r, m)
@@ -21,7 +21,7 @@ def handle_read_index(r: RaftState, m: Message) -> None:
 
 
 def release_pending(r: RaftState) -> None:
-    """The commit index moved: something of the term is committed now."""
+    """Process the reads that were waiting for the first commit of this term."""
     if not r.pending_reads:
         return
     if not committed_in_term(r):
@@ -33,14 +33,14 @@ def release_pending(r: RaftState) -> None:
 
 
 def handle_heartbeat_context(r: RaftState, m: Message) -> None:
-    """A heartbeat that carried a read number came back."""
+    """Handle a heartbeat response that acknowledges reads."""
     r.read_only.acknowledge(m.from_, m.context)
     for request, index in r.read_only.advance(r.configuration.incoming, r.configuration.outgoing):
         respond(r, request, index)
 
 
 def respond(r: RaftState, request: Message, index: int) -> None:
-    """The read may be served at ``index``: tell whoever asked."""
+    """Report to the requester that its read may be served at ``index``."""
     if request.from_ in (NONE, r.id):
         r.read_states.append(ReadState(index, request.entries[0].data))
     else:
@@ -48,7 +48,7 @@ def respond(r: RaftState, request: Message, index: int) -> None:
 
 
 def _confirm(r: RaftState, m: Message) -> None:
-    """Ask a quorum whether this is still the leader, unless it is one, or the lease says so (thesis 6.4.1)."""
+    """Confirm leadership with a quorum, unless this is the only voter or reads use the lease (thesis 6.4.1)."""
     if r.is_singleton() or r.options.read_only != READ_ONLY_SAFE:
         respond(r, m, r.log.committed)
     elif r.read_only.add(m, r.log.committed):

@@ -1,6 +1,6 @@
-"""What a leader sends, and when an entry is committed (paper 5.3, 5.4.2, 7; thesis 10.2).
+"""Raft log replication: sends appends, snapshots and heartbeats, and advances the commit index.
 
-Every function here is called on a leader only.
+These functions run only on the leader (paper 5.3, 5.4.2, 7; thesis 10.2).
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_S
 
 
 def append_entries(r: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Append to the leader's own log; False, and nothing done, over the limit of uncommitted payload.
+    """Append to the leader's own log. Return False, without appending, if too much payload is uncommitted.
 
-    The leader acknowledges its own entries by a message to itself that waits for their durability, so it counts itself
-    only after its disk does (thesis 10.2.1: it may send them before).
+    The leader acknowledges its own entries with a message to itself once they are durable. It may send them to
+    followers before that (thesis 10.2.1).
     """
     log = r.log
     index = log.last_index
@@ -40,12 +40,12 @@ def append_entries(r: RaftState, entries: tuple[Entry, ...]) -> bool:
 
 
 def send_append(r: RaftState, to: int, pr: Progress) -> None:
-    """Send an append to ``to``, if only to tell the commit index, unless it is paused."""
+    """Send an append to ``to`` unless it is paused, even if it only carries the commit index."""
     maybe_send_append(r, to, pr, if_empty=True)
 
 
 def maybe_send_append(r: RaftState, to: int, pr: Progress, if_empty: bool) -> bool:
-    """Send an append, or a snapshot if the log does not reach back; False if paused, or empty and not ``if_empty``."""
+    """Send an append, or a snapshot if the entries are compacted. Return whether anything was sent."""
     if pr.flow_paused or pr.state == SNAPSHOT:
         return False
     log = r.log
@@ -59,8 +59,8 @@ def maybe_send_append(r: RaftState, to: int, pr: Progress, if_empty: bool) -> bo
             previous_term = log.term(previous)
         except StorageError:
             return _maybe_send_snapshot(r, to, pr)
-        # A full window still lets an empty append through: if all that filled it was lost, its rejection or
-        # acknowledgement, prompted by a heartbeat, is what frees the window again.
+        # A full window still allows an empty append. If the whole window was lost, the response to that append, which a
+        # heartbeat triggers, is what frees it.
         if previous < last and not (pr.state == REPLICATE and pr.inflights.full):
             try:
                 entries = log.slice(pr.next, last + 1, r.options.message_size_max)
@@ -76,24 +76,24 @@ def maybe_send_append(r: RaftState, to: int, pr: Progress, if_empty: bool) -> bo
 
 
 def broadcast_append(r: RaftState) -> None:
-    """An append to everybody, ids ascending."""
+    """Send an append to every peer, in order of ID."""
     for node, pr in r.peers:
         maybe_send_append(r, node, pr, if_empty=True)
 
 
 def broadcast_heartbeat(r: RaftState) -> None:
-    """A heartbeat to everybody, carrying the number of the last read that waits for one."""
+    """Send a heartbeat to every peer, with the number of the last waiting read."""
     context = r.read_only.context()
     committed = r.log.committed
     for node, pr in r.peers:
-        # A follower may hold conflicting entries above match, so it is told of no commit beyond it (paper 5.3).
+        # A follower may have conflicting entries above match, so never send a commit index beyond it (paper 5.3).
         commit = min(pr.match, committed)
         r.messages.append(Message(MSG_HEARTBEAT, node, r.id, r.term, 0, 0, (), commit, NONE, False, 0, context))
         pr.sent_commit = commit
 
 
 def maybe_commit(r: RaftState) -> bool:
-    """Commit what a quorum holds, if it ends with an entry of the own term (paper 5.4.2, figure 8)."""
+    """Commit the entries that a quorum has, if the last one is from this term (paper 5.4.2, figure 8)."""
     index = r.quorum_match()
     log = r.log
     if index <= log.committed or log.term_or_zero(index) != r.term:
@@ -103,17 +103,17 @@ def maybe_commit(r: RaftState) -> bool:
 
 
 def committed_in_term(r: RaftState) -> bool:
-    """Whether something of the leader's own term is committed, so that its commit index is current (thesis 6.4)."""
+    """Return whether an entry of this term is committed, so that the commit index is current (thesis 6.4)."""
     return r.log.term_or_zero(r.log.committed) == r.term
 
 
 def count_applied(r: RaftState, size: int) -> None:
-    """``size`` bytes of payload are applied and count as uncommitted no more."""
+    """Subtract ``size`` applied bytes from the uncommitted payload."""
     r.uncommitted_size = max(0, r.uncommitted_size - size)
 
 
 def _count_uncommitted(r: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Count the payload; False if it does not fit. An empty payload always does, and any size if nothing is counted."""
+    """Add to the uncommitted payload, or return False if over the limit. An empty or first payload always fits."""
     size = payloads_size(entries)
     total = r.uncommitted_size + size
     if r.uncommitted_size > 0 and size > 0 and total > r.options.uncommitted_size_max:
@@ -123,7 +123,7 @@ def _count_uncommitted(r: RaftState, entries: tuple[Entry, ...]) -> bool:
 
 
 def _maybe_send_snapshot(r: RaftState, to: int, pr: Progress) -> bool:
-    """Send the latest snapshot, to a node that is heard from (paper 7)."""
+    """Send the latest snapshot to a node, if it was recently active (paper 7)."""
     if not pr.recent_active:
         say(r.logger, DEBUG, "ignore sending snapshot to %x since it is not recently active", to)
         return False

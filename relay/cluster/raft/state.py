@@ -1,16 +1,15 @@
-"""The state of one node of a group: the slots that all rules read and write, and the invariant of each.
+"""The state of one Raft node, with the invariant of each field.
 
-The rules themselves are functions over it, one module per concern::
+The algorithm is written as functions over this state, in one module per concern::
 
-    machine ──▶ election     campaigns, votes, becoming follower, candidate, leader; ticks
-            ──▶ leader       what a leader does with each message
-            ──▶ follower     what everybody else does with it
-            ──▶ replication  appends, snapshots and heartbeats that a leader sends; commitment
-            ──▶ membership   configurations: restored, changed, left
+    machine ──▶ election     campaigns, votes, role changes and ticks
+            ──▶ leader       the leader's message handlers
+            ──▶ follower     the other roles' message handlers
+            ──▶ replication  appends, snapshots, heartbeats and commitment
+            ──▶ membership   configuration changes
             ──▶ reads        ReadIndex
 
-A rule does not call the outside. What is to be sent waits in ``messages`` and ``messages_after_append`` for the next
-Ready.
+These functions never call out. Outgoing messages wait in ``messages`` and ``messages_after_append`` for the next Ready.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from relay.cluster.raft.types import FOLLOWER, NONE, ConfState, HardState, Messa
 
 
 class RaftState:
-    """One node of one group. Made by :func:`relay.cluster.raft.machine.new_raft`."""
+    """The state of one node of one Raft group. Create it with :func:`relay.cluster.raft.machine.new_raft`."""
 
     __slots__ = (
         "_incoming_progress",
@@ -57,45 +56,44 @@ class RaftState:
     )
 
     def __init__(self, options: Options, log: RaftLog) -> None:
-        # Checked; never changes.
+        # Already validated, and immutable.
         self.options = options
         self.logger = options.logger
         self.id = options.id
-        # The latest term seen (paper 5.1). Never falls. Durable before any message of the term leaves.
+        # The latest term seen (paper 5.1). Never decreases. Durable before any message of the term is sent.
         self.term = 0
-        # Who got this node's vote in the term, or NONE (paper 5.2). Set at most once a term, and durable before the
-        # answer leaves.
+        # The node voted for in this term, or NONE (paper 5.2). Set at most once per term, and durable before the
+        # response is sent.
         self.vote = NONE
-        # See RaftLog.
         self.log = log
         # FOLLOWER, PRE_CANDIDATE, CANDIDATE or LEADER (paper 5.1).
         self.role: int = FOLLOWER
-        # The term's leader as far as known. Own id exactly while role is LEADER.
+        # The term's leader, if known. It is this node's ID exactly while the role is LEADER.
         self.lead = NONE
         # The configuration of the last applied change (thesis 4.1 uses the last appended; see membership).
         self.configuration = Configuration()
-        # One per member, ids ascending. Meaningful on a leader; others keep it to know the members.
+        # One per member, ordered by ID. Only a leader uses the values; other roles use the keys.
         self.progress: Members = {}
-        # The same without this node: whom a leader sends to, ids ascending.
+        # The progress of all members except this node, ordered by ID.
         self.peers: tuple[tuple[int, Progress], ...] = ()
         # The progress of the voters of each half, for counting.
         self._incoming_progress: tuple[Progress, ...] = ()
         self._outgoing_progress: tuple[Progress, ...] = ()
         # This node is a learner in its own configuration.
         self.is_learner = False
-        # Who answered in the present campaign, and how. The first answer counts.
+        # The votes received in the current campaign. Each node's first response counts.
         self.votes: dict[int, bool] = {}
-        # Ticks since the last campaign began, the leader was heard of or a vote was given; on a leader, since the last
-        # check of the quorum.
+        # Ticks since the last campaign, message from the leader or granted vote. On a leader, ticks since the last
+        # quorum check.
         self.election_elapsed = 0
-        # Ticks since the last heartbeat; a leader's only.
+        # Ticks since the last heartbeat. Used only by a leader.
         self.heartbeat_elapsed = 0
-        # Campaign after so many ticks: in [election_tick, 2 * election_tick), drawn anew with each change of role.
+        # The election timeout, in [election_tick, 2 * election_tick). Redrawn at each change of role.
         self.randomized_election_timeout = options.election_tick
-        # To whom leadership is being handed, or NONE (thesis 3.10). While set, proposals are dropped.
+        # The target of a leadership transfer, or NONE (thesis 3.10). While it is set, proposals are dropped.
         self.lead_transferee = NONE
-        # No change of membership is proposed before the applied index has reached this: there may be one unapplied up
-        # to here (thesis 4.1: one at a time).
+        # There may be an unapplied membership change up to this index, so no new one is accepted until it is applied
+        # (thesis 4.1: one at a time).
         self.pending_conf_index = 0
         # Payload bytes appended in this leadership and not known to be applied; an underestimate after an election.
         self.uncommitted_size = 0
@@ -105,22 +103,22 @@ class RaftState:
         self.pending_reads: list[Message] = []
         # Reads that may be served, for the next Ready.
         self.read_states: list[ReadState] = []
-        # May leave before anything is durable. Never to this node.
+        # Messages that may be sent before anything is durable. Never addressed to this node.
         self.messages: list[Message] = []
-        # Must not leave before everything unstable is durable: votes and acknowledgements, also this node's to itself
-        # (thesis 3.8).
+        # Messages that must wait until all unstable state is durable: votes and acknowledgements, including this node's
+        # own (thesis 3.8).
         self.messages_after_append: list[Message] = []
 
     def soft_state(self) -> SoftState:
-        """Leader and role."""
+        """Return the leader and role."""
         return SoftState(self.lead, self.role)
 
     def hard_state(self) -> HardState:
-        """Term, vote and commit."""
+        """Return the term, vote and commit index."""
         return HardState(self.term, self.vote, self.log.committed)
 
     def changer(self, *, anew: bool = False) -> Changer:
-        """For a change of the present configuration, or ``anew`` of an empty one."""
+        """Return a ``Changer`` that starts from the current configuration, or from an empty one if ``anew`` is set."""
         return Changer(
             Configuration() if anew else self.configuration,
             {} if anew else self.progress,
@@ -130,7 +128,7 @@ class RaftState:
         )
 
     def install(self, configuration: Configuration, progress: Members) -> ConfState:
-        """Make this the configuration; only the slots, none of the consequences."""
+        """Store a configuration without acting on it (see ``membership.switch_to``)."""
         self.configuration = configuration
         self.progress = progress
         self.peers = tuple((node, pr) for node, pr in progress.items() if node != self.id)
@@ -141,23 +139,23 @@ class RaftState:
         return configuration.conf_state()
 
     def quorum_match(self) -> int:
-        """The highest index that is on a quorum (of both halves), as far as the leader knows (paper 5.3)."""
+        """Return the highest index known to be on a quorum of both halves (paper 5.3)."""
         if self._outgoing_progress:
             return min(_median_match(self._incoming_progress), _median_match(self._outgoing_progress))
         return _median_match(self._incoming_progress)
 
     def is_singleton(self) -> bool:
-        """One voter only: this node's word is a quorum."""
+        """Return whether there is only one voter, which is then a quorum by itself."""
         return len(self.configuration.incoming) == 1 and not self.configuration.outgoing
 
     def promotable(self) -> bool:
-        """May campaign: a voter, with no snapshot still to be written."""
+        """Return whether this node may campaign: it is a voter and has no snapshot waiting to be written."""
         own = self.progress.get(self.id)
         return own is not None and not own.is_learner and self.log.unstable.snapshot is None
 
 
 def _median_match(voters: tuple[Progress, ...]) -> int:
-    """:func:`relay.cluster.raft.quorum.committed_index` over the match indexes, without its look-ups."""
+    """Compute :func:`relay.cluster.raft.quorum.committed_index` directly from the match indexes, which is faster."""
     if not voters:
         return EVERY_INDEX
     matches = [voter.match for voter in voters]

@@ -1,4 +1,4 @@
-"""What a node looks like from outside."""
+"""A read-only status report of a Raft node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from relay.cluster.raft.types import LEADER, HardState, SoftState
 
 
 class Status(msgspec.Struct, frozen=True):
-    """A picture of a node at one moment."""
+    """A copy of a Raft node's state at one moment."""
 
     id: int
     hard_state: HardState
@@ -20,14 +20,14 @@ class Status(msgspec.Struct, frozen=True):
     lead_transferee: int
     configuration: Configuration
     progress: Members
-    """Copies, ids ascending; empty on anybody but a leader."""
+    """Copies of each member's progress, ordered by ID. Empty except on a leader."""
 
     def __str__(self) -> str:
         return describe_status(self)
 
 
 def status_of(r: RaftState) -> Status:
-    """The status of ``r`` now."""
+    """Return the current status of ``r``."""
     return Status(
         r.id,
         r.hard_state(),

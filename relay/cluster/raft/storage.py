@@ -1,8 +1,7 @@
-"""Where the log is kept: what the core asks of it, and one in memory.
+"""The storage interface of the Raft core, and an in-memory implementation.
 
-The core only reads. Writing is the caller's: it takes entries, hard state and snapshot from :class:`Ready` (or from
-MsgStorageAppend), makes them durable, and only then tells the core, so that whatever the core reads here is what a
-restart would read.
+The core only reads. The caller writes the entries, hard state and snapshot from :class:`Ready` or MsgStorageAppend, and
+reports back only once they are durable. The core therefore reads the same data that a restart would.
 """
 
 from __future__ import annotations
@@ -15,30 +14,31 @@ from relay.cluster.raft.types import ConfState, Entry, HardState, Snapshot, limi
 
 
 class Storage(Protocol):
-    """Entries from ``first_index`` to ``last_index``, the term of the one before, a hard state and a snapshot."""
+    """Read access to a node's durable entries, hard state and snapshot."""
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """What was saved last; all zero and empty for a new directory. Asked once, when the node starts."""
+        """Return the last saved state, which is empty for a new node. Called once, at start-up."""
 
     def entries(self, low: int, high: int, size_max: int) -> Sequence[Entry]:
-        """Entries ``low`` to ``high - 1``, cut to ``size_max`` bytes but at least one.
+        """Return entries ``low`` to ``high - 1``, within ``size_max`` bytes but at least one.
 
         Raises :class:`Compacted` or :class:`Unavailable`.
         """
 
     def term(self, index: int) -> int:
-        """The term of an entry from ``first_index - 1`` to ``last_index``; same errors."""
+        """Return the term at an index from ``first_index - 1`` to ``last_index``. Raises like ``entries``."""
 
     def last_index(self) -> int:
-        """The index of the last entry, or of the snapshot if there is none."""
+        """Return the index of the last entry, or of the snapshot if there is none."""
 
     def first_index(self) -> int:
-        """The index of the first entry still there; may grow at any time (compaction)."""
+        """Return the index of the first available entry. Compaction may increase it at any time."""
 
     def snapshot(self) -> Snapshot:
-        """The latest snapshot; :class:`SnapshotUnavailable` if it has to be made first.
+        """Return the latest snapshot, or raise :class:`SnapshotUnavailable` if it must be created first.
 
-        Its configuration must know everybody that it may be sent to: a new member refuses one from before it joined.
+        Its configuration must include every possible recipient, because a new member rejects a snapshot from before it
+        joined.
         """
 
 
@@ -57,7 +57,7 @@ class MemoryStorage:
         self._term = 0
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """See :class:`Storage`; the configuration is that of the snapshot."""
+        """Return the hard state and the snapshot's configuration."""
         return self._hard_state, self._snapshot.conf_state
 
     def set_hard_state(self, state: HardState) -> None:
@@ -65,7 +65,6 @@ class MemoryStorage:
         self._hard_state = state
 
     def entries(self, low: int, high: int, size_max: int) -> tuple[Entry, ...]:
-        """See :class:`Storage`."""
         if low <= self._offset:
             raise Compacted
         first = self._offset + 1
@@ -78,7 +77,6 @@ class MemoryStorage:
         return limit_size(tuple(self._entries[low - first : high - first]), size_max)
 
     def term(self, index: int) -> int:
-        """See :class:`Storage`."""
         position = index - self._offset
         if position <= 0:
             if position < 0:
@@ -89,21 +87,18 @@ class MemoryStorage:
         return self._entries[position - 1].term
 
     def last_index(self) -> int:
-        """See :class:`Storage`."""
         return self._offset + len(self._entries)
 
     def first_index(self) -> int:
-        """See :class:`Storage`."""
         return self._offset + 1
 
     def snapshot(self) -> Snapshot:
-        """See :class:`Storage`."""
         return self._snapshot
 
     def apply_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace the log by ``snapshot``; :class:`SnapshotOutOfDate` unless it is newer than the last one.
+        """Replace the log with ``snapshot``. Raises :class:`SnapshotOutOfDate` unless it is newer than the last one.
 
-        A snapshot of index 0 may replace another one of index 0: it only brings the first configuration.
+        A snapshot at index 0 may replace another one at index 0, because it only supplies the initial configuration.
         """
         if self._snapshot.index >= snapshot.index and (self._snapshot.index or snapshot.index):
             raise SnapshotOutOfDate
@@ -113,7 +108,7 @@ class MemoryStorage:
         self._term = snapshot.term
 
     def create_snapshot(self, index: int, conf_state: ConfState | None, data: bytes) -> Snapshot:
-        """Record ``data`` as the state after entry ``index``; the configuration stays what it was if None is given."""
+        """Record ``data`` as the state after entry ``index``. A ``conf_state`` of None keeps the previous one."""
         if index <= self._snapshot.index:
             raise SnapshotOutOfDate
         if index > self.last_index():
@@ -133,7 +128,7 @@ class MemoryStorage:
         self._offset = index
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Write ``entries``, replacing what is there from the first of them on; what was compacted stays so."""
+        """Write ``entries``, replacing any that they overlap and skipping those that are already compacted."""
         if not entries:
             return
         first = entries[0].index

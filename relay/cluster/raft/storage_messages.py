@@ -1,18 +1,18 @@
-"""Asynchronous storage writes: the messages to and from the threads that write the log and apply entries.
+"""Builds the messages for asynchronous storage writes, which go to the threads that write and apply entries.
 
 ::
 
     node ── MsgStorageAppend (entries, hard state, snapshot) ──▶ append thread ── after fsync ──▶ its ``responses``
     node ── MsgStorageApply (committed entries) ───────────────▶ apply thread ── when applied ──▶ its ``responses``
 
-Each thread works in order and loses nothing; the two run independently. Among the responses are those to other nodes
-that had to wait for durability, and one to the node itself.
+Each thread must process its messages reliably and in order, but the two are independent. The responses include the
+messages to other nodes that had to wait for durability, and one to the node itself.
 
-**Why MsgStorageAppendResp carries the term, and the last entry of the log rather than of this write.** Three writes may
-be under way: entries X of term 1, entries Y of term 2 that replace them, and X again, sent by the first leader elected
-anew in term 3. When the first write is done, X is in the storage and X is what the unstable tail holds, yet the second
-write will put Y there once more. So an answer counts only if the term has not changed since the write was handed out.
-A change of term itself causes a write (the hard state), whose answer vouches for the whole tail at that time.
+**Why MsgStorageAppendResp carries the term and the log's last entry.** Three writes may be in flight: entries X from
+term 1, entries Y from term 2 that replace them, and X again from the first leader, re-elected in term 3. When the first
+write completes, both the storage and the unstable tail hold X, but the second write will still overwrite it with Y. A
+response therefore counts only if the term has not changed since its write was submitted. A new term causes a write of
+the hard state, and that response covers the whole tail at the time.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from relay.cluster.raft.types import (
 def storage_append(
     r: RaftState, entries: tuple[Entry, ...], hard_state: HardState | None, snapshot: Snapshot | None
 ) -> Message | None:
-    """The write that a Ready with these members needs, or None. Without responses it need not be durable."""
+    """Build the MsgStorageAppend for a Ready, or return None. It need not be durable unless it has responses."""
     waiting = tuple(r.messages_after_append)
     if not (entries or hard_state or snapshot or waiting):
         return None
@@ -46,7 +46,7 @@ def storage_append(
         MSG_STORAGE_APPEND,
         LOCAL_APPEND_THREAD,
         r.id,
-        # All zero where there is no change of the hard state: nothing to be written then.
+        # All zero if the hard state is unchanged and need not be written.
         term=hard_state.term if hard_state else 0,
         vote=hard_state.vote if hard_state else NONE,
         commit=hard_state.commit if hard_state else 0,
@@ -57,7 +57,7 @@ def storage_append(
 
 
 def storage_append_response(r: RaftState, snapshot: Snapshot | None) -> Message:
-    """What the append thread answers when all that is unstable now is durable."""
+    """Build the response for the append thread to deliver once everything now unstable is durable."""
     log = r.log
     tail = bool(log.unstable.entries)
     return Message(
@@ -72,6 +72,6 @@ def storage_append_response(r: RaftState, snapshot: Snapshot | None) -> Message:
 
 
 def storage_apply(r: RaftState, entries: tuple[Entry, ...]) -> Message:
-    """Apply ``entries``. Of no term: what is committed is so for ever."""
+    """Build the MsgStorageApply for ``entries``. It has no term, because committed entries never change."""
     response = Message(MSG_STORAGE_APPLY_RESP, r.id, LOCAL_APPLY_THREAD, entries=entries)
     return Message(MSG_STORAGE_APPLY, LOCAL_APPLY_THREAD, r.id, entries=entries, responses=(response,))

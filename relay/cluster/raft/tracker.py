@@ -1,18 +1,15 @@
-"""What a leader knows about each node: how far its log matches, what was sent, whether it is heard from.
+"""Tracks each follower's replication progress and flow control on the Raft leader.
 
-=========  ==========================  ==========================================================
-from       to                          when
-=========  ==========================  ==========================================================
-probe      replicate                   an append was acknowledged
-replicate  probe                       an append was rejected, or the transport reports a failure
-any        snapshot                    the entry before the next append is compacted
-snapshot   replicate                   an acknowledgement reaches our log
-snapshot   probe                       the application reports the snapshot delivered or failed
-=========  ==========================  ==========================================================
+    from       to         when
+    probe      replicate  an append was acknowledged
+    replicate  probe      an append was rejected, or the transport reported a failure
+    any        snapshot   the entry before the next append is compacted
+    snapshot   replicate  an acknowledgement reaches our log
+    snapshot   probe      the application reported that the snapshot was delivered, or failed
 
-``probe`` sends one append per heartbeat and looks for the point where the logs part (paper 5.3, nextIndex);
-``replicate`` pipelines without waiting (thesis 10.2.1), bounded by :class:`Inflights`; ``snapshot`` waits for one
-(paper 7). All of it is the leader's guess, never needed for safety except ``match``.
+``probe`` sends one append per heartbeat to find where the logs diverge (paper 5.3, nextIndex). ``replicate`` pipelines
+appends (thesis 10.2.1), limited by :class:`Inflights`. ``snapshot`` waits for a snapshot transfer (paper 7). Only
+``match`` matters for safety; the rest is the leader's estimate.
 """
 
 from __future__ import annotations
@@ -37,15 +34,15 @@ class Inflights:
         self._count_max = count_max
         # 0: no limit in bytes.
         self._bytes_max = bytes_max
-        # The sum of the second members of the window.
+        # The total payload bytes in the window.
         self._bytes = 0
         # (last index of the message, its payload bytes), indexes ascending; at most _count_max of them.
         self._window: deque[tuple[int, int]] = deque()
-        # Whether a limit is reached; the byte limit may be overshot by one message. Kept, because every send asks.
+        # Whether a limit is reached; one message may exceed the byte limit. Cached because every send checks it.
         self.full = False
 
     def add(self, index: int, size: int) -> None:
-        """A message whose last entry is ``index``, with ``size`` payload bytes, was sent. Indexes never fall."""
+        """Record a sent message with last entry ``index`` and ``size`` payload bytes. Indexes must not decrease."""
         if self.full:
             raise RaftInvariantError("cannot add into a Full inflights")
         window = self._window
@@ -54,7 +51,7 @@ class Inflights:
         self.full = len(window) >= self._count_max or 0 < self._bytes_max <= self._bytes
 
     def free_le(self, index: int) -> None:
-        """Everything up to ``index`` is acknowledged, and with it all earlier messages."""
+        """Free the messages up to the acknowledged ``index``."""
         window = self._window
         if not window or index < window[0][0]:
             return
@@ -63,19 +60,19 @@ class Inflights:
         self.full = len(window) >= self._count_max or 0 < self._bytes_max <= self._bytes
 
     def reset(self) -> None:
-        """Forget what was sent."""
+        """Empty the window."""
         if self._window:
             self._window.clear()
         self._bytes = 0
         self.full = False
 
     def count(self) -> int:
-        """How many messages are in the window."""
+        """Return the number of messages in the window."""
         return len(self._window)
 
 
 class Progress:
-    """One node in the leader's eyes."""
+    """The leader's view of one node's replication state."""
 
     __slots__ = (
         "flow_paused",
@@ -92,29 +89,29 @@ class Progress:
     def __init__(
         self, inflights: Inflights, *, match: int = 0, next: int = 1, is_learner: bool = False, active: bool = False
     ) -> None:
-        # The highest index at which the node's log is known to agree with ours (paper figure 2, matchIndex).
-        # Never falls while we lead: everything committed is counted from it.
+        # The highest index at which the node's log is known to match ours (paper figure 2, matchIndex). It never
+        # decreases while we lead, because the commit index is computed from it.
         self.match = match
         # The first entry of the next append (nextIndex). 0 <= match < next; entries between are in flight.
         self.next = next
         # The highest commit index sent. May fall when the node turns out to have missed it. In snapshot state it equals
         # pending_snapshot and next - 1.
         self.sent_commit = 0
-        # PROBE, REPLICATE or SNAPSHOT: the machine in the module's drawing.
+        # PROBE, REPLICATE or SNAPSHOT; the module docstring lists the transitions.
         self.state: int = PROBE
-        # In snapshot state the index of the snapshot on its way, else 0.
+        # The index of the snapshot being sent in the snapshot state, and otherwise 0.
         self.pending_snapshot = 0
-        # Something was heard from the node since the last check of the quorum (thesis 6.2). Always true for the leader.
+        # The node has responded since the last quorum check (thesis 6.2). Always true for the leader.
         self.recent_active = active
-        # No append until the next heartbeat is answered: a probe is out, or the window is full.
+        # Appends are paused until the next heartbeat response, because a probe is in flight or the window is full.
         self.flow_paused = False
         # The window of the replicate state; empty in the others.
         self.inflights = inflights
-        # Receives entries, does not count for anything (thesis 4.2.1).
+        # The node receives entries but does not count towards a quorum (thesis 4.2.1).
         self.is_learner = is_learner
 
     def clone(self) -> Progress:
-        """A copy to try a change of membership on; the window is shared."""
+        """Return a copy for trying out a membership change. It shares the in-flight window."""
         other = Progress(
             self.inflights, match=self.match, next=self.next, is_learner=self.is_learner, active=self.recent_active
         )
@@ -125,7 +122,7 @@ class Progress:
         return other
 
     def forget(self, match: int, next: int) -> None:
-        """Back to knowing nothing, as at the start of a term."""
+        """Reset the progress, as at the start of a term."""
         self.match = match
         self.next = next
         self.sent_commit = 0
@@ -133,7 +130,7 @@ class Progress:
         self._enter(PROBE)
 
     def become_probe(self) -> None:
-        """Look for the point of agreement, one append at a time; from behind the snapshot if one was under way."""
+        """Start probing for the last matching index, after the snapshot if one was being sent."""
         if self.state == SNAPSHOT:
             pending = self.pending_snapshot
             self._enter(PROBE)
@@ -144,24 +141,24 @@ class Progress:
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
-        """The logs agree up to ``match``: pipeline from there."""
+        """Start pipelining appends after ``match``."""
         self._enter(REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """A snapshot at ``index`` is on its way: nothing else is sent until it is heard of."""
+        """Pause appends until the snapshot at ``index`` is acknowledged or reported."""
         self._enter(SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
         self.sent_commit = index
 
     def sent_entries(self, count: int, size: int) -> None:
-        """An append with ``count`` entries and ``size`` payload bytes left."""
+        """Record that an append with ``count`` entries and ``size`` payload bytes was sent."""
         if self.state == REPLICATE:
             if count:
                 self.next += count
                 self.inflights.add(self.next - 1, size)
-            # What fills the window, or leaves while it is full, is a probe: the next waits for a heartbeat's answer.
+            # Once the window is full, an append acts as a probe, and the next waits for a heartbeat response.
             self.flow_paused = self.inflights.full
         elif self.state == PROBE:
             # An empty append in probe state is sent to bring the follower back to replicate; it does not pause.
@@ -171,11 +168,11 @@ class Progress:
             raise RaftInvariantError(f"sending append in unhandled state {PROGRESS_NAMES[self.state]}")
 
     def can_bump_commit(self, index: int) -> bool:
-        """Whether sending commit ``index`` can tell the node anything new: a commit beyond what it has cannot."""
+        """Return whether sending ``index`` could advance the node's commit index, given the entries sent to it."""
         return index > self.sent_commit and self.sent_commit < self.next - 1
 
     def maybe_update(self, index: int) -> bool:
-        """The node acknowledged ``index``; False if that was known."""
+        """Record an acknowledgement of ``index``. Return False if it is not new."""
         if index <= self.match:
             return False
         self.match = index
@@ -185,7 +182,7 @@ class Progress:
         return True
 
     def maybe_decrease_to(self, rejected: int, hint: int) -> bool:
-        """The node rejected an append at ``rejected`` and suggests ``hint``; False if the rejection is an old one."""
+        """Move ``next`` back after the append at ``rejected`` failed. Return False if the rejection is stale."""
         if self.state == REPLICATE:
             if rejected <= self.match:
                 return False
@@ -201,7 +198,7 @@ class Progress:
         return True
 
     def is_paused(self) -> bool:
-        """Whether appends are held back."""
+        """Return whether appends to the node are paused."""
         return self.state == SNAPSHOT or self.flow_paused
 
     def _enter(self, state: int) -> None:
