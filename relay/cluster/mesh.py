@@ -84,7 +84,7 @@ class Mesh:
         self.finder.stop()
         self.links.stop()
 
-    # --- the links' questions -----------------------------------------------------------------------------------------
+    # --- handshake callbacks ------------------------------------------------------------------------------------------
 
     def _hello(self, to: int) -> Hello:
         return Hello(

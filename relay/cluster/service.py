@@ -209,7 +209,7 @@ class ClusterService(Service):
             end()
         return stopped
 
-    # --- beginning ----------------------------------------------------------------------------------------------------
+    # --- start-up -----------------------------------------------------------------------------------------------------
 
     def _listen(self) -> None:
         endpoint = serverFromString(self._reactor, self.config.listen)
@@ -278,7 +278,7 @@ class ClusterService(Service):
         log.critical("{why}", why=why)
         self._on_refused(why)
 
-    # --- the transport's questions ------------------------------------------------------------------------------------
+    # --- handshake callbacks ------------------------------------------------------------------------------------------
 
     def _hello(self, to: int) -> Hello:
         identity, ticket = self.identity, self.comers.ticket

@@ -128,7 +128,7 @@ class HeartbeatElections:
             self._tell(race)
         return succeed(None)
 
-    # --- beats ----------------------------------------------------------------------------------------------------
+    # --- heartbeats -----------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
         """Handle a heartbeat from another node. Raises ``RemoteProtocolError`` if it is malformed."""

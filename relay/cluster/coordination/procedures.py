@@ -412,7 +412,7 @@ def told(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], obje
     return waiting
 
 
-# --- from and to the wire -----------------------------------------------------------------------------------------
+# --- wire conversions ---------------------------------------------------------------------------------------------
 
 
 def shown(pair: c.Pair) -> PairResponse:

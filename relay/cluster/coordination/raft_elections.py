@@ -246,7 +246,7 @@ class RaftElections:
                 continue
             return
 
-    # --- what the state says --------------------------------------------------------------------------------------
+    # --- following the replicated state ---------------------------------------------------------------------------
 
     def _seen(self, events: list[Event] | None) -> None:
         """Handle changed election keys. Application callbacks run in a later reactor iteration."""

@@ -55,7 +55,7 @@ class ReplicatedTables:
         self._writing: Deferred[None] | None = None
         self._end: Callable[[], None] | None = None
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self, keys: KeyValueClient) -> None:
         """Load the tables from the key-value store and start following changes."""
@@ -71,7 +71,7 @@ class ReplicatedTables:
         if self._writing is not None:
             self._writing.cancel()
 
-    # --- IShared --------------------------------------------------------------------------------------------------
+    # --- ISharedTables --------------------------------------------------------------------------------------------
 
     async def put(self, table: str, name: str, value: bytes) -> None:
         """Write a row and wait until a majority has it. Raises ``RelayError``."""
@@ -123,7 +123,7 @@ class ReplicatedTables:
         if isinstance(result, Failure) and self._end is not None:
             log.failure("writing changes for all nodes", failure=result)
 
-    # --- hearing --------------------------------------------------------------------------------------------------
+    # --- change notifications -------------------------------------------------------------------------------------
 
     def _changed(self, events: list[Event] | None) -> None:
         if events is not None:

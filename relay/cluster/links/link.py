@@ -245,7 +245,7 @@ class OutgoingLink(_Link):
         return self.is_up and not self.ended
 
     def send(self, lane: int, frame: bytes) -> bool:
-        """Write or queue a frame. Return False if the link is down or the lane's queue is full."""
+        """Write or queue a frame. Return False if the link is down or the queue for ``lane`` is full."""
         if not self.is_up or self.ended:
             return False
         if not self.paused:

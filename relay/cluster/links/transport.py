@@ -125,7 +125,7 @@ class TcpTransport:
         self._look_call = LoopingCall(self._look)
         self._look_call.clock = reactor
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start dialling, and start checking links for silence."""
@@ -161,7 +161,7 @@ class TcpTransport:
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """Queue ``frame``. Return False if there is no link or the lane's queue is full."""
+        """Queue ``frame``. Return False if there is no link or the queue for ``lane`` is full."""
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.send(lane, frame)
 
@@ -290,7 +290,7 @@ class TcpTransport:
         options = self.options
         return equal_jitter(backoff_s(options.retry_s_min, options.retry_s_max, attempts), 1.0 - self._random())
 
-    # --- both ---------------------------------------------------------------------------------------------------------
+    # --- liveness checks ----------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
         """Abort links that are silent, stalled or too slow to complete the handshake."""

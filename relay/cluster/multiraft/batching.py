@@ -71,7 +71,7 @@ class ReadyBatcher:
         self._flushing = False
         self._scheduled = False
 
-    # --- replica.Host -----------------------------------------------------------------------------------------------
+    # --- ReplicaHost ------------------------------------------------------------------------------------------------
 
     def mark(self, replica: Replica) -> None:
         """Schedule ``replica.work`` for the end of this reactor iteration."""

@@ -68,7 +68,7 @@ class MultiRaft:
         self._clock = clock
         self._timer: IDelayedCall | None = None
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def add(self, number: int, machine: IStateMachine, *, voters: tuple[int, ...] = ()) -> RaftGroup:
         """Add a group, once the writes from :func:`relay.cluster.multiraft.startup.prepare` are durable.

@@ -143,7 +143,7 @@ class Replica:
         )
         self.applier = Applier(machine, applied, self.raw, self.proposals, self.reads, self.changes)
 
-    # --- from outside ---------------------------------------------------------------------------------------------
+    # --- inputs ---------------------------------------------------------------------------------------------------
 
     def receive(self, message: Message) -> None:
         """Handle a Raft message from another node."""
@@ -273,7 +273,7 @@ class Replica:
         raft = self.raw.raft
         return raft.role == LEADER and raft.lead_transferee == NONE
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------------------------
 
     def _append(self, data: list[bytes]) -> int:
         """Append ``data`` through the Raft core. Return the first index, or 0 if it was dropped."""

@@ -203,7 +203,7 @@ def read_origin(origin: bytes) -> tuple[str, Sender | None]:
     return realm, sender
 
 
-# --- the others ---------------------------------------------------------------------------------------------------
+# --- the other nodes ----------------------------------------------------------------------------------------------
 
 
 def counts_record(counts: list[tuple[int, int, int]]) -> bytes:

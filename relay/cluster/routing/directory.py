@@ -187,7 +187,7 @@ class InterestDirectory:
         if change(pattern, (name, bit)):
             self.groups += 1 if wanted else -1
 
-    # --- asked ----------------------------------------------------------------------------------------------------
+    # --- lookups --------------------------------------------------------------------------------------------------
 
     def members(self, realm: str, name: str) -> int:
         """Return the nodes with subscribers of a channel, or of a pattern that matches it."""

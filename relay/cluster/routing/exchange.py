@@ -124,7 +124,7 @@ class MessageExchange:
                 self._clock.callLater(0, self._compare, neighbour, devices)
                 return
 
-    # --- Listening: what the neighbours say ---------------------------------------------------------------------------
+    # --- PeerObserver -------------------------------------------------------------------------------------------------
 
     def told(self) -> None:
         """Wake the callers that wait for peers to acknowledge this node's interest."""

@@ -226,7 +226,7 @@ class InboundDispatcher:
                 answer = Members(answer.count, tuple(map(as_kept, answer.members)))
         self._queries.answered(neighbour.known.bit, number, answer)
 
-    # --- pulls ----------------------------------------------------------------------------------------------------
+    # --- calls ----------------------------------------------------------------------------------------------------
 
     def _pull(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, message, packed = self._origins.read(frame, at, end)
@@ -279,7 +279,7 @@ class InboundDispatcher:
 
         self._table[op] = take
 
-    # --- what nodes know --------------------------------------------------------------------------------------------
+    # --- interest exchange ------------------------------------------------------------------------------------------
 
     def _have(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         version, changes = codec.read_have(frame, at, end)

@@ -63,7 +63,7 @@ class InterestAnnouncer:
         if self._interest.put((PROCEDURE, realm, procedure), value_of(providers, policy)):
             self._neighbours.post.flush_later()
 
-    # --- who waits --------------------------------------------------------------------------------------------------
+    # --- acknowledgements -------------------------------------------------------------------------------------------
 
     @property
     def version(self) -> int:

@@ -174,7 +174,7 @@ class RemoteNodes:
         else:
             self.queries.counted(neighbour.known.bit, number, 0, 0)
 
-    # --- pulls ----------------------------------------------------------------------------------------------------
+    # --- calls ----------------------------------------------------------------------------------------------------
 
     def pull(
         self, node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[..., object]
@@ -203,7 +203,7 @@ class RemoteNodes:
         if not under_way[node, name]:
             del under_way[node, name]
 
-    # --- questions ------------------------------------------------------------------------------------------------
+    # --- presence queries -----------------------------------------------------------------------------------------
 
     def ask(self, question: internode.PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
         """Send a presence query, and return the number of nodes from which results will come.
@@ -266,7 +266,7 @@ class RemoteNodes:
         return all(each.about is not None and what in each.about.knows for each in others)
 
     def crowded(self, node: int) -> bool:
-        """Return whether the queue for ``node`` is over half full, so that non-urgent sends should wait."""
+        """Return whether the queue for ``node`` is more than half full, so that non-urgent sends should wait."""
         return any(
             self._post.waiting_bytes(each) * 2 > self._neighbours.options.queue_bytes_max
             for each in self._neighbours.of(node)

@@ -135,4 +135,4 @@ class RemoteCalls:
 
 
 def _ignore(part: Message | None = None) -> None:
-    """Stand in for the function of an incoming call that is still starting, or has ended."""
+    """Do nothing, as the handler of an incoming call that is still starting, or has ended."""

@@ -64,7 +64,7 @@ class RemotePresence:
     def __len__(self) -> int:
         return self._count
 
-    # --- who watches ----------------------------------------------------------------------------------------------
+    # --- watches --------------------------------------------------------------------------------------------------
 
     def watch(self, realm: str, name: str, watched: bool) -> None:
         """Record whether a channel or pattern is watched locally, and evict members that are no longer needed."""
@@ -89,7 +89,7 @@ class RemotePresence:
         patterns = self._patterns.get(realm)
         return (realm, name) in self._names or (patterns is not None and bool(patterns.match(name)))
 
-    # --- what is told ---------------------------------------------------------------------------------------------
+    # --- updates and lookups --------------------------------------------------------------------------------------
 
     def changed(self, node: int, realm: str, message: Message, moved: bool = False) -> bool:
         """Apply a ``joined`` or ``left`` event from ``node``, and return whether to pass it on to watchers.
@@ -148,7 +148,7 @@ class RemotePresence:
         else:
             seen.more += 1
 
-    # --- nodes that come and go -------------------------------------------------------------------------------------
+    # --- lost and returning nodes -----------------------------------------------------------------------------------
 
     def of(self, node: int) -> Iterator[Name]:
         """Yield the channels to resynchronize when ``node`` returns."""

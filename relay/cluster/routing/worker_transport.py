@@ -230,7 +230,7 @@ class PrimaryWorkerTransport:
             self._ways[to] = self._number(), link, life
         self._look_soon()
 
-    # --- who is told of whom ----------------------------------------------------------------------------------------
+    # --- reachability reports ---------------------------------------------------------------------------------------
 
     def _number(self) -> int:
         self._count = (self._count + 1) % NUMBERS

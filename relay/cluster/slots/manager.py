@@ -226,7 +226,7 @@ class SlotManager:
     def __iter__(self) -> Iterator[SlotGroup]:
         return iter(self.numbered.values())
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self, groups: MultiRaft, stores: RaftStores, keys: KeyValueClient, log_bytes: Callable[[], int]) -> None:
         """Start the groups as soon as the slot map is known. ``log_bytes`` returns the size of the shared log."""

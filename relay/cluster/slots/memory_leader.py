@@ -268,7 +268,7 @@ class MemoryLeader:
         else:
             serve()
 
-    # --- the others -------------------------------------------------------------------------------------------------
+    # --- the other nodes --------------------------------------------------------------------------------------------
 
     def _elected(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
         group, term = asked

@@ -91,7 +91,7 @@ class OrphanAdopter:
     def _there(self, holder: str) -> bool:
         return holder == self._holder or bool(self._neighbours.owner(f"{holder}-"))
 
-    # --- by the leader ----------------------------------------------------------------------------------------------
+    # --- adoption by the leader -------------------------------------------------------------------------------------
 
     def _lost(self, node: int) -> None:
         about = self._neighbours.by_node[node].about
@@ -170,7 +170,7 @@ class OrphanAdopter:
 
         slot.view.held_sessions.read(numbers, self._holder, read)
 
-    # --- for a client -----------------------------------------------------------------------------------------------
+    # --- adoption for a reconnecting client -------------------------------------------------------------------------
 
     def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
         """Find a device's session, adopting it if orphaned. Without a majority, only the local replica is checked."""

@@ -79,19 +79,19 @@ PLANTS: Final = (
     (
         "overwritten-block-is-done",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
         "            if entries[at].term == term or count > 1:\n",
     ),
     (
         "overwritten-any-term",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
         "            if True:\n",
     ),
     (
         "block-ends-in-another-term",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
         "            if entries[at].term == term:\n",
     ),
     (
@@ -254,8 +254,8 @@ PLANTS: Final = (
     (
         "removed-node-ends",
         "multiraft.replica",
-        "                continue  # this node was removed while it wrote",
-        "                raise  # this node was removed while it wrote",
+        "                continue  # this node was removed during the write",
+        "                raise  # this node was removed during the write",
     ),
     (
         "passed-on-read-ends-the-link",

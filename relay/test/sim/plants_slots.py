@@ -9,7 +9,7 @@ SLOTS: Final = (
      "if command is None:"),
     ("behind-a-gap-is-done", "cluster.slots.proposer", "        if entry.taken:\n",
      "        if entry.taken or command.number in self._sent:\n"),
-    ("gap-not-proposed-again", "cluster.slots.proposer", "self._lost(sent)  # one before it is missing", "pass"),
+    ("gap-not-proposed-again", "cluster.slots.proposer", "self._lost(sent)  # an earlier command is missing", "pass"),
     ("unknown-forgotten", "cluster.slots.proposer", 'sent.unknown = sent.unknown or error.outcome == "unknown"',
      'sent.unknown = error.outcome == "unknown"'),
     ("under-way-is-not-done", "cluster.slots.proposer", "unsure = unknown or each.unknown or each.under_way",

@@ -177,7 +177,7 @@ class MultiHopRouter:
             peer.paths = {each.node: each for each in codec.read(codec.PATH_LISTS, frame)}
             self._decide_soon()
 
-    # --- what comes -------------------------------------------------------------------------------------------------
+    # --- incoming frames --------------------------------------------------------------------------------------------
 
     def _probed(self, node: int, peer: HopPeer, probe: LinkProbe) -> None:
         self._links.send(node, LANE, codec.said(codec.ECHO, probe.at_s))
@@ -223,7 +223,7 @@ class MultiHopRouter:
             peer.complained = True
             self._links.send(source, LANE, codec.passed(head.boot, head.way, 0, path[::-1], b"", codec.BROKEN))
 
-    # --- which way --------------------------------------------------------------------------------------------------
+    # --- path selection ---------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
         for node, peer in list(self.peers.items()):
