@@ -1,14 +1,13 @@
-"""How long ago something was stored, though somebody has set the machine's clock meanwhile.
+"""Measures the age of stored data safely when the system clock is changed.
 
-What is stored has a time of day. A length of time (the age of a history, the window of an idempotency key) is measured
-by what the clock has shown during that time: whatever has a time before all of it is certainly older. So nothing ends
-early, and after one such length everything ends in time again::
+Stored data carries wall-clock timestamps; a monotonic clock alone would not do, because the data outlives it. To apply
+a duration (a history's maximum age, an idempotency window), we find the lowest value that the wall clock showed during
+that duration. Anything with an earlier timestamp is certainly older. A clock change therefore never expires data early,
+and expiry is punctual again one duration later::
 
     the clock shows   10:00 ─ 11:00 ─┐      ┌─ 12:00 tomorrow ─ 13:00 tomorrow
                                      └──────┘                         │
-    two hours ago it showed  11:00 today ◀────────────────────────────┘   11:30 today is not older than that
-
-Considered and not taken: to compute with the monotonic clock alone. What is stored outlives it.
+    two hours ago it showed  11:00 today ◀────────────────────────────┘   11:30 today has not expired
 """
 
 from __future__ import annotations
@@ -17,32 +16,37 @@ from collections.abc import Callable
 from typing import Final
 
 STEP_MS: Final = 250
-"""A smaller difference is the clock's being corrected little by little."""
+"""Smaller differences are treated as gradual clock correction, not as a step."""
 KEYS_MS: Final = 86_400_000
-"""For so long after the clock was set forward idempotency keys are kept that seem to have ended."""
+"""How long after a forward clock step to keep idempotency keys that appear to have expired."""
 STEPS_MAX: Final = 100
-"""Remembered; what was before the oldest counts as if the clock had always gone so."""
+"""Number of clock steps to remember. The oldest remembered offset is assumed for all earlier times."""
 
 
 class AgeClock:
-    """``wall_ms`` gives Unix time, ``steady_ms`` a time that nobody sets; both in ms, from any thread."""
+    """Computes expiry cutoffs that account for steps of the wall clock. It may be used from any thread.
+
+    Args:
+        wall_ms: Returns Unix time in milliseconds.
+        steady_ms: Returns monotonic time in milliseconds.
+    """
 
     def __init__(self, wall_ms: Callable[[], int], steady_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
         now = steady_ms()
         self._steps: tuple[tuple[int, int], ...] = ((now, wall_ms() - now),)
-        """Since when, by the steady clock, the other one has been so much ahead of it."""
+        """One (monotonic start time, offset of the wall clock from the monotonic clock) pair per step."""
 
     def before_ms(self, length_ms: int) -> int:
-        """The least that the clock has shown within that time: what has an earlier one is older."""
+        """Return the lowest wall-clock value of the last ``length_ms``. Earlier timestamps are older than that."""
         now = self._steady_ms()
         wall = self._wall_ms()
         steps = self._steps
         if abs(wall - now - steps[-1][1]) >= STEP_MS:
-            # Two threads may notice it at once: then it stands here twice, or once.
+            # Two threads may detect the same step. Recording it once or twice is equally harmless.
             steps = self._steps = (*steps[1 - STEPS_MAX :], (now, wall - now))
-        # Fast path: nobody has ever set it.
+        # Fast path: the clock has never been stepped.
         if len(steps) == 1:
             return wall - length_ms
         since, least = now - length_ms, wall
@@ -53,5 +57,5 @@ class AgeClock:
         return min(least, since + steps[0][1])
 
     def end_ms(self, length_ms: int) -> int:
-        """The time to compare with the end of something that lasts so long."""
+        """Return the time to use as "now" when checking the deadline of something that lasts ``length_ms``."""
         return self.before_ms(length_ms) + length_ms

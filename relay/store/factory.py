@@ -1,13 +1,13 @@
-"""The stores of a node: what is kept in memory, what is durable. Each is made when it is first asked for.
+"""Creates a node's in-memory and durable stores on first use.
 
 ::
 
     history_memory ─────────────────────────▶ MemoryStore
     history_durable, queue_store, presence,
-    last_values ────────────────────────────▶ the store that ``store.kind`` names
+    last_values ────────────────────────────▶ the store selected by ``store.kind``
 
-``start`` opens those that were asked for until then, so a node with nothing durable opens no file and does not load
-SQLite. One that is first asked for later, after a new configuration, is opened there and then.
+``start`` opens only the stores requested so far, so a node without durable data opens no file and does not import
+SQLite. A store first requested after a configuration reload is opened immediately.
 """
 
 from __future__ import annotations
@@ -34,8 +34,14 @@ log = Logger(namespace="relay.store.stores")
 
 
 class StoreFactory:
-    """``reactor`` is an IReactorTime that threads may call; ``now_s`` gives Unix time in s, ``steady_s`` a time that
-    nobody sets (None: nobody sets ``now_s``), both from any thread."""
+    """Owns a node's stores: creates, opens, periodically trims and closes them.
+
+    Args:
+        data: The data directory.
+        reactor: Provides ``IReactorTime`` and ``callFromThread``.
+        now_s: Returns Unix time in seconds. Called from any thread.
+        steady_s: Returns monotonic time in seconds, from any thread. Pass None if ``now_s`` never jumps.
+    """
 
     def __init__(
         self,
@@ -60,38 +66,38 @@ class StoreFactory:
 
     @property
     def history_memory(self) -> IHistory:
-        """For channels whose publications may be lost when the node stops."""
+        """The history store for channels whose publications may be lost when the node stops."""
         return self._in_memory().history
 
     @property
     def history_durable(self) -> IHistory:
-        """For channels whose publications are on the disk when they are acknowledged. Raises ``ConfigError``."""
+        """The history store that writes publications to disk before acknowledging them. Raises ``ConfigError``."""
         return self._durable().history
 
     @property
     def queue_store(self) -> IQueueStore:
-        """For queues; durable. Raises ``ConfigError``."""
+        """The durable store for queues. Raises ``ConfigError``."""
         return self._durable().queues
 
     @property
     def presence(self) -> IPresence:
-        """For last-seen times; durable. Raises ``ConfigError``."""
+        """The durable store for last-seen times. Raises ``ConfigError``."""
         return self._durable().presence
 
     @property
     def last_values(self) -> ILastValues | None:
-        """For last values of channels without history; None where nothing is durable. Raises ``ConfigError``."""
+        """The store for last values of channels without history, or None without SQLite. Raises ``ConfigError``."""
         store = self._durable()
         return None if isinstance(store, MemoryStore) else store.last_values
 
     @property
     def sessions(self) -> ISessionStore | None:
-        """For sessions that wait for days; None where nothing is durable. Raises ``ConfigError``."""
+        """The store for persistent sessions, or None without SQLite. Raises ``ConfigError``."""
         store = self._durable()
         return None if isinstance(store, MemoryStore) else store.sessions
 
     def moving_history(self) -> TransferableHistory:
-        """Another one in memory, within the same limits; who asks for it sweeps it."""
+        """Create a transferable in-memory history that shares the memory quota. The caller must sweep it."""
         from relay.store.memory.history_transfer import TransferableHistory
 
         budget = self._in_memory().budget
@@ -119,7 +125,7 @@ class StoreFactory:
         return int(self._now_s() * 1000)
 
     def figures(self) -> dict[str, int]:
-        """What the stores count, as far as they are in use; ``full`` is 1 while the disk has no room."""
+        """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""
         figures: dict[str, int] = {}
         if self._memory is not None:
             figures["memory_bytes"] = self._memory.budget.bytes
@@ -127,10 +133,10 @@ class StoreFactory:
             figures |= self._sqlite.figures()
         return figures
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Open what was asked for, and begin to trim. Raises ``ConfigError`` with one sentence."""
+        """Open the stores requested so far and start periodic trimming. Raises ``ConfigError``."""
         if self._sqlite is not None:
             self._open(self._sqlite)
         ticker = self._ticker = LoopingCall(self._tick)
@@ -140,7 +146,7 @@ class StoreFactory:
         )
 
     def stop(self) -> Deferred[None]:
-        """Write what waits and close; fires when that is done."""
+        """Write pending data and close the stores. The Deferred fires when they are closed."""
         if self._ticker is None:
             return succeed(None)
         if self._ticker.running:

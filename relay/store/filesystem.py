@@ -1,19 +1,15 @@
-"""What the write-ahead log and the snapshots need of a file system, as an interface of a few calls.
+"""The small file system interface used by the write-ahead log and the snapshots.
 
-:class:`OsFiles` is the real one. A simulator puts a disk of its own under the same code by implementing
-:class:`Files` and :class:`File`; what it may forget at a crash follows from these rules:
+:class:`OsFileSystem` is the real implementation. The simulator runs the same code on a fake disk by implementing
+:class:`FileSystem` and :class:`File`. These guarantees determine what a crash may lose::
 
-====================================  ==============================================================================
-call                                  what it promises
-====================================  ==============================================================================
-``File.write``                        later reads see it; durable only after ``sync_data`` or ``sync`` of that file
-``File.sync_data``, ``File.sync``     all earlier writes of that file are durable (fdatasync, fsync)
-``FileSystem.create|rename|unlink``        later calls see it; durable only after ``sync_directory`` of the directory
-``FileSystem.sync_directory``              all earlier creates, renames and unlinks in that directory are durable
-====================================  ==============================================================================
+    File.write                        visible to later reads; durable after sync_data or sync on that file
+    File.sync_data, File.sync         all earlier writes to that file are durable (fdatasync, fsync)
+    FileSystem.create|rename|unlink   visible to later calls; durable after sync_directory on the directory
+    FileSystem.sync_directory         all earlier creates, renames and unlinks in that directory are durable
 
-Every call may raise ``OSError``. An error of ``write``, ``sync_data``, ``sync`` or ``sync_directory`` leaves it unknown
-what reached the disk (the kernel may drop the dirty pages and report success the next time), so callers never retry.
+Every call may raise ``OSError``. After an error from ``write``, ``sync_data``, ``sync`` or ``sync_directory``, the
+state of the disk is unknown (the kernel may drop the dirty pages and report success next time), so callers never retry.
 """
 
 from __future__ import annotations
@@ -23,66 +19,68 @@ import fcntl
 import os
 from typing import Protocol
 
-ZERO_CHUNK_BYTES = 1 << 20  # one write of zero_fill
-ZERO_SYNC_BYTES = 4 << 20  # zero_fill syncs this often: what waits on the same disk waits for no more than this
+ZERO_CHUNK_BYTES = 1 << 20  # size of each write in zero_fill
+ZERO_SYNC_BYTES = 4 << 20  # zero_fill syncs this often, which bounds the delay for other writers on the disk
 
 
 class File(Protocol):
     """One open file. Offsets and lengths are in bytes."""
 
     def size(self) -> int:
-        """The length of the file."""
+        """Return the length of the file."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """Up to ``length`` bytes from ``offset``; fewer only where the file ends."""
+        """Read ``length`` bytes at ``offset``. The result is shorter only at the end of the file."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Put all of ``data`` at ``offset``."""
+        """Write all of ``data`` at ``offset``."""
 
     def zero_fill(self, length: int) -> None:
-        """Make the file ``length`` zero bytes with blocks of their own, so that later writes change no metadata."""
+        """Allocate and zero ``length`` bytes, so that later writes do not change the file's metadata."""
 
     def sync_data(self) -> None:
-        """Make what was written durable (fdatasync)."""
+        """Make all earlier writes durable (fdatasync)."""
 
     def sync(self) -> None:
-        """Make what was written and the file's metadata durable (fsync)."""
+        """Make all earlier writes and the file's metadata durable (fsync)."""
 
     def close(self) -> None:
-        """Give the descriptor back. Nothing is synced."""
+        """Close the file without syncing it."""
 
 
 class FileSystem(Protocol):
-    """A file system as the log sees it. Paths are strings; relative ones are the implementation's business."""
+    """The file system operations that the log needs. The implementation decides how to resolve relative paths."""
 
     def list(self, directory: str) -> list[str]:
-        """The names in ``directory``, sorted. Raises FileNotFoundError."""
+        """Return the sorted names in ``directory``. Raises FileNotFoundError."""
 
     def make_directory(self, path: str) -> None:
-        """Make ``path`` and what leads to it, durably; one that exists is fine, also one that a process made which
-        ended before it could sync the name."""
+        """Durably create ``path`` and its parents.
+
+        The directory may already exist, even if the process that created it exited before syncing it.
+        """
 
     def create(self, path: str) -> File:
-        """A new empty file for reading and writing; one of that name is emptied."""
+        """Create an empty file for reading and writing, truncating any existing one."""
 
     def open(self, path: str, *, writable: bool) -> File:
-        """An existing file. Raises FileNotFoundError."""
+        """Open an existing file. Raises FileNotFoundError."""
 
     def lock(self, path: str) -> File:
-        """Hold ``path`` (made when missing) against other processes until closed. Raises BlockingIOError when held."""
+        """Lock ``path``, creating it if needed, until the file is closed. Raises BlockingIOError if it is locked."""
 
     def rename(self, old: str, new: str) -> None:
-        """Give ``old`` the name ``new`` in one step, replacing what had it."""
+        """Atomically rename ``old`` to ``new``, replacing any existing file."""
 
     def unlink(self, path: str) -> None:
-        """Remove a name."""
+        """Delete a file."""
 
     def sync_directory(self, path: str) -> None:
-        """Make the names in ``path`` durable."""
+        """Make the directory entries in ``path`` durable."""
 
 
 class OsFile:
-    """A :class:`File` on a descriptor."""
+    """A :class:`File` backed by a file descriptor."""
 
     __slots__ = ("_fd",)
 
@@ -90,15 +88,15 @@ class OsFile:
         self._fd = fd
 
     def size(self) -> int:
-        """The length of the file."""
+        """Return the length of the file."""
         return os.fstat(self._fd).st_size
 
     def read(self, offset: int, length: int) -> bytes:
-        """Up to ``length`` bytes from ``offset``; fewer only where the file ends."""
+        """Read ``length`` bytes at ``offset``. The result is shorter only at the end of the file."""
         data = os.pread(self._fd, length, offset)
         if len(data) == length or not data:
             return data
-        pieces = [data]  # one pread gives at most 2 GiB, and less after a signal
+        pieces = [data]  # pread returns at most 2 GiB, and less after a signal
         have = len(data)
         while have < length:
             data = os.pread(self._fd, length - have, offset + have)
@@ -109,13 +107,13 @@ class OsFile:
         return b"".join(pieces)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Put all of ``data`` at ``offset``."""
+        """Write all of ``data`` at ``offset``."""
         done = os.pwrite(self._fd, data, offset)
         while done < len(data):
             done += os.pwrite(self._fd, memoryview(data)[done:], offset + done)
 
     def zero_fill(self, length: int) -> None:
-        """Reserve ``length`` bytes first, so that a full disk says so at once, then write zeros and sync in steps."""
+        """Reserve ``length`` bytes, so that a full disk fails early, then write zeros and sync in steps."""
         os.posix_fallocate(self._fd, 0, length)
         zeros = bytes(min(ZERO_CHUNK_BYTES, length))
         unsynced = 0
@@ -127,11 +125,11 @@ class OsFile:
                 unsynced = 0
 
     def sync_data(self) -> None:
-        """fdatasync."""
+        """Call fdatasync(2)."""
         os.fdatasync(self._fd)
 
     def sync(self) -> None:
-        """fsync."""
+        """Call fsync(2)."""
         os.fsync(self._fd)
 
     def close(self) -> None:
@@ -140,22 +138,22 @@ class OsFile:
 
 
 class OsFileSystem:
-    """The file system of the machine."""
+    """The operating system's implementation of :class:`FileSystem`."""
 
     def list(self, directory: str) -> list[str]:
-        """The names in ``directory``, sorted. Raises FileNotFoundError."""
+        """Return the sorted names in ``directory``. Raises FileNotFoundError."""
         return sorted(os.listdir(directory))
 
     def make_directory(self, path: str) -> None:
-        """Make ``path`` and what leads to it, syncing each parent that got a new name.
+        """Create ``path`` and its parents, syncing each directory that gains an entry.
 
-        Whoever puts something into a directory has been here first. So one that is empty may be of a process that
-        ended between the two steps, and its parent is synced again; one that holds something is durable.
+        Callers use this method before putting anything in a directory, so a non-empty directory is already durable. An
+        empty one may have been left by a process that exited before the sync, so its parent is synced again.
         """
         parent = os.path.dirname(path)
         if not path or os.path.isdir(path):
             if path and not os.listdir(path):
-                with contextlib.suppress(PermissionError):  # it may not be read: somebody else made what is in it
+                with contextlib.suppress(PermissionError):  # an unreadable parent means that we did not create it
                     self.sync_directory(parent or ".")
             return
         self.make_directory(parent)
@@ -163,15 +161,15 @@ class OsFileSystem:
         self.sync_directory(parent or ".")
 
     def create(self, path: str) -> File:
-        """A new empty file for reading and writing, for this user only."""
+        """Create an empty file that only the current user can read and write."""
         return OsFile(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
 
     def open(self, path: str, *, writable: bool) -> File:
-        """An existing file. Raises FileNotFoundError."""
+        """Open an existing file. Raises FileNotFoundError."""
         return OsFile(os.open(path, (os.O_RDWR if writable else os.O_RDONLY) | os.O_CLOEXEC))
 
     def lock(self, path: str) -> File:
-        """An exclusive flock. Raises BlockingIOError when another process has it."""
+        """Take an exclusive flock. Raises BlockingIOError if another process holds it."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -181,15 +179,15 @@ class OsFileSystem:
         return OsFile(fd)
 
     def rename(self, old: str, new: str) -> None:
-        """rename(2)."""
+        """Call rename(2)."""
         os.rename(old, new)
 
     def unlink(self, path: str) -> None:
-        """unlink(2)."""
+        """Call unlink(2)."""
         os.unlink(path)
 
     def sync_directory(self, path: str) -> None:
-        """fsync of the directory."""
+        """Call fsync(2) on the directory."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(fd)

@@ -1,11 +1,13 @@
-"""What becomes of a message whose idempotency key is known already.
+"""Detects duplicate messages by their idempotency key.
 
-    no key, or a new one         stored
-    known, the same content      repeated: answered with what the first one got
-    known, other content         Conflict: whoever sends it takes two things for one
+::
 
-The content is compared by its digest (``relay.core.idempotency``); 0 on either side stands for one that is not known,
-as of keys that earlier versions stored.
+    no key, or a new key           the message is stored
+    known key, same content        it is a duplicate, and receives the original's result
+    known key, different content   Conflict: the sender has reused the key
+
+Content is compared by digest (``relay.core.idempotency``). A digest of 0 means unknown, as for keys stored by earlier
+versions, and matches anything.
 """
 
 from __future__ import annotations
@@ -15,8 +17,14 @@ from relay.interfaces.records import HistoryAppend, QueuePut
 
 
 def is_known(item: HistoryAppend | QueuePut, found: tuple[int, int] | None) -> int:
-    """The place (offset or number) of the first message with the key of ``item``, which was ``found`` with its digest;
-    0: there is none. ``item`` hears what it is: ``repeated``, or an ``error``."""
+    """Check ``item`` against the stored key, setting ``item.repeated`` or ``item.error`` if there is one.
+
+    Args:
+        found: The position (offset or message number) and digest stored under the key, or None.
+
+    Returns:
+        The position of the original message, or 0 if the key is new.
+    """
     if found is None:
         return 0
     place, digest = found

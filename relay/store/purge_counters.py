@@ -1,8 +1,8 @@
-"""How often channels were forgotten: what tells a channel that never had a publication from one that lost them all.
+"""Counts deleted channels, to distinguish a channel that was always empty from one that lost its publications.
 
-A channel that was purged, or idle for long, leaves nothing behind. Who knew it empty before its publications came must
-not be told that it missed none. So the store counts, for each of ``SLOTS`` parts of all channels together: a number for
-each channel would stay for ever.
+A purged or long-idle channel leaves no trace. A client that last saw it empty must not be told that it missed nothing,
+so the store counts deletions. A counter per channel could never be removed, so channels are hashed into ``SLOTS``
+shared counters.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ import zlib
 from typing import Final
 
 SLOTS: Final = 1024
-"""Who knows an empty channel asks anew when another of its part was forgotten: with so many that is seldom."""
+"""Deleting a channel forces clients of empty channels in the same slot to resynchronize. This many slots make that
+rare.
+"""
 
 
 def slot(realm: str, channel: str) -> int:
-    """The part that a channel belongs to."""
+    """Return the index of the counter that covers a channel."""
     return zlib.crc32(f"{realm}\n{channel}".encode()) % SLOTS

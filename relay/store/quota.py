@@ -1,6 +1,6 @@
-"""How many bytes a store holds, in all and of each realm: what is counted is the same in every kind of store.
+"""Storage quotas, in total and per realm. Every kind of store counts bytes in the same way.
 
-A message counts as its frame and ``OVERHEAD_BYTES``, so that empty ones count, too.
+A message is charged for its frame plus ``OVERHEAD_BYTES``, so that empty messages count too.
 """
 
 from __future__ import annotations
@@ -8,16 +8,17 @@ from __future__ import annotations
 from typing import Final
 
 OVERHEAD_BYTES: Final = 128
-"""About what a message takes beside its frame: in memory an object and its numbers, in a file less."""
+"""Approximate cost of a message in addition to its frame. This is the cost in memory; on disk it is less."""
 READ_BYTES_MAX: Final = 8_388_608
-"""Frames of one answer, about; whoever wants more asks again from the last one on."""
+"""Approximate limit on the frames returned by one read. Callers continue from the last result to get more."""
 FORGET_SHARE: Final = 0.9
-"""Empty queues are forgotten from this part of ``store.queues_max`` on. New ones go on above the highest number that a
-forgotten one gave, so that none is given twice."""
+"""Fraction of ``store.queues_max`` at which empty queues are deleted. New queues number their messages above the
+highest number of any deleted queue, so that no number is reused.
+"""
 
 
 class StorageQuota:
-    """Bytes of all realms and of each; limits of 0 are none."""
+    """Tracks stored bytes, in total and per realm, against their limits. A limit of 0 means unlimited."""
 
     __slots__ = ("bytes", "bytes_max", "realm_bytes_max", "realms")
 
@@ -28,7 +29,7 @@ class StorageQuota:
         self.realms: dict[str, int] = {}
 
     def refuses(self, realm: str, size: int) -> str:
-        """Why ``size`` more bytes of ``realm`` have no room, as a sentence; '' when they have."""
+        """Return an error message if ``size`` more bytes in ``realm`` would exceed a limit, otherwise ""."""
         if self.bytes_max and self.bytes + size > self.bytes_max:
             return f"the store is full: it holds {self.bytes} of {self.bytes_max} bytes"
         if self.realm_bytes_max:
@@ -38,7 +39,7 @@ class StorageQuota:
         return ""
 
     def add(self, realm: str, size: int) -> None:
-        """Count ``size`` bytes more of ``realm``, or with a negative one fewer."""
+        """Charge ``size`` bytes to ``realm``. A negative size releases them."""
         self.bytes += size
         held = self.realms.get(realm, 0) + size
         if held:

@@ -1,9 +1,11 @@
-"""Small files beside a file or directory that say how far it was: what is put back from an older copy does not match.
+"""Marker files that reveal when a data file or directory was restored from an older copy.
 
-What is marked has a *lineage*, a random number, and a *moment*, a number that only grows. A mark, ``NAME.mark-N``,
-holds both as they were last, and its own inode. Each start makes one of another name and removes the others, so an
-older one that is copied back stands beside the newer. A mark is written behind what it tells, so it is never ahead; it
-may stay behind after a loss of power, since it is synced when it is made only.
+The data has a *lineage*, which is a random ID, and a *moment*, which is a counter that only increases. A marker file
+next to it, ``NAME.mark-N``, records their latest values and the marker's own inode. Each start creates a marker with a
+new name and deletes the others, so a restored marker cannot overwrite the current one.
+
+A marker is written after the state that it describes, so it is never ahead of the data. It is synced only on creation,
+so it may lag after a power failure.
 """
 
 from __future__ import annotations
@@ -24,14 +26,14 @@ NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_SUFFIX: Final = ".mark-"
 CONTENT_BYTES_MAX: Final = 512
 _CONTENT: Final = "{:020} {:020} {:020} {:020} {:020}\n"
-"""Lineage, moment, copied, inode and its generation: always as long, in one sector."""
+"""Lineage, moment, copied, inode and inode generation. The length is fixed and fits in one sector."""
 _GET_GENERATION: Final = 0x80087601
-"""FS_IOC_GETVERSION of <linux/fs.h>: numbers of inodes are given again, with another generation."""
+"""FS_IOC_GETVERSION from <linux/fs.h>. A reused inode number has a different generation."""
 
 
 @attrs.frozen(order=True)
 class FileGeneration:
-    """Where a file is in time; ``lineage`` is 0 for a backup, and both are for a file that never had marks."""
+    """Identifies a version of a data file. ``lineage`` is 0 for a backup; both fields are 0 without markers."""
 
     lineage: int = 0
     moment: int = 0
@@ -39,15 +41,15 @@ class FileGeneration:
 
 @attrs.frozen
 class RollbackMarker:
-    """The content of a mark; ``copied`` is a moment that the file had without its log."""
+    """The contents of a marker file. ``copied`` is a moment that the data file had reached without its log."""
 
     place: FileGeneration
     copied: int
-    own: bool  # it is the file that was written, no copy of it
+    own: bool  # whether this is the original marker file and not a copy
 
 
 class RollbackMarkers:
-    """The marks beside the file at ``path``, for the process that holds its lock."""
+    """Reads and writes the markers of the file at ``path``. The process must hold that file's lock."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -55,10 +57,10 @@ class RollbackMarkers:
         self._inode = (0, 0)
         self.lineage = 0
         self.moment = 0
-        """At which the file is, durably."""
+        """The moment that the data file has durably reached."""
 
     def doubt(self, place: FileGeneration | None) -> str:
-        """Why the file at ``place`` is not what was here last, as a clause; '' when it is, for all that can be told."""
+        """Return a clause explaining why a file of generation ``place`` seems to have been replaced, or ""."""
         marks = [mark for _, mark in self.read()]
         if place is not None and not place.lineage:
             return "it is a backup"
@@ -71,12 +73,14 @@ class RollbackMarkers:
         return "" if all(mark.own for mark in marks) else "it was copied here with its directory"
 
     def are_here(self) -> bool:
-        """Whether there is any."""
+        """Return whether any marker exists."""
         return bool(self.read())
 
     def begin(self, place: FileGeneration) -> None:
-        """Make the mark of this start, for a file that will be at ``place`` or later, and remove the others. On a full
-        disk the last one goes on. Raises ``OSError``."""
+        """Create this run's marker for a file of generation ``place`` or later, and delete the other markers.
+
+        If the disk is full, the latest marker is reused instead. Raises ``OSError``.
+        """
         others = [path for path, _ in self.read()]
         path = f"{self.path}{MARK_SUFFIX}{place.moment}"
         files = OsFileSystem()
@@ -99,35 +103,35 @@ class RollbackMarkers:
                 files.unlink(other)
 
     def write(self, moment: int, copied: int) -> None:
-        """The file is at ``moment``, durably; at ``copied`` also without its log."""
+        """Record that the file has durably reached ``moment``, and has reached ``copied`` even without its log."""
         self.moment = moment
         if self._file is None:
             return
         try:
             self._file.write(0, _CONTENT.format(self.lineage, moment, copied, *self._inode).encode())
         except OSError as error:
-            if error.errno not in NO_ROOM:  # it stays behind until there is room
+            if error.errno not in NO_ROOM:  # on a full disk the marker lags until there is space
                 raise
 
     def forget(self) -> None:
-        """The file does not say where it is, after all."""
+        """Delete all markers, because the generation could not be recorded in the data file."""
         self.close()
         for path, _ in self.read():
             os.unlink(path)
 
     def close(self) -> None:
-        """No more is written."""
+        """Close the marker file."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def read(self) -> list[tuple[str, RollbackMarker]]:
-        """All that can be read, with their paths, the latest first."""
+        """Return a (path, marker) pair for each readable marker, newest first."""
         found = []
         for path in glob.glob(f"{glob.escape(self.path)}{MARK_SUFFIX}*"):
             with open(path, "rb") as file:
                 words = file.read(CONTENT_BYTES_MAX).split()
-            with contextlib.suppress(ValueError):  # never finished
+            with contextlib.suppress(ValueError):  # incompletely written
                 lineage, moment, copied, *inode = map(int, words)
                 found.append(
                     (path, RollbackMarker(FileGeneration(lineage, moment), copied, tuple(inode) == _inode(path)))
@@ -137,7 +141,7 @@ class RollbackMarkers:
 
 
 def _inode(path: str) -> tuple[int, int]:
-    """What tells a file from all copies of it: number and generation, 0 where a file system has none."""
+    """Return the inode number and generation (0 if unsupported), which distinguish a file from its copies."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         generation = bytearray(8)

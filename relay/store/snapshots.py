@@ -1,19 +1,19 @@
-"""Snapshots beside the log: one file each, whole under its name or not there, the newest two of a group kept.
+r"""Raft snapshot files. Each is written atomically, and the newest two of each group are kept.
 
-A file, all integers little-endian::
+File format, with all integers little-endian::
 
     | magic 8 "RLYSNP\\r\\n" | version u32 | group u32 | index u64 | term u64 | metadata len u32 | crc u32 | metadata |
-    | len u32 | crc u32 | chunk |   as often as needed, len > 0
+    | len u32 | crc u32 | chunk |   repeated, len > 0
     | 0 u32   | chunks u32 | bytes u64 | sha256 32 |
 
-``crc`` is CRC-32C, of a chunk's bytes and, in the header, of what stands before it and the metadata: a reader that
-streams a snapshot to another node notices damage at the chunk. The SHA-256 is over everything before it. ``metadata``
-is the encoded configuration state. The name is ``group-index-term.snap``, each in hexadecimal.
+``crc`` is a CRC-32C. In the header it covers the preceding fields and the metadata. Each chunk has its own, so a reader
+that streams a snapshot to another node detects corruption at that chunk. The SHA-256 covers everything before it.
+``metadata`` is the encoded configuration state. The file name is ``group-index-term.snap``, in hexadecimal.
 
-A snapshot is written as ``.tmp`` under a number of its own (a node may take one while it receives the same one from its
-leader), synced, renamed, and the directory synced; then older ones beyond two are removed. Compact the log only up to
-the older of the two (:meth:`SnapshotStore.oldest_kept`): when the newer one turns out to be damaged the node can still
-start from the one before. Errors of fsync end the process, as in the log; a full disk only fails the one snapshot.
+A snapshot is written to a uniquely numbered ``.tmp`` file, because a node may create one while receiving the same one
+from its leader. The file is synced and renamed, the directory is synced, and older snapshots are deleted. Compact the
+log only up to the older of the two snapshots (:meth:`SnapshotStore.oldest_kept`), so that the node can still start if
+the newer one is corrupt. As in the log, an fsync error terminates the process; a full disk fails only that snapshot.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ _HEADER_BYTES = _HEADER.size + _CRC.size
 
 
 class SnapshotFull(Full):
-    """The disk has no room for the snapshot; its file is gone again."""
+    """The disk is too full for the snapshot. The partial file has been deleted."""
 
 
 class SnapshotId(NamedTuple):
-    """Which snapshot: the state of ``group`` after the entry at ``position``, an index of the log."""
+    """Identifies a snapshot: the state of ``group`` after the log entry at index ``position``."""
 
     group: int
     position: int
@@ -65,12 +65,12 @@ class SnapshotId(NamedTuple):
 
     @property
     def file_name(self) -> str:
-        """Names of one group sort by index."""
+        """The snapshot's file name. Within a group, names sort by index."""
         return f"{self.group:08x}-{self.position:016x}-{self.term:016x}{SUFFIX}"
 
     @classmethod
     def from_name(cls, name: str) -> SnapshotId | None:
-        """The snapshot with this file name, or None for other files."""
+        """Parse a snapshot file name. Return None for any other name."""
         if not name.endswith(SUFFIX):
             return None
         parts = name[: -len(SUFFIX)].split("-")
@@ -86,21 +86,21 @@ class SnapshotId(NamedTuple):
 
 @attrs.frozen
 class SnapshotInfo:
-    """What a verified snapshot file says of itself."""
+    """The metadata of a verified snapshot file."""
 
     id: SnapshotId
     conf_state: ConfState
     chunks: int
-    length: int  # bytes in all chunks
-    sha256: bytes  # of the file before it: equal files have equal digests
+    length: int  # total bytes in all chunks
+    sha256: bytes  # covers the rest of the file, so identical files have the same digest
 
     def as_raft(self, data: bytes = b"") -> Snapshot:
-        """The snapshot as the Raft core passes it on; ``data`` is whatever the service sends along with it."""
+        """Convert to the Raft core's ``Snapshot``, with ``data`` as its application-defined payload."""
         return Snapshot(data, self.id.position, self.id.term, self.conf_state)
 
 
 class SnapshotWriter:
-    """A snapshot being written; ``write`` chunks in order, then ``commit`` or ``abort``. May be used in a thread."""
+    """Writes one snapshot: ``write`` the chunks in order, then ``commit`` or ``abort``. It may run in a thread."""
 
     def __init__(self, store: SnapshotStore, identity: SnapshotId, conf_state: ConfState) -> None:
         self._store = store
@@ -121,7 +121,7 @@ class SnapshotWriter:
         self._put(fixed + _CRC.pack(crc32c(metadata, crc32c(fixed))) + metadata)
 
     def write(self, chunk: bytes) -> None:
-        """Add ``chunk``, at most 1 MiB. Raises SnapshotFull when the disk is, and the snapshot is given up."""
+        """Append a chunk of at most 1 MiB. If the disk is full, abort and raise SnapshotFull."""
         if not 0 < len(chunk) <= CHUNK_BYTES_MAX:
             raise ValueError(f"a chunk of {len(chunk)} bytes")
         self._put(_CHUNK.pack(len(chunk), crc32c(chunk)) + chunk)
@@ -129,7 +129,7 @@ class SnapshotWriter:
         self._bytes += len(chunk)
 
     def commit(self) -> SnapshotInfo:
-        """Make the snapshot durable under its name, and remove what is older than two."""
+        """Make the snapshot durable under its final name, and delete all but the newest two."""
         self._put(_TRAILER.pack(0, self._chunks, self._bytes))
         digest = self._digest.digest()
         self._put(digest)
@@ -145,7 +145,7 @@ class SnapshotWriter:
         return SnapshotInfo(self.id, self._conf_state, self._chunks, self._bytes, digest)
 
     def abort(self) -> None:
-        """Give the snapshot up; doing it twice, or after ``commit``, does nothing."""
+        """Discard the snapshot. This does nothing after ``commit`` or an earlier ``abort``."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -169,7 +169,7 @@ class SnapshotWriter:
 
 
 class SnapshotReader:
-    """The chunks of one snapshot file, each checked; after the last, the length and the digest of the whole."""
+    """Reads a snapshot file, verifying each chunk and finally the total length and digest."""
 
     def __init__(self, files: FileSystem, path: str, identity: SnapshotId) -> None:
         self._path = path
@@ -177,7 +177,7 @@ class SnapshotReader:
         self._file = files.open(path, writable=False)
         self._digest = hashlib.sha256()
         self._offset = 0
-        self.info: SnapshotInfo | None = None  # set when all chunks were read and everything fits
+        self.info: SnapshotInfo | None = None  # set once the whole file has been read and verified
         try:
             self.conf_state = self._read_header()
         except LogDamaged:
@@ -185,7 +185,7 @@ class SnapshotReader:
             raise
 
     def __iter__(self) -> Iterator[bytes]:
-        """The chunks. Raises LogDamaged at the first thing that is not as it was written."""
+        """Yield the chunks. Raises LogDamaged at the first sign of corruption."""
         chunks = total = 0
         while True:
             length, second = _CHUNK.unpack(self._take(_CHUNK.size))
@@ -242,7 +242,7 @@ class SnapshotReader:
 
 
 class SnapshotStore:
-    """The snapshots of all groups of a node, in one directory. Everything blocks: call it in a thread."""
+    """Manages the directory with the snapshots of all Raft groups. Every method blocks, so use a thread."""
 
     def __init__(
         self, files: FileSystem, directory: str, *, on_fatal: Callable[[BaseException], object] = end_process
@@ -250,14 +250,14 @@ class SnapshotStore:
         self.files = files
         self.directory = directory
         self.numbers = count()
-        """Of files that are being written."""
+        """Supplies unique numbers for temporary files."""
         self._on_fatal = on_fatal
 
     def open(self) -> None:
-        """Make the directory when missing, and remove snapshots that were not finished.
+        """Create the directory if needed, and delete unfinished snapshots.
 
-        What is found is durable before anybody relies on it: a process that was killed between renaming a snapshot
-        and syncing the directory leaves a name that only the cache has, and the log lets go of entries for it.
+        The directory is then synced. A process killed between renaming a snapshot and syncing the directory leaves an
+        entry that exists only in the page cache, and the log would discard entries on the strength of it.
         """
         self.files.make_directory(self.directory)
         names = self.files.list(self.directory)
@@ -268,7 +268,7 @@ class SnapshotStore:
             self.files.sync_directory(self.directory)
 
     def kept(self, group: int) -> list[SnapshotId]:
-        """The snapshots of ``group`` by their names, newest first."""
+        """List the snapshots of ``group``, newest first, without verifying them."""
         names = self.files.list(self.directory)
         found = [identity for name in names if (identity := SnapshotId.from_name(name)) and identity.group == group]
         return sorted(found, reverse=True)
@@ -293,9 +293,9 @@ class SnapshotStore:
         return reader.info
 
     def newest(self, group: int) -> tuple[SnapshotInfo | None, list[LogDamaged]]:
-        """The newest snapshot that is whole, and what is wrong with newer ones.
+        """Return the newest intact snapshot, and the errors found in newer ones.
 
-        Those are set aside under another name, so that they do not count among the two that are kept.
+        Corrupt snapshots are renamed, so that they do not count towards the two that are kept.
         """
         damaged: list[LogDamaged] = []
         for identity in self.kept(group):
@@ -307,7 +307,7 @@ class SnapshotStore:
         return None, damaged
 
     def oldest_kept(self, group: int) -> int:
-        """The index up to which the log of ``group`` may be compacted: both snapshots then reach it. 0 without two."""
+        """Return the index up to which the group's log may be compacted, or 0 with fewer than two snapshots."""
         kept = self.kept(group)
         return kept[KEPT - 1].position if len(kept) >= KEPT else 0
 
@@ -334,7 +334,7 @@ class SnapshotStore:
             self.files.sync_directory(self.directory)
 
     def fatal(self) -> _Fatal:
-        """A ``with`` block in which an error of the disk ends the process."""
+        """Return a context manager that treats any disk error as fatal to the process."""
         return _Fatal(self._on_fatal)
 
 

@@ -1,12 +1,12 @@
-"""Publications of channels in memory: one list for each channel, its offsets ascending.
+"""In-memory channel history: one list of publications per channel, in offset order.
 
 ::
 
-    publications  [None None 7 8 9 11 12]        9 was followed by 10, which has expired
-                   ╰ start ─╯                    what was trimmed at the front is cut off when it is half of the list
+    publications  [None None 7 8 9 11 12]        publication 10 has expired
+                   ╰ start ─╯                    the trimmed prefix is deleted once it is half of the list
 
-A publication stands there as its frame, or in the parts that its frame consists of: they are joined for who reads it,
-which mostly nobody does. The sender's part is shared by all that came from one session, and the name by all.
+A publication is stored either as an encoded frame or as the parts of one. Most are never read, so the parts are joined
+only on reading. Publications from one session share the sender section, and all share the channel name.
 """
 
 from __future__ import annotations
@@ -34,19 +34,20 @@ from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, NAME_BYTES_
 from relay.wire.message import Message
 
 EPOCH_BYTES: Final = 8
-"""Random bits of an epoch: two logs of a channel never have the same one by chance."""
+"""Random bytes in an epoch; enough that two logs of a channel never collide by chance."""
 CUT_MIN: Final = 64
-"""Places at the front of a list that are cut off together, at least."""
+"""Minimum length of the trimmed prefix before it is deleted from the list."""
 SWEEP_CHANNELS: Final = 2000
-"""Channels that a step of trimming looks at: below a millisecond when there is nothing to do."""
+"""Channels checked per sweep. This takes under a millisecond when there is nothing to trim."""
 SWEEP_MESSAGES: Final = 50_000
-"""Publications that a step looks at because some have expired, after which it leaves the other channels to the next."""
+"""Publications that one sweep scans for expiry before leaving the remaining channels to the next sweep."""
 
 SLACK_SHARE: Final = 8
 SLACK_MAX: Final = 64
 SLACK_BYTES_MAX: Final = 65_536
-"""``keep`` lets an eighth more than the retention says stand in the list, at most so many and so much, before it cuts
-it off together; nobody is shown it."""
+"""``keep`` lets a channel exceed its retention by an eighth, up to these limits, and then trims in one batch. Readers
+never see the excess.
+"""
 UNLIMITED: Final = 1 << 63
 FRAME_BYTES_BUT_BODY: Final = HEADER_BYTES + NAME_BYTES_MAX + FIELD_SECTION_BYTES_MAX
 
@@ -57,7 +58,12 @@ _EPOCH_FIELD: Final = kinds.EPOCH
 
 
 class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
-    """A publication that was an event without fields. ``size`` is that of its frame; ``section``: the sender's."""
+    """A stored event without fields, kept as the parts of its frame.
+
+    Attributes:
+        size: Length of the encoded frame.
+        section: The encoded sender section.
+    """
 
     offset: int
     at_ms: int
@@ -69,13 +75,16 @@ class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
     expires_ms: ClassVar[int] = 0
 
     def whole(self, name: bytes) -> Publication:
-        """As it is read; ``name``: the channel's."""
+        """Encode the frame for the channel called ``name``, and return it as a ``Publication``."""
         frame = join_frame(kinds.EVENT, name, self.body, self.codec, self.flags, self.section)
         return Publication(self.offset, self.at_ms, 0, frame)
 
 
 class ChannelLog:
-    """One channel: ``number`` is unique in the store, ``kept`` and ``bytes`` are of what stands from ``start`` on."""
+    """The history of one channel.
+
+    ``number`` is unique within the store. ``kept`` and ``bytes`` count the publications from index ``start`` on.
+    """
 
     __slots__ = (
         "bytes", "bytes_most", "epoch", "expires_next_ms", "head_bytes", "last", "name", "number", "publications",
@@ -93,25 +102,25 @@ class ChannelLog:
         self.bytes = 0
         self.head_bytes = HEADER_BYTES + len(name.encode())
         self.retention = Retention()
-        self.slack = SLACK_MAX  # of the retention
-        self.bytes_most = UNLIMITED  # likewise, slack included
-        self.room = 0  # publications that may come before the retention is looked at again
+        self.slack = SLACK_MAX  # publications allowed beyond the retention limit
+        self.bytes_most = UNLIMITED  # the retention's byte limit, including slack
+        self.room = 0  # publications that can be added before the next retention check
         self.retained: Publication | None = None
-        self.expires_next_ms = 0  # when the first of those that expire does; 0: none does
+        self.expires_next_ms = 0  # earliest expiry time, or 0 if nothing expires
         self.used_ms = 0
 
     @property
     def kept(self) -> int:
-        """How many publications there are."""
+        """The number of stored publications."""
         return len(self.publications) - self.start
 
     @property
     def size(self) -> int:
-        """What the channel counts for, its retained value apart."""
+        """The bytes charged to the quota, excluding the last value."""
         return self.bytes + self.kept * OVERHEAD_BYTES
 
     def limit(self, retention: Retention) -> None:
-        """Keep so much from now on."""
+        """Set the retention limits."""
         self.retention = retention
         most, bytes_max = retention.messages_max, retention.bytes_max
         self.slack = min(most // SLACK_SHARE, SLACK_MAX) if most else SLACK_MAX
@@ -119,7 +128,7 @@ class ChannelLog:
         self.room = 0
 
     def drop_first(self) -> int:
-        """Take the oldest publication away; its size as it is counted."""
+        """Remove the oldest publication and return the quota bytes freed."""
         publications = self.publications
         start = self.start
         size: int = publications[start].size
@@ -132,8 +141,11 @@ class ChannelLog:
         return size + OVERHEAD_BYTES
 
     def trim(self, retention: Retention, more: int, more_bytes: int, past: AgeClock) -> int:
-        """Take away what is over ``retention`` once ``more`` publications of ``more_bytes`` are added; what that
-        counted for."""
+        """Trim to ``retention``, leaving space for ``more`` publications totalling ``more_bytes``.
+
+        Returns:
+            The quota bytes freed.
+        """
         freed = 0
         if retention.messages_max:
             over = min(self.kept, self.kept + more - retention.messages_max)
@@ -149,7 +161,7 @@ class ChannelLog:
         return freed
 
     def _drop(self, count: int) -> int:
-        """Take the oldest ``count`` publications away together."""
+        """Remove the oldest ``count`` publications and return the quota bytes freed."""
         publications = self.publications
         start = self.start
         end = start + count
@@ -164,7 +176,7 @@ class ChannelLog:
         return size + count * OVERHEAD_BYTES
 
     def drop_expired(self, now_ms: int) -> int:
-        """Take away what has expired, wherever it stands; what that counted for."""
+        """Remove all expired publications and return the quota bytes freed."""
         before = self.size
         kept = [each for each in islice(self.publications, self.start, None) if not 0 < each.expires_ms <= now_ms]
         self.publications = kept
@@ -176,10 +188,13 @@ class ChannelLog:
 
 @implementer(IEventHistory)
 class MemoryHistory:
-    """``IEventHistory`` in memory. ``Full`` when the store, the realm or the number of channels is at its limit."""
+    """The in-memory implementation of ``IEventHistory``.
+
+    Appends fail with ``Full`` when the store, the realm or the number of channels is at its limit.
+    """
 
     tells_era = False
-    """Whether every page says how often channels were forgotten: nothing else tells this store from others."""
+    """Whether every result includes the purge counter, which is all that distinguishes this store from others."""
 
     def __init__(
         self, options: Store, budget: StorageQuota, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes],
@@ -187,7 +202,7 @@ class MemoryHistory:
     ) -> None:  # fmt: skip
         self._options = options
         self._budget = budget
-        # Below it anything fits that has no longer body; with limits of realms each is looked at.
+        # While usage plus the body stays below this, any frame fits. Realm limits force a check of every one.
         self._bytes_near = -1 if budget.realm_bytes_max else budget.bytes_max - FRAME_BYTES_BUT_BODY - OVERHEAD_BYTES
         self._now_ms = now_ms
         self._past = past
@@ -216,7 +231,7 @@ class MemoryHistory:
             frame = each.frame
             size = len(frame) + OVERHEAD_BYTES
             retention = each.retention
-            # Here and below: by far the most publications fit, are not retained and do not expire.
+            # Fast path, here and below: most publications fit, are not retained and do not expire.
             if budget.bytes + size > budget.bytes_max or budget.realm_bytes_max or each.retained:
                 if not self._room(channel, each, size):
                     continue
@@ -246,12 +261,12 @@ class MemoryHistory:
         done(batch)
 
     def keep(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
-        """As ``IEventHistory``: ``append`` for what nearly all publications in memory are."""
+        """Store one event and set its offset and epoch fields. This is the fast path of ``append``."""
         channels = self._realms.get(realm)
         channel = channels.get(event.name) if channels is not None else None
         budget = self._budget
         body = event.body
-        # By far the most publications fit, into a channel that is known with its limits.
+        # Most publications fit, and go to an existing channel whose retention is unchanged.
         if channel is None or channel.retention is not retention or budget.bytes + len(body) > self._bytes_near:
             self._keep_with_care(realm, event, at_ms, retention)
             return
@@ -268,7 +283,7 @@ class MemoryHistory:
         budget.bytes += counted
         try:
             budget.realms[realm] += counted
-        except KeyError:  # all that it held has expired or was trimmed
+        except KeyError:  # all of the realm's data has expired or been trimmed
             budget.realms[realm] = counted
         event.fields = {_OFFSET_FIELD: offset, _EPOCH_FIELD: channel.epoch}
         room = channel.room
@@ -319,7 +334,7 @@ class MemoryHistory:
     # --- trimming -------------------------------------------------------------------------------------------------
 
     def sweep(self) -> None:
-        """Remove what is too old or has expired from the next few channels, and channels that were idle for long."""
+        """Trim old and expired publications from the next batch of channels, and delete long-idle channels."""
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
         left = SWEEP_MESSAGES
@@ -341,10 +356,10 @@ class MemoryHistory:
             if left <= 0:
                 return
 
-    # --- seldom ---------------------------------------------------------------------------------------------------
+    # --- slow paths -----------------------------------------------------------------------------------------------
 
     def _begin(self, append: HistoryAppend) -> ChannelLog | None:
-        """A channel's first publication; None, with the error in ``append``, when there are too many channels."""
+        """Create the channel for its first publication. At a limit, set ``append.error`` and return None."""
         if self._channels >= self._options.channels_max:
             append.error = Full(f"the store has {self._channels} channels, its limit (store.channels_max)")
             return None
@@ -359,7 +374,7 @@ class MemoryHistory:
         return channel
 
     def _keep_with_care(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
-        """``keep`` for the first of a channel, and where there may be no room."""
+        """Handle the slow cases of ``keep``: a new channel, changed retention, or a nearly full store."""
         append = HistoryAppend(realm, event.name, encode_frame(event), at_ms, retention)
         self.append((append,), _nothing)
         if append.error is not None:
@@ -377,7 +392,7 @@ class MemoryHistory:
         self._forgotten[slot(channel.realm, channel.name)] += 1
         self._retain(channel, None)
         self._budget.add(channel.realm, -channel.size)
-        channel.publications, channel.start, channel.bytes = [], 0, 0  # a sweep may still meet it
+        channel.publications, channel.start, channel.bytes = [], 0, 0  # a sweep in progress may still visit it
 
     def _repeated(self, channel: ChannelLog, append: HistoryAppend) -> bool:
         window_ms = append.key_until_ms - append.at_ms
@@ -386,7 +401,7 @@ class MemoryHistory:
         return append.offset > 0
 
     def _room(self, channel: ChannelLog, append: HistoryAppend, size: int) -> bool:
-        """Whether it fits, after what its coming pushes out of its channel."""
+        """Return whether the publication fits once those it displaces are trimmed. If not, set ``append.error``."""
         if append.retained:
             size *= 2  # once in the history, once as the last value
             if channel.retained is not None:
@@ -401,7 +416,7 @@ class MemoryHistory:
         return not refused
 
     def _seldom(self, channel: ChannelLog, append: HistoryAppend, publication: Publication) -> None:
-        """What only some publications have."""
+        """Record the publication's expiry, idempotency key and last value, if it has any."""
         expires_ms = append.expires_ms
         if expires_ms and (not channel.expires_next_ms or expires_ms < channel.expires_next_ms):
             channel.expires_next_ms = expires_ms
@@ -423,4 +438,4 @@ class MemoryHistory:
 
 
 def _nothing(batch: Sequence[HistoryAppend]) -> None:
-    """The batch is filled in; there is nothing to be told."""
+    """Ignore the completion; the caller reads the results from the batch."""

@@ -1,6 +1,7 @@
-"""A history in memory that can go on in another process: with its epochs, offsets and idempotency keys.
+"""An in-memory history that can be moved to another process with its epochs, offsets and idempotency keys.
 
-    pieces() ─▶ MessagePack, about ``PIECE_BYTES`` each ─▶ take(piece), in their order, of one that is empty
+``pieces()`` yields MessagePack chunks of about ``PIECE_BYTES`` each. Pass them, in order, to ``take`` on an empty
+history.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ ERA_BYTES: Final = 4
 
 
 class ChannelRecord(msgspec.Struct, array_like=True, tag=0):
-    """A channel; the publications that follow are its."""
+    """A serialized channel. The publication records that follow belong to it."""
 
     realm: str
     name: str
@@ -32,7 +33,7 @@ class ChannelRecord(msgspec.Struct, array_like=True, tag=0):
 
 
 class PublicationRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
-    """A publication, or with ``retained`` the last value."""
+    """A serialized publication or, if ``retained`` is set, the channel's last value."""
 
     offset: int
     at_ms: int
@@ -42,7 +43,7 @@ class PublicationRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
 
 
 class KeyRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """As ``KeyMemory.add`` takes it."""
+    """A serialized idempotency key: the arguments of ``IdempotencyCache.add``."""
 
     owner: int
     key: str
@@ -52,7 +53,7 @@ class KeyRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
 
 
 class CountersRecord(msgspec.Struct, array_like=True, tag=3):
-    """What is not of one channel."""
+    """The serialized store-wide counters."""
 
     next_number: int
     forgotten: list[int]
@@ -63,13 +64,17 @@ _decode: Final = msgspec.msgpack.Decoder(list[ChannelRecord | PublicationRecord 
 
 
 class TransferableHistory(MemoryHistory):
-    """Who knew a channel empty in another one knows nothing of this one, unless it has taken that over."""
+    """A ``MemoryHistory`` that can export and import its contents.
+
+    Its purge counters start at a random value. A client that saw a channel empty in a different history is therefore
+    not told that it missed nothing, unless this history imported that one.
+    """
 
     tells_era = True
     _taking: ChannelLog | None = None
 
     def begin(self) -> TransferableHistory:
-        """Before it is used."""
+        """Randomize the purge counters and return self. Call this before first use."""
         self._forgotten = [1 + int.from_bytes(self._random_bytes(ERA_BYTES))] * SLOTS
         return self
 
@@ -77,7 +82,7 @@ class TransferableHistory(MemoryHistory):
         return self._channels
 
     def pieces(self) -> Iterator[bytes]:
-        """All of it; nothing may be stored or swept meanwhile."""
+        """Yield the whole history in serialized chunks. Do not append or sweep during iteration."""
         piece: list[object] = []
         size = 0
         for each in self._all():
@@ -106,7 +111,7 @@ class TransferableHistory(MemoryHistory):
             yield KeyRecord(*key)
 
     def take(self, piece: bytes) -> None:
-        """The next of another's ``pieces``, whatever the limits say. Raises ``msgspec.DecodeError``."""
+        """Import the next chunk from another history's ``pieces``, ignoring limits. Raises ``msgspec.DecodeError``."""
         for each in _decode(piece):
             if type(each) is PublicationRecord and self._taking is not None:
                 self._put(self._taking, each)
@@ -133,6 +138,6 @@ class TransferableHistory(MemoryHistory):
             channel.expires_next_ms = min(channel.expires_next_ms or kept.expires_ms, kept.expires_ms)
 
     def clear(self) -> None:
-        """It is not used any more: others have its room."""
+        """Delete all channels and release their quota."""
         for channel in [each for channels in self._realms.values() for each in channels.values()]:
             self._forget(channel)

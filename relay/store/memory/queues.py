@@ -1,4 +1,4 @@
-"""Messages of queues in memory: those that wait and the dead ones of each queue, by number."""
+"""In-memory queue storage: each queue's waiting messages and dead letters, indexed by message number."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ from relay.store.memory.idempotency import IdempotencyCache
 from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
 
 CUT_MIN: Final = 64
-"""Numbers of messages that are gone stay in the order until there are so many, and as many as of those that wait."""
+"""The list of numbers is compacted once removed messages outnumber the remaining ones by this many."""
 SWEEP_QUEUES: Final = 2000
 SWEEP_MESSAGES: Final = 20_000
-"""A step of trimming looks at so many queues and, in those where something has expired, messages."""
+"""Limits per sweep: the queues visited, and the messages scanned in queues that have expiring ones."""
 EXPIRED_GRACE_MS: Final = 10_000
-"""A message is removed so long after it has expired: whoever delivers it may say first that it is dead."""
+"""Delay before an expired message is deleted, which gives the dispatcher time to dead-letter it."""
 
 
 class MessagesByNumber:
-    """Messages by number, and their numbers ascending."""
+    """A collection of messages that supports lookup by number and iteration in ascending order."""
 
     __slots__ = ("_by_number", "_numbers", "bytes")
 
     def __init__(self) -> None:
         self.bytes = 0
         self._by_number: dict[int, QueueItem] = {}
-        self._numbers: list[int] = []  # also of messages that are gone
+        self._numbers: list[int] = []  # may include removed messages
 
     def __len__(self) -> int:
         return len(self._by_number)
@@ -54,7 +54,7 @@ class MessagesByNumber:
         return number in self._by_number
 
     def add(self, item: QueueItem) -> None:
-        """A message that is not there."""
+        """Add a message whose number is not in the collection."""
         numbers = self._numbers
         number = item.number
         self._by_number[number] = item
@@ -65,7 +65,7 @@ class MessagesByNumber:
             insort(numbers, number)
 
     def take(self, number: int) -> QueueItem:
-        """Remove a message that is there."""
+        """Remove and return the message with this number."""
         item = self._by_number.pop(number)
         self.bytes -= len(item.frame) + OVERHEAD_BYTES
         if len(self._numbers) > 2 * len(self._by_number) + CUT_MIN:
@@ -73,15 +73,15 @@ class MessagesByNumber:
         return item
 
     def replace(self, number: int, item: QueueItem) -> None:
-        """Another form of the message that has this number."""
+        """Replace the message with this number by an updated copy."""
         self._by_number[number] = item
 
     def get(self, number: int) -> QueueItem:
-        """The message with this number. Raises KeyError."""
+        """Return the message with this number. Raises KeyError."""
         return self._by_number[number]
 
     def after(self, number: int) -> Iterator[QueueItem]:
-        """The messages with higher numbers, ascending."""
+        """Yield the messages with higher numbers, in ascending order."""
         for place in range(bisect_right(self._numbers, number), len(self._numbers)):
             item = self._by_number.get(self._numbers[place])
             if item is not None:
@@ -89,7 +89,7 @@ class MessagesByNumber:
 
 
 class MemoryQueue:
-    """One queue; ``id`` is unique in the store."""
+    """The contents of one queue. ``id`` is unique within the store."""
 
     __slots__ = ("dead", "expires", "id", "keys_until_ms", "last", "name", "paused", "realm", "waiting")
 
@@ -98,23 +98,24 @@ class MemoryQueue:
         self.name = name
         self.id = number
         self.last = last
-        self.keys_until_ms = 0  # when the last of its idempotency keys is forgotten
+        self.keys_until_ms = 0  # when its last idempotency key expires
         self.paused = False
-        self.expires = False  # whether any message that waits does
+        self.expires = False  # whether any waiting message has an expiry time
         self.waiting = MessagesByNumber()
         self.dead = MessagesByNumber()
 
     @property
     def bytes(self) -> int:
-        """What the queue counts for."""
+        """The bytes charged to the quota."""
         return self.waiting.bytes + self.dead.bytes
 
 
 @implementer(IQueueStore)
 class MemoryQueues:
-    """``IQueueStore`` in memory. ``Full`` when the queue, the realm, the store or the number of queues is at its limit.
+    """The in-memory implementation of ``IQueueStore``.
 
-    Near that number empty ones are forgotten.
+    Puts fail with ``Full`` when the queue, the realm, the store or the number of queues is at its limit. Empty queues
+    are deleted when their number nears the limit.
     """
 
     def __init__(self, options: Store, budget: StorageQuota, now_ms: Callable[[], int], past: AgeClock) -> None:
@@ -124,7 +125,7 @@ class MemoryQueues:
         self._realms: dict[str, dict[str, MemoryQueue]] = {}
         self._queues = 0
         self._next_id = 1
-        self._floor = 0  # the highest number that a queue gave which is forgotten
+        self._floor = 0  # the highest message number used by any deleted queue
         self._keys = IdempotencyCache(options.keys_max, past)
         self._sweeping: Iterator[MemoryQueue] = iter(())
 
@@ -217,7 +218,7 @@ class MemoryQueues:
         done(len(items))
 
     def pause(self, realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
-        """As ``IQueueStore``; ``Full`` when that would be a queue too many."""
+        """Pause or resume a queue. Fails with ``Full`` if creating the queue would exceed ``queues_max``."""
         found = self._get(realm, queue)
         if found is None and paused:
             found = self._begin(realm, queue)
@@ -231,7 +232,7 @@ class MemoryQueues:
     # --- trimming -------------------------------------------------------------------------------------------------
 
     def sweep(self) -> None:
-        """Remove what has expired from the next few queues."""
+        """Remove expired messages from the next batch of queues."""
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
         left = SWEEP_MESSAGES
@@ -255,7 +256,7 @@ class MemoryQueues:
             if left <= 0:
                 return
 
-    # --- parts ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
     def _get(self, realm: str, name: str) -> MemoryQueue | None:
         queues = self._realms.get(realm)
@@ -293,7 +294,7 @@ class MemoryQueues:
             queue.dead.add(msgspec.structs.replace(item, deliveries=settle.deliveries, reason=settle.reason))
         elif action == REVIVED:
             item = queue.dead.take(number)
-            # It would not be there for long with the time by which it has expired.
+            # Clear the expiry time, or the message would expire again at once.
             queue.waiting.add(
                 msgspec.structs.replace(item, deliveries=0, due_ms=settle.due_ms, expires_ms=0, reason="")
             )

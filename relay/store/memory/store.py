@@ -1,13 +1,13 @@
-"""The store in memory: everything completes before the method returns, and is gone when the node stops.
+"""The in-memory store. Operations complete synchronously, and all data is lost when the node stops.
 
 ::
 
     history ─▶ MemoryHistory   realm ─▶ channel ─▶ list of Publications      ╮
-    queues ──▶ MemoryQueues    realm ─▶ queue ─▶ number ─▶ Item              ├─ one budget, one clock
+    queues ──▶ MemoryQueues    realm ─▶ queue ─▶ number ─▶ QueueItem         ├─ one quota, one clock
     presence ▶ MemoryPresence  realm ─▶ user ─▶ ms                           ╯
 
-``sweep``, once in ``store.trim_interval_s``, removes what is too old or has expired, from a part of the channels and
-queues each time. What is over a number or a size goes where something is added.
+Count and size limits are enforced when data is added. Age and expiry are enforced by ``sweep``, which runs every
+``store.trim_interval_s`` and visits a batch of channels and queues each time.
 """
 
 from __future__ import annotations
@@ -27,28 +27,33 @@ from relay.store.quota import StorageQuota
 
 @implementer(IPresence)
 class MemoryPresence:
-    """When users were last here. Of each realm at most ``users_max``, those seen last."""
+    """Stores last-seen times for the ``users_max`` most recently seen users of each realm."""
 
     def __init__(self, users_max: int) -> None:
         self._users_max = users_max
         self._realms: dict[str, dict[str, int]] = {}
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
-        """As ``IPresence``."""
+        """Record a batch of (realm, user, time in ms) last-seen entries."""
         for realm, user, at_ms in batch:
             users = self._realms.setdefault(realm, {})
-            users[user] = max(at_ms, users.pop(user, 0))  # at the end of the dict: the order is that of leaving
+            users[user] = max(at_ms, users.pop(user, 0))  # reinsert, to keep the dict in order of recency
             if len(users) > self._users_max:
                 del users[next(iter(users))]
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
-        """As ``IPresence``."""
+        """Call ``done`` with the user's last-seen time in ms, or 0 if it is unknown."""
         done(self._realms.get(realm, {}).get(user, 0))
 
 
 class MemoryStore:
-    """The three of them. ``now_ms`` gives Unix time in ms, ``random_bytes`` makes the epochs; without ``past`` nobody
-    sets that time."""
+    """Bundles the in-memory history, queue and presence stores.
+
+    Args:
+        now_ms: Returns Unix time in milliseconds.
+        random_bytes: The source of randomness for epochs.
+        past: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
+    """
 
     def __init__(
         self,
@@ -64,6 +69,6 @@ class MemoryStore:
         self.presence = MemoryPresence(options.users_max)
 
     def sweep(self) -> None:
-        """One step of trimming by age and expiry."""
+        """Run one step of trimming by age and expiry."""
         self.history.sweep()
         self.queues.sweep()

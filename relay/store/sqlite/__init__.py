@@ -1,1 +1,16 @@
-"""The SQLite store."""
+"""The durable store, backed by one SQLite file.
+
+Modules:
+    store, threads, ops            the reactor-side API, its threads, and the operations passed to them
+    writer, reader                 batched write transactions; concurrent queries
+    history_writer, queue_writer   writes for channels and queues
+    idempotency, last_values,
+    sessions                       the other kinds of stored data
+    row_cache, bulk_statements     cached metadata rows; multi-row SQL statements
+    retention, free_space          incremental deletion; the file size limit
+    file, schema, connection       opening and migrating the file
+    checkpoint, errors             WAL checkpoints; classification of SQLite errors
+    rollback_markers               detects a file restored from an older copy
+    replica/                       the variant that applies a Raft log
+    tools/                         the implementation of ``relay store``
+"""

@@ -1,8 +1,9 @@
-"""Statements over many rows in few steps.
+"""Multi-row SQL statements, which minimize the number of SQLite steps.
 
-Python's sqlite3 lets go of the interpreter's lock around each step of a statement, and the writer then waits until the
-loop lets go of it in turn: with a row a step a busy loop makes a commit ten times longer. So few rows go in with one
-step, many by powers of two, up to ``ROWS_MAX`` with one step, and answers come out as one text.
+Python's sqlite3 releases the GIL around each step of a statement, and the writer thread must then wait for the reactor
+thread to release it. At one row per step, a busy reactor makes a commit ten times slower. Small batches therefore use a
+single statement, larger ones are split into powers of two up to ``ROWS_MAX``, and query results come back as one
+string::
 
     17 rows ─▶ one statement with 17 rows
     77 rows ─▶ one statement with 64 rows, one with 13
@@ -16,23 +17,25 @@ from itertools import chain
 from typing import Any, Final
 
 ROWS_MAX: Final = 512
-"""Twice as many are not faster; a statement is parsed once for each number of rows."""
+"""Doubling this is no faster. A statement is parsed once for each distinct row count."""
 EXACT_MAX: Final = 20
-"""So many rows go with one step: commits that are waited for have few. Each statement stays prepared, with 1 KB a row
-and the values that it had last."""
+"""Batches up to this size use one statement, because latency-sensitive commits are small. Each statement stays
+prepared, which costs 1 KB per row plus the values last bound to it.
+"""
 VARIABLES_MAX: Final = 32_766
-"""SQLite's own limit for a statement, as it is compiled by default."""
+"""SQLite's default compile-time limit on the variables in a statement."""
 INSERT: Final = "INSERT OR ROLLBACK INTO"
-"""After any error the writer rolls all of the transaction back. Told so, SQLite does not copy each page that a
-statement changes in order to undo that statement alone."""
+"""The writer rolls back the whole transaction after any error. Declaring that saves SQLite from copying each changed
+page to a statement journal.
+"""
 
-# sqlite3 binds only int, float, str and bytearray without looking for an adapter, and a search that finds none costs
-# more than the row. This one changes nothing: bytes(b) is b.
+# sqlite3 looks for an adapter for every type except int, float, str and bytearray, and a failed lookup costs more than
+# the row. This adapter is a no-op: bytes(b) is b.
 sqlite3.register_adapter(bytes, bytes)
 
 
 class BulkStatement:
-    """A statement with ``{rows}`` where ``(?, …), (?, …)`` go, ``columns`` in each."""
+    """A SQL statement whose ``{rows}`` placeholder expands to ``(?, …), (?, …)``, with ``columns`` values per row."""
 
     __slots__ = ("_columns", "_power_max", "_sql", "_statements")
 
@@ -44,7 +47,7 @@ class BulkStatement:
         self._statements: dict[int, str] = {}
 
     def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> None:
-        """Execute it with all ``rows``, in their order."""
+        """Execute the statement for all ``rows``, in order."""
         place = 0
         left = len(rows)
         while left:
@@ -54,7 +57,7 @@ class BulkStatement:
             left -= count
 
     def texts(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:
-        """Execute it as a query whose one answer is a text with commas, '' or NULL; all their parts."""
+        """Run a query that returns one comma-separated string (or '' or NULL), and return all the items."""
         found: list[str] = []
         place = 0
         left = len(rows)
@@ -69,7 +72,7 @@ class BulkStatement:
         return found
 
     def _next(self, left: int) -> int:
-        """How many of ``left`` rows go next."""
+        """Return how many of the ``left`` remaining rows to put in the next statement."""
         return left if left <= EXACT_MAX else 1 << min(left.bit_length() - 1, self._power_max)
 
     def _statement(self, count: int) -> str:

@@ -1,14 +1,17 @@
-"""SQLite's write-ahead log: when it is copied into the file, how large it stays, and what some versions do to it.
+"""Checkpoints SQLite's write-ahead log, bounds its size, and avoids the WAL-reset bug.
 
-SQLite 3.7.0 to 3.51.2 can lose pages that were committed (its "WAL-reset bug", mended in 3.51.3 and, on older branches,
-3.50.7 and 3.44.6): a copying begins when everything was copied already; beside it a commit begins the log anew; the
-copying takes the new log for the old one and notes a part of it as copied that was not. So :class:`LogCopier` begins
-none unless something was logged since the last one that copied everything. The first transaction after that one changes
-a row of its own for certain, and is counted twice, since a copying may run beside its COMMIT::
+SQLite 3.7.0 to 3.51.2 can lose committed pages (fixed in 3.51.3, and backported to 3.50.7 and 3.44.6). The bug needs a
+checkpoint that starts when the log is already fully checkpointed, while a concurrent commit resets the log. The
+checkpoint mistakes the new log for the old one, and marks frames as copied that were not.
 
-    idle ─▶ begun = 7 ─▶ COMMIT ─▶ ended = 7 ─▶ a copying may begin ─▶ it copied everything: copied = begun ─▶ idle
+:class:`Checkpointer` therefore starts a checkpoint only if something was logged since the last complete one. The first
+transaction after a complete checkpoint always changes a row. It is recorded both before and after its COMMIT, because a
+checkpoint may run concurrently::
 
-Other programs that write to the file or copy its log cannot be kept from it: the start warns of affected versions.
+    idle ─▶ begun = 7 ─▶ COMMIT ─▶ ended = 7 ─▶ a checkpoint may start ─▶ it completes: copied = begun ─▶ idle
+
+Other programs that write to or checkpoint the file can still trigger the bug, so the store warns about affected
+versions at start-up.
 """
 
 from __future__ import annotations
@@ -21,21 +24,22 @@ from typing import Final
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full
 
 SELF_COPIED: Final = 4
-"""When the log is so many times ``store.wal_bytes``, the writer copies; SQLite cuts a longer one down to this when it
-begins anew."""
+"""When the log reaches this multiple of ``store.wal_bytes``, the writer thread checkpoints it. SQLite truncates a
+longer log to this size when it resets it.
+"""
 MENDED: Final = (3, 51, 3)
 MENDED_BRANCHES: Final = {(3, 50): 7, (3, 44): 6}
-"""Older branches, and the release from which on they are mended."""
+"""For each older release branch, the first patch level with the fix."""
 
 
 def loses_pages(version: tuple[int, ...]) -> bool:
-    """Whether this version of SQLite has the WAL-reset bug."""
+    """Return whether this version of SQLite has the WAL-reset bug."""
     mended = MENDED_BRANCHES.get((version[0], version[1]))
     return version < MENDED and (mended is None or version[2] < mended)
 
 
 def log_bytes(path: str) -> int:
-    """The length of the log beside the file at ``path``, copied or not."""
+    """Return the size of the WAL file of the database at ``path``, including checkpointed frames."""
     try:
         return os.stat(path + "-wal").st_size
     except FileNotFoundError:
@@ -43,8 +47,11 @@ def log_bytes(path: str) -> int:
 
 
 class Checkpointer:
-    """Copies the log of the store at ``path`` into its file, from any thread, one at a time. Commits are told apart by
-    the moments of the file (``relay.store.sqlite.rollback_markers``), which is at ``moment`` and has all of the log."""
+    """Runs checkpoints for the database at ``path``, from any thread but one at a time.
+
+    Commits are identified by the file's moment (see ``relay.store.sqlite.rollback_markers``). Initially the file is at
+    ``moment`` and is fully checkpointed.
+    """
 
     def __init__(self, path: str, moment: int) -> None:
         self._path = path
@@ -53,28 +60,34 @@ class Checkpointer:
         self._ended = moment
         self._copied = moment
         self.synced = moment
-        """A moment at which the file had all of the log, synced."""
+        """A moment at which the file was fully checkpointed and synced."""
         self.steps = 0
-        """Counted by the writer when a COMMIT begins and when it ends: odd while one runs."""
+        """Incremented by the writer before and after each COMMIT, so it is odd while one is running."""
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is known to be uncopied: the next transaction says ``begin`` and ``end``."""
+        """Whether the log is fully checkpointed. If so, the next transaction must call ``begin`` and ``end``."""
         return self._ended <= self._copied
 
     def begin(self, moment: int) -> None:
-        """A transaction that writes to the log for certain is about to be committed."""
+        """Record that a transaction that is certain to write to the log is about to commit."""
         self._begun = moment
 
     def end(self) -> None:
-        """It was."""
+        """Record that the transaction announced by ``begin`` has committed."""
         self._ended = self._begun
 
     def copy(self, connection: sqlite3.Connection, *, by_writer: bool) -> int:
-        """Copy what no reader needs; the bytes of the log that are in use, copied or not, 0 when nothing was to do.
+        """Run a passive checkpoint. If the disk is full, the checkpoint is postponed.
 
-        ``by_writer``: by the thread that commits, so that no commit can run beside it. A full disk leaves it for later.
-        Raises ``StoreFailed`` for other errors.
+        Args:
+            by_writer: Whether the caller is the writer thread, in which case no commit can run concurrently.
+
+        Returns:
+            The bytes of the log in use, checkpointed or not, or 0 if nothing was done.
+
+        Raises:
+            StoreFailed: For any error other than a full disk or a locked file.
         """
         with self._copying:
             if self.idle and not by_writer:
@@ -89,6 +102,6 @@ class Checkpointer:
                 raise StoreFailed(f"{self._path}: {error}") from error
             if pages == copied:
                 self._copied = self._begun
-                if steps == self.steps and not steps % 2:  # else SQLite has not synced the file
+                if steps == self.steps and not steps % 2:  # otherwise SQLite has not synced the file
                     self.synced = ended
             return max(0, int(pages)) * page_bytes

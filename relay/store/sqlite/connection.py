@@ -1,4 +1,4 @@
-"""Connections to the file of a SQLite store, each with the settings on which the promises stand."""
+"""Opens SQLite connections with the settings that the store's durability guarantees depend on."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ import sqlite3
 from typing import Final
 
 BUSY_MS: Final = 5000
-"""How long a program that writes to the file beside us is waited for: none should."""
+"""How long to wait for another program's write lock. No other program should write to the file."""
 STATEMENTS_CACHED: Final = 512
 
 
 def connect(
     path: str, cache_bytes: int, *, create: bool = False, readonly: bool = False, without_log: bool = False
 ) -> sqlite3.Connection:
-    """A connection in autocommit mode, for any thread but one at a time. Raises ``sqlite3.Error``.
+    """Open a connection in autocommit mode, usable from one thread at a time. Raises ``sqlite3.Error``.
 
-    ``without_log``: what the file alone says, for a file that nobody has open.
+    Args:
+        without_log: Read the main file only, ignoring its WAL. The file must not be open elsewhere.
     """
     mode = "ro&immutable=1" if without_log else "ro" if readonly else "rwc" if create else "rw"
     quoted = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")

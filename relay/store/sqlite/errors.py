@@ -1,18 +1,17 @@
-"""What an error of SQLite means for the store.
+"""Classifies SQLite errors as a full disk, a locked file, or a fatal failure.
 
-====================================  ==============================================================================
-error                                 what it means for the store
-====================================  ==============================================================================
-SQLITE_FULL                           the disk or the file's limit: nothing of the transaction is stored; go on
-SQLITE_IOERR_WRITE, _SHMSIZE,         the same when no file here can grow (:func:`can_grow`): SQLite says "full" for
-SQLITE_CANTOPEN                       ENOSPC in its main files only, not for a quota (EDQUOT), a limit of file sizes
-                                      (EFBIG), or its shared memory (``-shm``)
-SQLITE_BUSY, SQLITE_LOCKED            somebody has the file open in another program and writes: nothing is stored
-everything else                       nobody knows what is on the disk: the process ends (``on_fatal``)
-====================================  ==============================================================================
+- SQLITE_FULL: the disk is full or the file is at its limit. The transaction is not stored, and the store continues.
 
-A failed fsync is SQLITE_IOERR_FSYNC. It is never tried again: the kernel may have dropped the pages that it could not
-write, and report success the next time.
+- SQLITE_IOERR_WRITE, SQLITE_IOERR_SHMSIZE and SQLITE_CANTOPEN: treated as a full disk if :func:`can_grow` fails. SQLite
+  reports "full" only for ENOSPC on its main files, not for a quota (EDQUOT), a file size limit (EFBIG) or its shared
+  memory file (``-shm``).
+
+- SQLITE_BUSY and SQLITE_LOCKED: another program is writing to the file. The transaction is not stored.
+
+- Anything else: the state of the disk is unknown, so the process exits through ``on_fatal``.
+
+A failed fsync (SQLITE_IOERR_FSYNC) is never retried. The kernel may have dropped the pages that it could not write, and
+would then report success.
 """
 
 from __future__ import annotations
@@ -26,16 +25,16 @@ from relay.store.rollback_markers import NO_ROOM
 
 PROBE_SUFFIX: Final = ".room"
 PROBE_BYTES: Final = 65_536
-"""More than SQLite writes at once: where this has no room it had none either, or hardly any."""
+"""More than SQLite writes at once. If the probe does not fit, SQLite had little or no space either."""
 PERHAPS_FULL: Final = (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
 
 
 class StoreFailed(Exception):
-    """The file cannot be trusted any more; nothing is acknowledged after this."""
+    """The database file can no longer be trusted. No write is acknowledged after this error."""
 
 
 def is_full(error: BaseException, path: str) -> bool:
-    """Whether the store at ``path`` met a full disk, a quota, or the file's own limit. May write a file to find out."""
+    """Return whether ``error`` means a full disk, a quota or a file size limit. This may write a probe file."""
     if isinstance(error, OSError):
         return error.errno in NO_ROOM
     if not isinstance(error, sqlite3.Error):
@@ -46,23 +45,25 @@ def is_full(error: BaseException, path: str) -> bool:
 
 
 def is_busy(error: BaseException) -> bool:
-    """Whether another program holds the file's lock."""
+    """Return whether ``error`` means that another program holds the file's lock."""
     return isinstance(error, sqlite3.Error) and primary_code(error) in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
 
 def is_interrupted(error: BaseException) -> bool:
-    """Whether reading gave up because the log beside the file had become too large."""
+    """Return whether a read was interrupted because the WAL grew too large."""
     return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_INTERRUPT
 
 
 def left_in_log(error: sqlite3.Error) -> bool:
-    """Whether a COMMIT that failed so may have written all of its transaction to the log: only the shared memory, which
-    comes last, had no room."""
+    """Return whether a failed COMMIT may have written its whole transaction to the WAL.
+
+    This happens when only the last step, growing the shared memory file, runs out of space.
+    """
     return _extended_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE
 
 
 def can_grow(path: str) -> bool:
-    """Whether a file beside ``path``, as large as the store's largest, can take more."""
+    """Return whether a probe file next to ``path`` can grow beyond the size of the store's largest file."""
     sizes = [os.stat(each).st_size for each in (path, f"{path}-wal") if os.path.exists(each)]
     probe = path + PROBE_SUFFIX
     try:
@@ -79,7 +80,7 @@ def can_grow(path: str) -> bool:
 
 
 def primary_code(error: sqlite3.Error) -> int:
-    """The code without its extended part."""
+    """Return the primary result code of ``error``, without the extended bits."""
     return _extended_code(error) & 0xFF
 
 

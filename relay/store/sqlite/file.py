@@ -1,4 +1,4 @@
-"""The file of the SQLite store: opened for one process, checked, brought to this version."""
+"""Opens the SQLite store's file: locks it, checks its integrity and migrates it to the current schema."""
 
 from __future__ import annotations
 
@@ -17,29 +17,32 @@ from relay.store.sqlite.rollback_markers import next_moment, place_of, refuse_fo
 from relay.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, SCHEMA, TABLES, VERSION
 
 EXIT_STATUS_FATAL: Final = 70
-"""EX_SOFTWARE of sysexits.h, as for the write-ahead log."""
+"""EX_SOFTWARE from sysexits.h. The write-ahead log uses the same status."""
 CHECK_BYTES_MAX: Final = 33_554_432
-"""A file up to this size is checked as a whole at the start, in a tenth of a second; of a larger one only what is read
-then, and damage elsewhere ends the process when it is met."""
+"""Files up to this size are fully checked at start-up, which takes a tenth of a second. In larger files, corruption is
+found only when it is read, and then terminates the process.
+"""
 PAGE_BYTES: Final = 4096
-"""A commit writes whole pages to the log: with small ones a single publication costs two of them, 8 KiB."""
+"""A commit writes whole pages to the WAL. With this small size, a single publication costs two pages, or 8 KiB."""
 LOCK_SUFFIX: Final = ".lock"
 LINEAGE_BYTES: Final = 7
-"""Random ones: a number that SQLite holds."""
+"""Random bytes in a lineage; few enough to fit in a SQLite integer."""
 NO_TEMPORARY_FILES: Final = "PRAGMA temp_store = MEMORY"
-"""What a node sorts is small, and a full ``/var/tmp`` must not stop it. Migrations and tools sort whole tables."""
+"""A node sorts little data, and a full ``/var/tmp`` must not stop it. Migrations and tools sort whole tables, so they
+do not use this setting.
+"""
 
 
 def end_process(error: BaseException) -> NoReturn:
-    """The default ``on_fatal``: one line, and the process is gone before anything can be acknowledged."""
+    """Print one line and exit before anything else can be acknowledged. This is the default ``on_fatal``."""
     try:
         os.write(2, f"relay: fatal: store: {type(error).__name__}: {error}\n".encode())
-    finally:  # also when standard error is closed
+    finally:  # exit even if standard error is closed
         os._exit(EXIT_STATUS_FATAL)
 
 
 class StoreFile:
-    """The file at ``path``, held against other processes from ``open`` to ``close``."""
+    """The database file at ``path``, locked against other processes between ``open`` and ``close``."""
 
     def __init__(self, path: str, cache_bytes: int) -> None:
         self.path = path
@@ -47,10 +50,10 @@ class StoreFile:
         self._lock: File | None = None
         self.marks = RollbackMarkers(path)
         self.doubt = ""
-        """Why the file is not the one that was here last, as a clause; then everything in it has begun anew."""
+        """Why the file appears to have been replaced or rolled back, or "". If set, all epochs have been reset."""
 
     def open(self) -> sqlite3.Connection:
-        """The connection that writes. Makes the file when it is missing. Raises ``ConfigError`` with one sentence."""
+        """Open or create the file and return the writer's connection. Raises ``ConfigError``."""
         files = OsFileSystem()
         try:
             files.make_directory(os.path.dirname(self.path))
@@ -80,7 +83,7 @@ class StoreFile:
         return connection
 
     def _begin(self, connection: sqlite3.Connection) -> None:
-        """Note that the file is in use from now on, and find out whether it went back in time."""
+        """Mark the file as in use, and check whether it was rolled back."""
         known = place_of(connection)
         self.doubt = self.marks.doubt(known)
         place = known
@@ -99,30 +102,30 @@ class StoreFile:
         self.marks.write(moment, copied)
 
     def end(self, connection: sqlite3.Connection) -> None:
-        """Note that nobody uses the file any more. Its connections are closed next, and the log with them."""
-        with contextlib.suppress(sqlite3.Error):  # then the next start finds it as after a crash
+        """Mark the file as cleanly shut down. Call this just before closing the connections."""
+        with contextlib.suppress(sqlite3.Error):  # on failure, the next start treats it as a crash
             self.marks.write(next_moment(connection, self.marks.lineage, in_use=False), 0)
 
     def reader(self) -> sqlite3.Connection:
-        """Another connection, which reads only."""
+        """Open a read-only connection."""
         connection = connect(self.path, self._cache_bytes // 2)
         connection.execute(NO_TEMPORARY_FILES)
         connection.execute("PRAGMA query_only = ON")
         return connection
 
     def keeper(self) -> sqlite3.Connection:
-        """Another connection, for checkpoints."""
+        """Open a connection for checkpoints."""
         return connect(self.path, PAGE_BYTES)
 
     def close(self) -> None:
-        """Let others have it. The connections are closed before."""
+        """Release the lock. Close the connections first."""
         self.marks.close()
         if self._lock is not None:
             self._lock.close()
             self._lock = None
 
     def _connect(self) -> sqlite3.Connection:
-        old_mask = os.umask(0o077)  # the file is nobody else's to read
+        old_mask = os.umask(0o077)  # only the owner may read the file
         try:
             connection = connect(self.path, self._cache_bytes, create=True)
         except sqlite3.Error as error:
@@ -131,7 +134,7 @@ class StoreFile:
             os.umask(old_mask)
         try:
             prepare(connection, self.path)
-            connection.close()  # SQLite refuses to copy the log on one that has just changed the schema
+            connection.close()  # SQLite refuses to checkpoint on a connection that has just changed the schema
             connection = connect(self.path, self._cache_bytes)
             connection.execute(NO_TEMPORARY_FILES)
             _settle_log(connection, self.path)
@@ -148,7 +151,7 @@ class StoreFile:
         return connection
 
     def refusal(self, error: sqlite3.Error) -> ConfigError:
-        """The one line about ``error`` at the start."""
+        """Convert a SQLite error at start-up into a ``ConfigError`` for the operator."""
         if is_full(error, self.path):
             return ConfigError(f"{self.path}: the disk is full")
         if is_busy(error):
@@ -159,33 +162,33 @@ class StoreFile:
 
 
 def _settle_log(connection: sqlite3.Connection, path: str) -> bool:
-    """Bring what the last process left in the log into the file, synced, before anybody sees it. Whether all of it is.
+    """Checkpoint and sync the previous run's WAL before serving any data. Return whether that completed.
 
-    A process that was killed leaves commits that only the page cache has, and after a sync that failed a second one may
-    report success without having written them: so they are written once more, to another place.
+    A killed process leaves commits that exist only in the page cache, and after a failed sync a second sync may report
+    success without writing them. The checkpoint writes them again, to a different location.
     """
     try:
         busy: int = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]
     except sqlite3.Error as error:
-        if not is_full(error, path):  # a node may start on a full disk: it then refuses what is new
+        if not is_full(error, path):  # a node may start on a full disk; it then rejects new data
             raise
         return False
     return not busy
 
 
 def damaged(path: str, what: str) -> str:
-    """The one line about a damaged file."""
+    """Return the error message for a corrupt file."""
     return f"{path} is damaged ({what}): see `relay store check` and `relay store repair`"
 
 
 def quick_check(connection: sqlite3.Connection) -> str:
-    """The first thing that is wrong with the structure of the file; '' when nothing is."""
+    """Return the first structural problem in the file, or "" if there is none."""
     text: str = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
     return "" if text == "ok" else " ".join(text.split())
 
 
 def prepare(connection: sqlite3.Connection, path: str) -> None:
-    """Make an empty file a store, or an older store one of this version. Raises ``ConfigError``, ``sqlite3.Error``."""
+    """Create the schema in an empty file, or migrate an older one. Raises ``ConfigError`` or ``sqlite3.Error``."""
     application = connection.execute("PRAGMA application_id").fetchone()[0]
     version = connection.execute("PRAGMA user_version").fetchone()[0]
     tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
@@ -210,12 +213,12 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
 
 
 def _script(connection: sqlite3.Connection, sql: str) -> None:
-    """All statements of ``sql`` or none of them."""
+    """Execute the statements in ``sql`` in one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     try:
         for each in sql.split(";"):
             if each.strip():
-                # SQLite keeps the text of the tables in the file, where one damaged page of it is the end of all.
+                # SQLite stores the schema text, and one corrupt page of it ruins the file, so keep it short.
                 connection.execute(" ".join(each.split()))
         connection.execute("COMMIT")
     except BaseException:

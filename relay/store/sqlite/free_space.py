@@ -1,8 +1,9 @@
-"""How much more the file may hold: ``store.file_bytes_max`` less the pages in use, counted down until asked again.
+"""Enforces ``store.file_bytes_max`` by tracking an estimate of the space left in the database file.
 
-Pages that trimming and acknowledgements set free count as room at once, though the file does not become smaller.
-SQLite itself refuses to grow the file beyond ``page_max``, which lies above: acknowledgements and trimming, which may
-need a page for a moment, still find one when publications are refused.
+The estimate is the limit minus the pages in use. Writers decrement it, and it is periodically measured again. Pages
+freed by trimming and acknowledgements count as free space, although the file does not shrink. SQLite's own hard limit,
+``max_page_count``, is set higher, so that acknowledgements and trimming can still allocate a temporary page while
+publications are being rejected.
 """
 
 from __future__ import annotations
@@ -12,15 +13,20 @@ from typing import Final
 
 RESERVE_BYTES: Final = 4_194_304
 RESERVE_SHARE: Final = 20
-"""Above the limit, SQLite may still use so much and one part in so many, for what makes room."""
+"""SQLite may exceed the limit by ``RESERVE_BYTES`` plus this fraction (1/n), for operations that free space."""
 ASKED_AGAIN: Final = 64
-"""Transactions after which the file is asked again …"""
+"""Number of transactions between measurements."""
 NEAR_BYTES: Final = 16_777_216
-"""… or each time, when there is less room than this."""
+"""With less free space than this, every transaction measures it."""
 
 
 class FreeSpace:
-    """``bytes`` is what may still be added; ``refusing`` is why nothing may, when the disk was full."""
+    """Tracks how much more data the file can accept.
+
+    Attributes:
+        bytes: The estimated free space.
+        refusing: The reason for rejecting all new data after the disk filled up, or "".
+    """
 
     def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
         self._connection = connection
@@ -36,18 +42,18 @@ class FreeSpace:
 
     @property
     def used_bytes(self) -> int:
-        """Pages in use."""
+        """The total size of the pages in use."""
         execute = self._connection.execute
         pages: int = execute("PRAGMA page_count").fetchone()[0] - execute("PRAGMA freelist_count").fetchone()[0]
         return pages * self._page_bytes
 
     def ask(self) -> None:
-        """Ask the file."""
+        """Measure the free space again."""
         self.bytes = self._max - self.used_bytes
         self._transactions = 0
 
     def begin(self, refusing: str = "") -> None:
-        """A transaction begins; ``refusing`` says why nothing may be added in it."""
+        """Start a transaction. A non-empty ``refusing`` is the reason for rejecting all new data in it."""
         self.refusing = refusing
         if refusing:
             self.bytes = 0
@@ -57,7 +63,7 @@ class FreeSpace:
             self.ask()
 
     def refuses(self, size: int) -> str:
-        """Why ``size`` more bytes have no room, as a sentence; '' when they have."""
+        """Return an error message if ``size`` more bytes do not fit, otherwise ""."""
         if self.refusing:
             return self.refusing
         if self.bytes < size:

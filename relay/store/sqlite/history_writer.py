@@ -1,4 +1,4 @@
-"""The writer's side of histories: offsets are given here, in the order of the appends, when the rows go in."""
+"""Writes channel histories to SQLite, assigning offsets in append order."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 6)
 
 
 class ChannelWriter:
-    """Appends and purges. What an append needs is collected and goes to the file with ``flush``."""
+    """Handles appends and purges in the writer thread. Rows are buffered until ``flush``."""
 
     def __init__(
         self,
@@ -45,10 +45,10 @@ class ChannelWriter:
         self._rows: list[tuple[Any, ...]] = []
         self._retained: dict[int, tuple[Any, ...]] = {}
         self.over: dict[ChannelRow, None] = {}
-        """Channels that keep more than they should, for trimming."""
+        """Channels that exceed their retention limits and need trimming."""
 
     def keys_of(self, batch: Iterable[HistoryAppend]) -> list[tuple[int, int, str]]:
-        """The keys of ``batch`` that may be known, for ``IdempotencyKeys.look_up``."""
+        """Return the idempotency keys in ``batch`` that need an ``IdempotencyKeys.look_up``."""
         wanted = []
         for each in batch:
             if each.key:
@@ -58,7 +58,7 @@ class ChannelWriter:
         return wanted
 
     def append(self, batch: Iterable[HistoryAppend]) -> None:
-        """As ``IHistory.append``; an item without an error is stored when the transaction is committed."""
+        """Append publications. Each item without an error is stored when the transaction commits."""
         realms = self._names.realms
         budget = self._names.budget
         room = self._room
@@ -74,7 +74,7 @@ class ChannelWriter:
                     continue
             if each.key and self._repeated(channel, each):
                 continue
-            # Here and below: by far the most publications fit and are not retained.
+            # Fast path, here and below: most publications fit and are not retained.
             if room.bytes < size or budget.realm_bytes_max or each.retained:
                 if not self._fits(channel, each, size):
                     continue
@@ -106,8 +106,11 @@ class ChannelWriter:
         self, realm: str, name: str, epoch: str, last: int, publications: Iterable[HistoryAppend],
         retained: HistoryAppend | None
     ) -> None:  # fmt: skip
-        """Store publications of a channel, the oldest first, under the offsets that they have, and its last value. The
-        channel is new, or has that ``epoch``; it goes on behind ``last``. What it has already is passed over."""
+        """Import a channel's publications, oldest first, with their existing offsets, and its last value.
+
+        The channel must be new or already have this ``epoch``. Offsets that it already has are skipped, and new
+        publications continue after ``last``.
+        """
         channel = self._names.channel(realm, name, self._options.channels_max)
         if channel is None:
             return
@@ -124,7 +127,7 @@ class ChannelWriter:
         channel.last = max(channel.last, last)
 
     def purge(self, realm: str, name: str) -> RelayError | None:
-        """As ``IHistory.purge``."""
+        """Delete a channel and its history."""
         self.flush()
         channel = self._names.channel(realm, name, 0)
         if channel is not None:
@@ -133,7 +136,7 @@ class ChannelWriter:
         return None
 
     def flush(self) -> None:
-        """Write what was collected."""
+        """Write the buffered rows."""
         if self._rows:
             _WRITE.run(self._connection, self._rows)
             self._rows.clear()
@@ -142,13 +145,13 @@ class ChannelWriter:
             self._retained.clear()
 
     def rolled_back(self) -> None:
-        """Forget what was collected."""
+        """Discard the buffered rows after a rollback."""
         self._rows.clear()
         self._retained.clear()
         self.over.clear()
 
     def _find(self, append: HistoryAppend, size: int) -> ChannelRow | None:
-        """The channel of a publication, new if need be; None, with the error in ``append``, when it may not be."""
+        """Find or create the publication's channel. At a limit, set ``append.error`` and return None."""
         names = self._names
         channel = names.channel(append.realm, append.channel, 0)
         if channel is not None:
@@ -163,7 +166,7 @@ class ChannelWriter:
         return None
 
     def _fits(self, channel: ChannelRow, append: HistoryAppend, size: int) -> bool:
-        """Whether there is room, after what the publication's coming pushes out of its channel."""
+        """Return whether the publication fits once those it displaces are trimmed. If not, set ``append.error``."""
         if append.retained:
             size = 2 * size - channel.retained_bytes  # once in the history, once as the last value
         refused = self._room.refuses(size)

@@ -1,9 +1,9 @@
-"""Idempotency keys in the file: looked up for a whole transaction at once, written with it.
+"""Idempotency keys in SQLite, read with one query per transaction and written as part of it.
 
 ::
 
     look_up([(realm, owner, key), …])  ─▶ find(owner, key, window_ms) …  add(…) …  ─▶ flush
-         one query for all of them         also what this transaction added
+         one query for all keys            also sees keys added by this transaction
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _FOR_EVER_MS: Final = 1 << 62
 
 
 class IdempotencyKeys:
-    """The keys of all channels and queues."""
+    """The idempotency keys of all channels and queues."""
 
     def __init__(self, connection: sqlite3.Connection, keys_max: int, past: AgeClock) -> None:
         self._connection = connection
@@ -43,11 +43,11 @@ class IdempotencyKeys:
         self.recount()
 
     def recount(self) -> None:
-        """Count what the file holds: once, when it is opened."""
+        """Count the stored keys. This runs when the file is opened and after a rollback."""
         self._count = self._connection.execute("SELECT count(*) FROM keys").fetchone()[0]
 
     def look_up(self, wanted: Sequence[tuple[int, int, str]]) -> None:
-        """Read what the file says about these keys, each as realm, owner and key."""
+        """Load the given (realm, owner, key) entries, so that ``find`` can see them."""
         rows = [(place, *each) for place, each in enumerate(wanted)]
         numbers = [int(each) for each in _FIND.texts(self._connection, rows)]
         for index in range(0, len(numbers), 4):
@@ -55,20 +55,22 @@ class IdempotencyKeys:
             self._found[owner, key] = numbers[index + 1], numbers[index + 2], numbers[index + 3]
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
-        """The offset or number stored under ``key``, and its digest; None when there is none, or its window, which is
-        as long as that of now, has passed."""
+        """Return the position and digest stored under ``key``, or None if it is unknown or has expired.
+
+        The key's window is assumed to have been ``window_ms``, the current one.
+        """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         return (place, digest) if until_ms and until_ms > self._past.end_ms(window_ms) else None
 
     def add(self, realm: int, owner: int, key: str, place: int, until_ms: int, digest: int) -> None:
-        """Remember ``place`` under ``key``."""
+        """Store the position ``place`` (an offset or message number) under ``key``."""
         if (owner, key) not in self._found:
             self._count += 1
         self._found[owner, key] = place, until_ms, digest
         self._added.append((realm, owner, key, place, until_ms, digest))
 
     def flush(self) -> None:
-        """Write what was added, before COMMIT."""
+        """Write the added keys. Call this before COMMIT."""
         added = self._added
         if not added:
             return
@@ -77,15 +79,14 @@ class IdempotencyKeys:
         added.clear()
 
     def ended(self, *, committed: bool) -> None:
-        """The transaction is over."""
+        """Clear the per-transaction state after a commit or rollback."""
         self._found.clear()
         self._added.clear()
         if not committed:
             self.recount()
 
     def trim(self, rows_max: int) -> int:
-        """Remove at most ``rows_max`` keys: those whose window has passed and, when there are too many, the oldest.
-        How many there were."""
+        """Delete up to ``rows_max`` keys, first expired ones and then the oldest surplus ones. Return the count."""
         removed = self._remove(self._past.end_ms(KEYS_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
         return removed + (self._remove(_FOR_EVER_MS, surplus) if surplus > 0 else 0)

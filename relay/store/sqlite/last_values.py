@@ -1,8 +1,8 @@
-"""Last values of channels without history in the SQLite store: written behind, and read once, when it is opened.
+"""Persists last values (retained messages) of channels without history in SQLite.
 
-The core has all of them in memory. Those of channels with history are a part of it (table ``retained``): they are only
-read here. In a cluster they come by its log (``write``), and are read when the node has all of it
-(``ReplicaLastValues``).
+The core holds all last values in memory. They are written in the background and read once, when the store opens.
+Channels with history write theirs to the ``retained`` table, which this module only reads. In a cluster, last values
+arrive through the Raft log (``write``) and are read once the node has caught up (``ReplicaLastValues``).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 5)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
 _EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
-"""A newer one may have come by the log."""
+"""Matches on the expiry time, because a newer value may have arrived through the Raft log."""
 _ALL: Final = (
     "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '' FROM last_values l JOIN realms r ON r.id = l.realm"
     " UNION ALL SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch FROM retained t"
@@ -39,23 +39,23 @@ _ALL: Final = (
 
 @implementer(ILastValues)
 class SqliteLastValues:
-    """``ILastValues`` of a SQLite store."""
+    """The SQLite implementation of ``ILastValues``."""
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
         self._found: Sequence[LastValue] = ()
 
     def open(self, connection: sqlite3.Connection) -> None:
-        """Read what there is. Raises ``sqlite3.Error``."""
+        """Load all last values. Raises ``sqlite3.Error``."""
         self._found = [LastValue(*row) for row in connection.execute(_ALL)]
 
     def take(self) -> Sequence[LastValue]:
-        """As ``ILastValues``."""
+        """Return the values loaded by ``open``, and drop the reference to them."""
         found, self._found = self._found, ()
         return found
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """As ``ILastValues``."""
+        """Store or delete a batch of last values, then call ``done`` with None or an error."""
         op = CallOp(lambda writer: write(writer, batch), done)
         op.size = sum(len(each.frame) + OVERHEAD_BYTES for each in batch)
         op.messages = len(batch)
@@ -63,13 +63,13 @@ class SqliteLastValues:
 
 
 class ReplicaLastValues(SqliteLastValues):
-    """Of a store that shows what a log says; ``keep`` is for what has expired: every node finds that out itself."""
+    """Last values in a Raft replica. ``keep`` is used only for expiry, which each node detects independently."""
 
     def open(self, connection: sqlite3.Connection) -> None:
-        """Nothing: the file may be behind."""
+        """Load nothing, because the file may lag behind the Raft log."""
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
-        """All that there are, when what was applied until now is in the file; none when the store is closed."""
+        """Call ``done`` with all last values (none if the store is closed) once applied entries are written."""
 
         def settled(_: object) -> None:
             self._store.ask(ReadOp(lambda reader: reader.last_values(_ALL), done, lambda error: ()))
@@ -78,7 +78,7 @@ class ReplicaLastValues(SqliteLastValues):
 
 
 def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None:
-    """Do it in a transaction: what is removed first, and if there is room what is new."""
+    """Apply a batch in the current transaction: deletions first, then new values if there is space."""
     connection, names = writer.connection, writer.names
     rows = []
     gone = []

@@ -1,10 +1,10 @@
-"""What is submitted to the SQLite store: made in the loop, performed by the writer, completed in the loop again.
+"""Write operations for the SQLite store, created and completed in the reactor and executed by the writer thread.
 
 ::
 
-    loop: made ─▶ queue ─▶ writer: write (in a transaction) ─▶ COMMIT ─▶ loop: complete
-                                   reset, and write again without what needs room, when the disk was full
-                                   fail, when nothing of the transaction is stored
+    reactor ─▶ queue ─▶ writer: write (in a transaction) ─▶ COMMIT ─▶ reactor: complete
+                                reset and write again, rejecting new data, if the disk is full
+                                fail, if the transaction is not stored
 """
 
 from __future__ import annotations
@@ -23,36 +23,42 @@ Stored = TypeVar("Stored", bound=HistoryAppend | QueuePut)
 
 
 class Op:
-    """``size`` in bytes and ``messages`` are what it weighs while it waits. A refused one is only completed."""
+    """Base class for write operations.
+
+    Attributes:
+        size: Bytes charged against the limit on pending writes.
+        messages: Messages charged against the limit per transaction.
+        refused: Whether it was rejected on submission. If so, it is completed without being written.
+    """
 
     __slots__ = ("keyed", "messages", "refused", "size")
 
     def __init__(self, size: int, messages: int, *, keyed: bool = False) -> None:
         self.size = size
         self.messages = messages
-        self.keyed = keyed  # it has idempotency keys
+        self.keyed = keyed  # whether it has idempotency keys
         self.refused = False
 
     def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
-        """Idempotency keys that have to be looked up."""
+        """Return the idempotency keys to look up before writing."""
         return []
 
     def write(self, writer: SqliteWriter) -> None:
-        """Do it, in a transaction."""
+        """Execute the operation in the current transaction."""
         raise NotImplementedError
 
     def reset(self) -> None:
-        """As before ``write``."""
+        """Clear the results of ``write``, so that it can be retried."""
 
     def fail(self, error: RelayError) -> None:
-        """It was not done, or nobody knows."""
+        """Record that the operation failed or that its outcome is unknown."""
 
     def complete(self) -> None:
-        """Tell whoever submitted it."""
+        """Report the result to the submitter."""
 
 
 class _StoreOp(Op, Generic[Stored]):
-    """New messages, of which each gets its number or an error."""
+    """Stores a batch of new messages. Each receives a position or an error."""
 
     __slots__ = ("batch", "done")
 
@@ -72,7 +78,7 @@ class _StoreOp(Op, Generic[Stored]):
 
 
 class AppendOp(_StoreOp[HistoryAppend]):
-    """``IHistory.append``."""
+    """The operation for ``IHistory.append``."""
 
     __slots__ = ()
 
@@ -92,7 +98,7 @@ class AppendOp(_StoreOp[HistoryAppend]):
 
 
 class PutOp(_StoreOp[QueuePut]):
-    """``IQueueStore.put``."""
+    """The operation for ``IQueueStore.put``."""
 
     __slots__ = ()
 
@@ -112,7 +118,7 @@ class PutOp(_StoreOp[QueuePut]):
 
 
 class SettleOp(Op):
-    """``IQueueStore.settle``."""
+    """The operation for ``IQueueStore.settle``."""
 
     __slots__ = ("batch", "done")
 
@@ -140,7 +146,7 @@ class SettleOp(Op):
 
 
 class CallOp(Op):
-    """A purge, a pause …: ``function(writer)`` gives what ``done`` is called with, a value or an error."""
+    """Runs ``function(writer)`` in a transaction and passes its result, or an error, to ``done``."""
 
     __slots__ = ("done", "function", "result")
 

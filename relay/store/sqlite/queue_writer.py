@@ -1,4 +1,4 @@
-"""The writer's side of queues: numbers are given here, in the order of the puts, when the rows go in."""
+"""Writes queue messages to SQLite, assigning message numbers in put order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _WRITE: Final = BulkStatement(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}",
 
 
 def _find(table: str) -> BulkStatement:
-    """For each wanted message its id and the length of its frame, 0 and 0 for one that is not there."""
+    """Build a query for the row ID and frame length of each requested message, or (0, 0) if it is missing."""
     mine = "realm = w.realm AND queue = w.queue AND generation = w.generation AND number = w.number"
     sql = (
         f"WITH w ({_KEY}) AS (VALUES {{rows}}) SELECT group_concat(ifnull("
@@ -58,8 +58,11 @@ _REVIVE: Final = BulkStatement(
 
 
 class QueueWriter:
-    """Puts, settlements, purges and pauses. Puts, or settlements of one kind, are collected until something of
-    another kind comes or ``flush``."""
+    """Handles puts, settlements, purges and pauses in the writer thread.
+
+    Consecutive puts, or consecutive settlements with the same action, are buffered until a different kind of operation
+    arrives or ``flush`` is called.
+    """
 
     def __init__(
         self, connection: sqlite3.Connection, names: RowCache, keys: IdempotencyKeys, room: FreeSpace, options: Store
@@ -74,7 +77,7 @@ class QueueWriter:
         self._settled: dict[tuple[int, int], tuple[QueueRow, QueueSettlement]] = {}  # by queue and number
 
     def keys_of(self, batch: Iterable[QueuePut]) -> list[tuple[int, int, str]]:
-        """The keys of ``batch`` that may be known, for ``IdempotencyKeys.look_up``."""
+        """Return the idempotency keys in ``batch`` that need an ``IdempotencyKeys.look_up``."""
         wanted = []
         for each in batch:
             if each.key:
@@ -83,10 +86,10 @@ class QueueWriter:
                     wanted.append((queue.realm.number, queue.number, each.key))
         return wanted
 
-    # --- what is submitted ----------------------------------------------------------------------------------------
+    # --- operations -----------------------------------------------------------------------------------------------
 
     def put(self, batch: Iterable[QueuePut]) -> None:
-        """As ``IQueueStore.put``; an item without an error is stored when the transaction is committed."""
+        """Enqueue messages. Each item without an error is stored when the transaction commits."""
         if self._settled:
             self._settle_collected()
         realms = self._names.realms
@@ -126,7 +129,7 @@ class QueueWriter:
                 self._keys.add(realm_number, queue.number, each.key, number, each.key_until_ms, each.digest)
 
     def settle(self, batch: Sequence[QueueSettlement]) -> None:
-        """As ``IQueueStore.settle``."""
+        """Buffer a batch of settlements, such as acknowledgements, retries and dead-lettering."""
         self._write_puts()
         names = self._names
         for each in batch:
@@ -141,7 +144,7 @@ class QueueWriter:
             self._settled[place] = queue, each
 
     def purge(self, realm: str, name: str, *, dead: bool) -> int | RelayError:
-        """As ``IQueueStore.purge``: what was there belongs to a generation that is garbage now."""
+        """Purge the waiting messages or dead letters by starting a new generation, and return their count."""
         self.flush()
         queue = self._names.queue(realm, name, 0)
         if queue is None:
@@ -166,7 +169,7 @@ class QueueWriter:
         return count
 
     def pause(self, realm: str, name: str, *, paused: bool) -> RelayError | None:
-        """As ``IQueueStore.pause``."""
+        """Pause or resume a queue. Return ``Full`` if creating the queue would exceed ``queues_max``."""
         queue = self._names.queue(realm, name, self._options.queues_max if paused else 0)
         if queue is None:
             return Full(f"the store has {self._names.queues} queues, its limit (store.queues_max)") if paused else None
@@ -178,19 +181,19 @@ class QueueWriter:
     # --- the end of a transaction ---------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write what was collected."""
+        """Write the buffered puts and settlements."""
         self._write_puts()
         self._settle_collected()
 
     def rolled_back(self) -> None:
-        """Forget what was collected."""
+        """Discard the buffered puts and settlements after a rollback."""
         self._rows.clear()
         self._settled.clear()
 
-    # --- parts ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
     def _find(self, put: QueuePut, size: int) -> QueueRow | None:
-        """The queue of a message, new if need be; None, with the error in ``put``, when it may not be."""
+        """Find or create the message's queue. At a limit, set ``put.error`` and return None."""
         queue = self._names.queue(put.realm, put.queue, 0)
         if queue is not None:
             return queue
@@ -218,7 +221,7 @@ class QueueWriter:
             self._rows.clear()
 
     def _settle_collected(self) -> None:
-        """Do what was collected with the messages that are there, and count."""
+        """Apply the buffered settlements to the messages that exist, and update the counters."""
         if not self._settled:
             return
         table = DEAD_MESSAGES if self._action in (REVIVED, REMOVED) else MESSAGES
@@ -239,7 +242,7 @@ class QueueWriter:
         self._write_settled(table, found)
 
     def _count(self, queue: QueueRow, size: int) -> None:
-        """One message of ``size`` leaves its place for where the action puts it."""
+        """Update the queue's counters for settling one message of ``size`` bytes with the current action."""
         action = self._action
         if action == RETRY:
             return
@@ -255,7 +258,7 @@ class QueueWriter:
         queue.dead_bytes += dead * size
 
     def _write_settled(self, table: str, found: list[tuple[int, QueueRow, QueueSettlement]]) -> None:
-        """``found`` has the id of each row."""
+        """Apply the current action to the (row ID, queue, settlement) entries in ``found``."""
         connection = self._connection
         if self._action == RETRY:
             _POSTPONE.run(connection, [(row, each.deliveries, each.due_ms) for row, _, each in found])

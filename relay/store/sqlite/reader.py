@@ -1,8 +1,8 @@
-"""What is read from the SQLite store: queries for a thread of their own, beside the writer.
+"""Read queries for the SQLite store. They run in their own thread, concurrently with the writer.
 
-Frames come out joined, with their lengths in a text beside them: one step of a statement instead of one for each row,
-for the reason in ``relay.store.sqlite.bulk_statements``. ``group_concat`` takes blobs as they are, and in the order in
-which its subquery gives the rows; the lengths are compared with what came.
+Frames are returned concatenated, with their lengths in a separate string, so that a query takes one step instead of one
+per row (see ``relay.store.sqlite.bulk_statements``). This relies on ``group_concat`` preserving blobs and the order of
+its subquery. The lengths are checked against the data.
 """
 
 from __future__ import annotations
@@ -70,16 +70,16 @@ _OFFSET_MAX: Final = (1 << 63) - 1
 
 
 class SqliteReader:
-    """The reading connection; one thread at a time. Everything raises ``sqlite3.Error``."""
+    """Runs queries on the read connection, from one thread at a time. Every method may raise ``sqlite3.Error``."""
 
     def __init__(self, connection: sqlite3.Connection, now_ms: Callable[[], int]) -> None:
         self._connection = connection
         self._now_ms = now_ms
 
     def read(self, wanted: HistoryQuery) -> HistoryResult:
-        """As ``IHistory.read``."""
+        """Read a page of a channel's history."""
         execute = self._connection.execute
-        execute("BEGIN")  # all of it as of one moment
+        execute("BEGIN")  # read from one consistent snapshot
         try:
             row = execute(_CHANNEL, (wanted.realm, wanted.channel)).fetchone()
             if row is None:
@@ -113,7 +113,7 @@ class SqliteReader:
         return number
 
     def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
-        """As ``IQueueStore.load``."""
+        """Read up to ``limit`` waiting messages, or dead letters, numbered above ``after``."""
         execute = self._connection.execute
         execute("BEGIN")
         try:
@@ -123,7 +123,7 @@ class SqliteReader:
             number, queue_number, generation, dead_generation = row
             after = min(after, _OFFSET_MAX)
             if dead:
-                sql, place = _DEAD, (number, queue_number, dead_generation, after, -1)  # the dead do not expire
+                sql, place = _DEAD, (number, queue_number, dead_generation, after, -1)  # dead letters do not expire
             else:
                 sql, place = _WAITING, (number, queue_number, generation, after, self._now_ms())
             return _items(*execute(sql, (*place, limit, READ_BYTES_MAX)).fetchone())
@@ -131,7 +131,7 @@ class SqliteReader:
             execute("COMMIT")
 
     def states(self) -> Sequence[QueueState]:
-        """As ``IQueueStore.states``."""
+        """Return the state of every queue that has messages or is paused."""
         rows: list[Any] = self._connection.execute(_STATES).fetchall()
         return [
             QueueState(realm, queue, waiting, dead, size, first, last, bool(paused))
@@ -139,15 +139,15 @@ class SqliteReader:
         ]
 
     def idle(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
-        """Channels that keep nothing, and to which nothing came since then: realm, name and last offset."""
+        """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``."""
         return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
 
     def last_values(self, query: str) -> Sequence[LastValue]:
-        """Those that ``query`` gives."""
+        """Run ``query`` and return its rows as last values."""
         return [LastValue(*row) for row in self._connection.execute(query)]
 
     def at_one_moment(self, ask: Callable[[sqlite3.Connection], object]) -> object:
-        """What ``ask`` finds with several queries."""
+        """Call ``ask`` in a read transaction, so that all its queries see the same snapshot."""
         self._connection.execute("BEGIN")
         try:
             return ask(self._connection)
@@ -155,12 +155,12 @@ class SqliteReader:
             self._connection.execute("COMMIT")
 
     def last_seen(self, realm: str, user: str) -> int:
-        """As ``IPresence.last_seen``."""
+        """Return the user's last-seen time in ms, or 0 if it is unknown."""
         row = self._connection.execute(_SEEN, (realm, user)).fetchone()
         return int(row[0]) if row is not None else 0
 
     def _first_since(self, realm: int, channel: int, low: int, last: int, since_ms: int) -> int:
-        """The lowest offset that was accepted at or after ``since_ms``, found by halving: times grow with offsets."""
+        """Binary-search for the first offset stored at or after ``since_ms``. Timestamps increase with offsets."""
         high = last + 1
         while low < high:
             middle = (low + high) // 2
@@ -173,7 +173,7 @@ class SqliteReader:
 
 
 class ReadOp:
-    """One question: made in the loop, answered by the reader, completed in the loop."""
+    """A read operation, created and completed in the reactor and executed by the reader thread."""
 
     __slots__ = ("_ask", "_done", "_failed", "_result")
 
@@ -189,22 +189,22 @@ class ReadOp:
         self._result: object = None
 
     def run(self, reader: SqliteReader) -> None:
-        """Find the answer. Raises ``sqlite3.Error`` when the file cannot be trusted any more."""
+        """Run the query. Raises ``sqlite3.Error`` if the file can no longer be trusted."""
         try:
             self._result = self._ask(reader)
         except sqlite3.Error as error:
             if not is_busy(error):
                 raise
             self.fail(Unavailable("another program locks the store's file"))
-        except (OverflowError, UnicodeEncodeError) as error:  # what nobody can have stored
+        except (OverflowError, UnicodeEncodeError) as error:  # such a value cannot have been stored
             self.fail(NotFound(f"it cannot be looked for: {error}"))
 
     def fail(self, error: RelayError) -> None:
-        """There is no answer."""
+        """Record that the query failed."""
         self._result = self._failed(error)
 
     def complete(self) -> None:
-        """Tell whoever asked."""
+        """Pass the result to the caller."""
         self._done(self._result)
 
 

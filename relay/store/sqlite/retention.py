@@ -36,17 +36,19 @@ SLACK_SHARE: Final = 8
 SLACK_MIN: Final = 16
 SLACK_MAX: Final = 1000
 SLACK_BYTES_MIN: Final = 16_384
-"""Between ticks a channel may keep an eighth more than its retention says, within these bounds: it is then trimmed by
-many publications at once, which costs as much as by one."""
+"""Between ticks, a channel may exceed its retention by an eighth, within these bounds. Deleting many publications at
+once costs no more than deleting one.
+"""
 OVER_MAX: Final = 64
-"""Channels that one transaction trims."""
+"""Maximum number of channels trimmed per transaction."""
 SHARE_MIN: Final = 50
-"""Channels are trimmed side by side, each by its share of ``store.trim_rows``: their publications lie mixed in the same
-pages, which are then written once and not for each channel. A smaller share is not worth a page of the index."""
+"""Channels are trimmed together, each by its share of ``store.trim_rows``. Their publications are interleaved in the
+same pages, which are then written only once. A smaller share is not worth writing an index page.
+"""
 SWEEP_CHANNELS: Final = 1000
-"""Channels of which a tick looks at the age: all of 100 000 take 100 ticks."""
+"""Channels checked for age per tick, so 100,000 channels take 100 ticks."""
 USERS_EVERY: Final = 60
-"""Ticks between two looks at the number of users, which takes some ms for each 100 000."""
+"""Ticks between counts of the users, which take a few milliseconds per 100,000."""
 
 _EXPIRED: Final = "INDEXED BY {table}_expiring WHERE expires_ms > 0 AND expires_ms <= ? ORDER BY expires_ms LIMIT ?"
 _SWEEP: Final = (
@@ -120,7 +122,7 @@ class Trimmer:
         self._queues_swept: tuple[int, str] = (0, "")
         self._ticks = 0
         self.removed = 0
-        """Rows, since the start."""
+        """Total rows deleted since start-up."""
 
     @property
     def busy(self) -> bool:
@@ -222,13 +224,13 @@ class Trimmer:
             pruned = self._prune(channel, max(1, rows_max - removed))
             removed += pruned
             if pruned and removed >= rows_max:
-                # Not all of it may be gone: begin again with this channel.
+                # There may be more to delete, so resume with this channel.
                 self._swept = (numbers[index], numbers[index + 1] - 1)
                 self._sweep_due = True
                 break
         return removed
 
-    # --- what has expired -----------------------------------------------------------------------------------------
+    # --- expiry ---------------------------------------------------------------------------------------------------
 
     def _expired_publications(self, now_ms: int, rows_max: int) -> int:
         found = self._take_expired(PUBLICATIONS, "id", "channel", "0", now_ms, rows_max)
@@ -282,7 +284,7 @@ class Trimmer:
         numbers = [int(each) for each in text.split(",")]
         return list(zip(*(iter(numbers),) * 4, strict=True))
 
-    # --- the others -----------------------------------------------------------------------------------------------
+    # --- other tasks ----------------------------------------------------------------------------------------------
 
     def _old_keys(self, now_ms: int, rows_max: int) -> int:
         return self._keys.trim(rows_max)

@@ -1,20 +1,17 @@
-"""How a store notices that its file went back in time: by marks beside it (``relay.store.rollback_markers``).
+"""Detects that the SQLite file was rolled back, using the markers of ``relay.store.rollback_markers``.
 
-The file's moment grows with what is stored: at each start and stop, and once a second between.
+The file's moment increases at each start and stop, and once a second while data is being written. The next start
+detects these cases::
 
-====================================================  ================================================================
-what was done                                         what the next start finds
-====================================================  ================================================================
-the file alone put back, removed or changed           a mark of a later moment, or of another lineage
-the file alone copied to another place                no mark
-the directory copied back, or to another place        a mark in another inode; over the old one: the newer mark, too
-a backup (``relay store backup``) put in place        lineage 0
-an older file put under the log of a newer one        a moment before that at which the file had all of the log
-a snapshot of the disk put back                       nothing: it cannot be told from a crash
-====================================================  ================================================================
+    the file alone was restored, removed or replaced    a marker has a later moment or another lineage
+    the file alone was copied elsewhere                 there is no marker
+    the directory was restored or copied elsewhere      a marker has the wrong inode, or a newer one remains
+    a backup (relay store backup) was put in place      the lineage is 0
+    an older file was put under a newer WAL             its moment precedes the last complete checkpoint
+    a disk snapshot was restored                        not detected: it looks like a crash
 
-Then :func:`begin_anew`: what was stored since is lost, and nobody may take offsets and numbers that are given again
-for those it knows.
+After a rollback, :func:`begin_anew` resets epochs and skips message numbers. Data stored since the copy is lost, and
+clients must not mistake reused offsets and numbers for the ones they have seen.
 """
 
 from __future__ import annotations
@@ -31,15 +28,16 @@ from relay.store.sqlite.connection import connect
 from relay.store.sqlite.schema import ADVANCE, FORGOTTEN
 
 NUMBERS_SKIPPED: Final = 100_000_000_000
-"""So much higher queues go on: more than they can have given since the copy was made, 10 000 a second for 100 days.
-With numbers up to 2^53 there is room for 90 000 copies."""
+"""How far message numbers jump after a rollback. This exceeds what a queue can have used since the copy (10,000 per
+second for 100 days), and allows 90,000 rollbacks below 2^53.
+"""
 
 _CURE: Final = "`relay store backup` makes whole copies"
 _PLACE: Final = "SELECT name, value FROM counters WHERE name IN ('lineage', 'moment')"
 _ANEW: Final = (
     "UPDATE channels SET epoch = lower(hex(randomblob(8)))",
     f"UPDATE queues SET last = last + {NUMBERS_SKIPPED}",
-    # Queues that are not in the copy: new ones begin above this.
+    # Queues missing from the copy start above this number when they are created again.
     f"INSERT INTO counters VALUES ('floor', {NUMBERS_SKIPPED})"
     f" ON CONFLICT (name) DO UPDATE SET value = value + {NUMBERS_SKIPPED}",
     f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1",
@@ -47,18 +45,18 @@ _ANEW: Final = (
 
 
 def place_of(connection: sqlite3.Connection) -> FileGeneration | None:
-    """Where the file says that it is; None when it has never said so. Raises ``sqlite3.Error``."""
+    """Return the generation recorded in the file, or None if there is none. Raises ``sqlite3.Error``."""
     found = dict(connection.execute(_PLACE))
     return FileGeneration(found["lineage"], found["moment"]) if "lineage" in found else None
 
 
 def refuse_foreign_log(marks: RollbackMarkers) -> None:
-    """Raise ``ConfigError`` when the file is older than its log: SQLite would mix the two, so this comes first."""
+    """Raise ``ConfigError`` if the file is older than its WAL. Call this first, or SQLite will mix the two."""
     found = [mark for _, mark in marks.read()]
     if not found or not log_bytes(marks.path) or not os.path.exists(marks.path):
         return
     last = max(found, key=lambda mark: mark.copied)
-    with contextlib.suppress(sqlite3.Error):  # without its log a file may be unreadable, which is no harm
+    with contextlib.suppress(sqlite3.Error):  # a healthy file may be unreadable without its WAL
         place = _place_without_log(marks.path) or FileGeneration()
         if place.lineage != last.place.lineage or place.moment < last.copied:
             raise ConfigError(
@@ -68,10 +66,12 @@ def refuse_foreign_log(marks: RollbackMarkers) -> None:
 
 
 def missing_log(connection: sqlite3.Connection, path: str) -> str:
-    """What is wrong with the file at ``path``, beside which no log was, when it is a copy made while a node had it
-    open: what that node had in its log is missing. '' when nothing is. Raises ``sqlite3.Error``."""
+    """Check whether a file that has no WAL was copied from a running node, and so lacks recent commits.
+
+    Return a description of the problem, or "". Raises ``sqlite3.Error``.
+    """
     row = connection.execute("SELECT value FROM counters WHERE name = 'in use'").fetchone()
-    if row is None:  # an earlier relay's, which does not say
+    if row is None:  # earlier versions did not record this
         if connection.execute("SELECT count(*) FROM realms").fetchone()[0]:
             return ""
         return f"nothing is in it, as in a copy that was made while a node had it open; {_CURE}"
@@ -82,8 +82,10 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
 
 
 def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, anew: bool = False) -> int:
-    """Have the file say that it is of ``lineage``, whether it is in use, and that it is at its next moment, which is
-    returned. ``anew``: see ``begin_anew``. Raises ``sqlite3.Error``."""
+    """Record the lineage and in-use flag, then advance the file's moment and return it.
+
+    If ``anew`` is true, also call ``begin_anew``. Raises ``sqlite3.Error``.
+    """
     execute = connection.execute
     execute("BEGIN IMMEDIATE")
     try:
@@ -100,13 +102,13 @@ def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, a
 
 
 def begin_anew(connection: sqlite3.Connection) -> None:
-    """Give every channel another epoch, and have queues go on higher; in the caller's transaction."""
+    """Give every channel a new epoch and skip message numbers ahead, in the caller's transaction."""
     for sql in _ANEW:
         connection.execute(sql)
 
 
 def _place_without_log(path: str) -> FileGeneration | None:
-    """What the file alone says. Nothing else here may have it open: closing it gives up their locks."""
+    """Read the generation from the main file alone. Closing it drops the locks of this process's other connections."""
     connection = connect(path, 0, without_log=True)
     try:
         return place_of(connection)

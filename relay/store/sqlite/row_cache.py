@@ -1,8 +1,7 @@
-"""What the writer of the SQLite store keeps in mind: the rows of realms, channels and queues that it met lately.
+"""The SQLite writer's cache of recently used realm, channel and queue rows.
 
-The rows are read when something is first stored in a channel or queue, changed here, and written back once in each
-transaction. When a transaction is rolled back all of them are forgotten and read again: nothing here is then ahead of
-the file.
+A row is loaded on first use, modified in memory, and written back once per transaction. A rollback clears the cache, so
+that it never holds changes that the file lacks.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.schema import FORGOTTEN, PUBLICATIONS
 
 CACHED_MAX: Final = 100_000
-"""Channels and queues whose rows are kept in mind, about 50 MB; beyond, all are forgotten after a commit."""
+"""Maximum number of cached channels and queues (about 50 MB). Beyond it, the cache is cleared after a commit."""
 EPOCH_BYTES: Final = 8
 
 _CHANNEL: Final = (
@@ -34,7 +33,7 @@ _WRITE_QUEUES: Final = BulkStatement("REPLACE INTO queues VALUES {rows}", 10)
 
 
 class ChannelRow:
-    """A row of ``channels``; ``bytes`` are of frames alone, ``retained_bytes`` with what they are counted for."""
+    """A row of ``channels``. ``bytes`` counts frames only, while ``retained_bytes`` includes the overhead."""
 
     __slots__ = (
         "before", "bytes", "changed", "epoch", "gone", "kept", "last", "number", "realm", "retained_bytes",
@@ -52,17 +51,17 @@ class ChannelRow:
         self.used_ms = 0
         self.retention = Retention()
         self.gone = False
-        self.changed = False  # since the last transaction; then ``before`` is the size at its end
+        self.changed = False  # in this transaction; if so, ``before`` is the size at its start
         self.before = 0
 
     @property
     def size(self) -> int:
-        """What the channel counts for."""
+        """The bytes charged to the quota."""
         return self.bytes + self.kept * OVERHEAD_BYTES + self.retained_bytes
 
 
 class QueueRow:
-    """A row of ``queues``; bytes are as they are counted."""
+    """A row of ``queues``. Its byte counts include the per-message overhead."""
 
     __slots__ = (
         "before", "changed", "dead", "dead_bytes", "dead_generation", "generation", "last", "number", "paused", "realm",
@@ -85,12 +84,12 @@ class QueueRow:
 
     @property
     def size(self) -> int:
-        """What the queue counts for."""
+        """The bytes charged to the quota."""
         return self.waiting_bytes + self.dead_bytes
 
 
 class RealmRow:
-    """A realm, with its channels and queues by name and by number, as far as they were met."""
+    """A realm, with its cached channels and queues indexed by name and by number."""
 
     __slots__ = ("channels", "channels_by_number", "name", "number", "queues", "queues_by_number")
 
@@ -104,7 +103,7 @@ class RealmRow:
 
 
 class RowCache:
-    """The rows, by name. Everything here happens in the writer, between BEGIN and COMMIT."""
+    """Loads, creates and caches rows. It is used only by the writer, inside a transaction."""
 
     def __init__(
         self, connection: sqlite3.Connection, budget: StorageQuota, random_bytes: Callable[[int], bytes]
@@ -120,11 +119,11 @@ class RowCache:
         self.channels = 0
         self.queues = 0
         self._created = [0, 0]
-        self._floor = 0  # the highest number that a queue gave which is forgotten
+        self._floor = 0  # the highest message number used by any deleted queue
         self.count()
 
     def count(self) -> None:
-        """Find out what the file holds: once, when it is opened."""
+        """Load the totals and quota usage from the file, after opening or restoring it."""
         execute = self._connection.execute
         self.realm_names = dict(execute("SELECT id, name FROM realms"))
         held = (
@@ -141,7 +140,7 @@ class RowCache:
     # --- the end of a transaction ---------------------------------------------------------------------------------
 
     def flush(self) -> int:
-        """Write back what changed, before COMMIT; how many rows."""
+        """Write back the changed rows before COMMIT, and return their count."""
         if self._changed_channels:
             rows = [_channel_values(each) for each in self._changed_channels if not each.gone]
             _WRITE_CHANNELS.run(self._connection, rows)
@@ -150,7 +149,7 @@ class RowCache:
         return len(self._changed_channels) + len(self._changed_queues)
 
     def committed(self) -> None:
-        """It is in the file now."""
+        """Mark all rows as clean after a commit."""
         for channel in self._changed_channels:
             channel.changed = False
         for queue in self._changed_queues:
@@ -162,7 +161,7 @@ class RowCache:
             self._forget()
 
     def rolled_back(self) -> None:
-        """It is not, nor what else happened in the transaction."""
+        """Undo the transaction's effect on the counters, and clear the cache."""
         for channel in self._changed_channels:
             self.budget.add(channel.realm.name, channel.before - channel.size)
         for queue in self._changed_queues:
@@ -180,13 +179,13 @@ class RowCache:
         self._cached = 0
 
     def touch_channel(self, channel: ChannelRow) -> None:
-        """``channel`` is about to change. Asked before: ``if not channel.changed``."""
+        """Mark ``channel`` as dirty before modifying it. Call this only if ``channel.changed`` is false."""
         channel.changed = True
         channel.before = channel.size
         self._changed_channels.append(channel)
 
     def touch_queue(self, queue: QueueRow) -> None:
-        """``queue`` is about to change."""
+        """Mark ``queue`` as dirty before modifying it. Call this only if ``queue.changed`` is false."""
         queue.changed = True
         queue.before = queue.size
         self._changed_queues.append(queue)
@@ -194,7 +193,7 @@ class RowCache:
     # --- by name --------------------------------------------------------------------------------------------------
 
     def realm(self, name: str, *, create: bool) -> RealmRow | None:
-        """The realm, from the file or new; None when it is not there and not to be made."""
+        """Find a realm. If it does not exist, create it if ``create`` is true, or else return None."""
         found = self.realms.get(name)
         if found is None:
             row = self._connection.execute("SELECT id FROM realms WHERE name = ?", (name,)).fetchone()
@@ -208,7 +207,7 @@ class RowCache:
         return found
 
     def channel(self, realm: str, name: str, channels_max: int) -> ChannelRow | None:
-        """The channel, from the file or new. With ``channels_max`` reached, 0 included, no new one: None."""
+        """Find or create a channel. Return None if creating it would exceed ``channels_max``; 0 means never create."""
         in_realm = self.realm(realm, create=channels_max > self.channels)
         if in_realm is None:
             return None
@@ -236,7 +235,7 @@ class RowCache:
         return found
 
     def channel_by_number(self, realm: RealmRow, number: int) -> ChannelRow | None:
-        """The row of a channel; None for one that was purged."""
+        """Return a channel's row, or None if the channel was purged."""
         found = realm.channels_by_number.get(number)
         if found is None:
             row = self._connection.execute(_CHANNEL, (realm.number, number)).fetchone()
@@ -249,22 +248,22 @@ class RowCache:
         return found
 
     def realm_by_number(self, number: int) -> RealmRow:
-        """A realm that is there."""
+        """Return an existing realm."""
         realm = self.realm(self.realm_names[number], create=False)
         assert realm is not None
         return realm
 
     def channel_name(self, channel: ChannelRow) -> str:
-        """The name of a channel that is there."""
+        """Return the name of an existing channel."""
         key = channel.realm.number, channel.number
         sql = "SELECT name FROM channel_names WHERE realm = ? AND channel = ?"
         name: str = self._connection.execute(sql, key).fetchone()[0]
         return name
 
     def forget_channel(self, channel: ChannelRow, name: str) -> None:
-        """Take the channel's number from its name: the next publication begins another channel, with another epoch.
+        """Delete a channel. The next publication under its name creates a new channel with a new epoch.
 
-        What it kept is garbage, to be removed in steps.
+        Its publications are recorded as garbage and deleted incrementally.
         """
         realm = channel.realm
         if not channel.changed:
@@ -288,7 +287,7 @@ class RowCache:
         )
 
     def queue(self, realm: str, name: str, queues_max: int) -> QueueRow | None:
-        """The queue, as ``channel``."""
+        """Find or create a queue. Return None if creating it would exceed ``queues_max``; 0 means never create."""
         in_realm = self.realm(realm, create=queues_max > self.queues)
         if in_realm is None:
             return None
@@ -315,7 +314,7 @@ class RowCache:
         return found
 
     def queue_by_number(self, realm: RealmRow, number: int) -> QueueRow:
-        """The row of a queue that is there."""
+        """Return the row of an existing queue."""
         found = realm.queues_by_number.get(number)
         if found is None:
             row = self._connection.execute(_QUEUE, (realm.number, number)).fetchone()
@@ -328,20 +327,20 @@ class RowCache:
         return found
 
     def forget_queue(self, queue: QueueRow, name: str) -> None:
-        """Take the row of an empty queue, unchanged in this transaction, away."""
+        """Delete an empty queue that has not changed in this transaction."""
         realm = queue.realm
         realm.queues.pop(name, None)
         realm.queues_by_number.pop(queue.number, None)
         self.queues -= 1
         self._created[1] -= 1
-        self._floor = max(self._floor, queue.last)  # it stays so after a rollback, which does no harm
+        self._floor = max(self._floor, queue.last)  # not undone by a rollback, which is harmless
         execute = self._connection.execute
         execute("REPLACE INTO counters VALUES ('floor', ?)", (self._floor,))
         execute("DELETE FROM queue_names WHERE realm = ? AND name = ?", (realm.number, name))
         execute("DELETE FROM queues WHERE realm = ? AND queue = ?", (realm.number, queue.number))
 
     def _next_number(self) -> int:
-        """A number that nothing else has or had."""
+        """Allocate a never-used number for a realm, channel or queue."""
         sql = "UPDATE counters SET value = value + 1 WHERE name = 'number' RETURNING value - 1"
         number: int = self._connection.execute(sql).fetchone()[0]
         return number

@@ -1,35 +1,36 @@
-"""The tables of the SQLite store, and how files of earlier versions become files of this one.
+"""The schema of the SQLite store, and its migrations.
 
-====================  ===========================================  ===================================================
-table                 key                                          holds
-====================  ===========================================  ===================================================
-``realms``            id; name                                     a small number for each realm
-``channel_names``     realm, name                                  a number for each channel, never given twice
-``channels``          realm, channel                               epoch, highest offset, what is kept, retention
-``publications``      realm, channel, offset; id                   frames
-``retained``          realm, channel                               the last value of a channel with history
-``last_values``       realm, name of the channel                   those of channels without
-``sessions``          id                                           sessions that wait for their clients for days
-``session_parts``     session, part                                their state
-``session_messages``  session, place                               what waits for them, by the frame's id
-``session_frames``    id                                           those frames, with how many sessions want each
-``queue_names``       realm, name                                  a number for each queue, never given twice
-``queues``            realm, queue                                 highest number, what is there, generations, paused
-``messages``          realm, queue, generation, number; id         messages that wait
-``dead``              realm, queue, generation, number; id         dead messages, with the reason
-``keys``              realm, owner, key                            idempotency keys: place, until when, digest
-``users``             realm, user                                  when a user was last seen
-``garbage``           realm, kind, owner                           what was purged and is removed in small steps
-``counters``          name                                         the next number of a realm, channel or queue
-====================  ===========================================  ===================================================
+::
 
-Every key begins with the realm; the indexes over times are for trimming, which is no realm's affair. Frames lie in the
-order of their coming, by ``id``, and are found by an index: clustered by channel, as in version 1, a commit for 100
-channels wrote a page for each of them, six times as much, and took three times as long. The highest offset or number
-stands in a row of its own, so that neither trimming nor expiry gives one free. A purge of a queue begins another
-generation, that of a channel takes its number away: both are one small write, however much was there.
+    table             key                                   contents
+    realms            id; name                              a small number for each realm
+    channel_names     realm, name                           a number for each channel, never reused
+    channels          realm, channel                        epoch, highest offset, totals, retention
+    publications      realm, channel, offset; id            frames
+    retained          realm, channel                        last values of channels with history
+    last_values       realm, channel name                   last values of channels without history
+    sessions          id                                    persistent sessions
+    session_parts     session, part                         their state
+    session_messages  session, place                        their undelivered messages, as frame IDs
+    session_frames    id                                    those frames, with reference counts
+    queue_names       realm, name                           a number for each queue, never reused
+    queues            realm, queue                          highest number, totals, generations, paused flag
+    messages          realm, queue, generation, number; id  waiting messages
+    dead              realm, queue, generation, number; id  dead letters, with the reason
+    keys              realm, owner, key                     idempotency keys: position, expiry, digest
+    users             realm, user                           last-seen times
+    garbage           realm, kind, owner                    purged data awaiting incremental deletion
+    counters          name                                  the next realm, channel or queue number, and others
 
-``PRAGMA application_id`` says that a file is a relay store, ``PRAGMA user_version`` in which version.
+Lookup keys start with the realm. The time indexes do not, because they serve trimming, which spans realms. Frames are
+stored in arrival order, by ``id``, and found through an index. Version 1 clustered them by channel, so a commit to 100
+channels wrote a page for each: six times the data, in three times as long.
+
+The highest offset or message number is stored separately, so that trimming and expiry never cause it to be reused.
+Purging a queue starts a new generation, and purging a channel retires its number. Either is one small write, however
+much data there was.
+
+``PRAGMA application_id`` identifies a file as a relay store, and ``PRAGMA user_version`` holds its schema version.
 """
 
 from __future__ import annotations
@@ -37,20 +38,21 @@ from __future__ import annotations
 from typing import Final
 
 APPLICATION_ID: Final = 0x524C5953
-"""``RLYS``."""
+""""RLYS" in ASCII."""
 VERSION: Final = 4
 
 PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
 DEAD_MESSAGES: Final = "dead"
 FORGOTTEN: Final = "forgotten"
-"""Counts channels that are forgotten, with a dot and a number those of one part of all, see
-``relay.store.purge_counters``. It begins somewhere, so that a new file in the place of a lost one is told apart."""
+"""Name of the purge counter; ``forgotten.N`` counts slot N (see ``relay.store.purge_counters``). It starts at a random
+value, so that a new file can be distinguished from a lost one that it replaces.
+"""
 
 ADVANCE: Final = (
     "INSERT INTO counters VALUES ('moment', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1 RETURNING value"
 )
-"""Makes the file's moment the next one, see ``relay.store.sqlite.rollback_markers``."""
+"""Increments the file's moment. See ``relay.store.sqlite.rollback_markers``."""
 
 TABLES: Final = (
     "realms", "channel_names", "channels", "publications", "retained", "last_values", "queue_names", "queues",
@@ -148,8 +150,8 @@ _BEGIN_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1 + abs(
 SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _BEGIN_FORGOTTEN
 
 MIGRATIONS: Final = {
-    # Version 1 clustered frames by channel and queue, did not count what a channel kept, knew no last values, and
-    # looked for the highest offset in what was kept: a channel that keeps nothing begins another epoch.
+    # Version 1 clustered frames by channel and queue, had no per-channel totals or last values, and derived the highest
+    # offset from the stored publications. An empty channel therefore gets a new epoch.
     1: f"""
     ALTER TABLE channels RENAME TO channels_1;
     ALTER TABLE publications RENAME TO publications_1;
@@ -181,9 +183,9 @@ MIGRATIONS: Final = {
     DROP TABLE dead_1;
     {_BEGIN_FORGOTTEN}
     """,
-    # Version 2 did not know which content an idempotency key stood for.
+    # Version 2 stored no content digest with idempotency keys.
     2: "ALTER TABLE keys ADD COLUMN digest INTEGER NOT NULL DEFAULT 0;",
-    # Version 3 knew last values only of channels with history, and no sessions.
+    # Version 3 had no sessions, and stored last values only for channels with history.
     3: _LAST_VALUES + _SESSIONS,
 }
-"""SQL that makes version N + 1 out of version N."""
+"""Maps version N to the SQL that migrates it to version N + 1."""

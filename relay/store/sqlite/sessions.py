@@ -1,6 +1,6 @@
-"""Sessions that are stored for days, in the SQLite store: their state in parts, and what waits for them.
+"""Stores persistent sessions in SQLite: their state, in named parts, and their undelivered messages.
 
-A message that waits for many sessions is there once: ``session_frames`` counts who still has it to come.
+A message queued for many sessions is stored once, in ``session_frames``, with a reference count.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _LAST: Final = (1 << 63) - 1
 
 @implementer(ISessionStore)
 class SqliteSessions:
-    """``ISessionStore`` of a SQLite store."""
+    """The SQLite implementation of ``ISessionStore``."""
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
@@ -45,7 +45,7 @@ class SqliteSessions:
         self._frames = 0
 
     def open(self, connection: sqlite3.Connection) -> None:
-        """Read what there is. Raises ``sqlite3.Error``."""
+        """Load all stored sessions. Raises ``sqlite3.Error``."""
         parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         for number, part, value in connection.execute("SELECT session, part, value FROM session_parts"):
             parts[number][part] = value
@@ -62,12 +62,12 @@ class SqliteSessions:
         self._frames = max(frames, default=0)
 
     def take(self) -> Sequence[StoredSession]:
-        """As ``ISessionStore``."""
+        """Return the sessions loaded by ``open``, and drop the reference to them."""
         found, self._found = self._found, ()
         return found
 
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
-        """As ``ISessionStore``."""
+        """Write a batch of session changes, then call ``done`` with None or an error."""
         frames: dict[int, tuple[int, bytes]] = {}
         for each in batch:
             for _, frame in each.messages:
@@ -83,7 +83,11 @@ class SqliteSessions:
 def write(
     writer: SqliteWriter, batch: Sequence[SessionChange], frames: dict[int, tuple[int, bytes]]
 ) -> RelayError | None:
-    """Do it in a transaction; all of it, or where there is no room only what makes some. ``frames``: by identity."""
+    """Apply session changes in the current transaction. If the store is full, apply only the deletions.
+
+    Args:
+        frames: Maps ``id(frame)`` to the frame's row ID and bytes.
+    """
     connection = writer.connection
     execute = connection.execute
     size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values())

@@ -1,15 +1,14 @@
-"""The store in a SQLite file: what it acknowledged is on the disk.
+"""The reactor-side API of the SQLite store. A write is acknowledged only after it is on disk.
 
 ::
 
-    loop      history, queues, presence,
-              last_values               ─▶ submit ─▶ waiting ─▶ take      complete ─▶ done(batch), in order
-                                        ─▶ ask ────▶ questions            answered ─▶ done(page …), in order
-    threads                                       run ─▶ SqliteWriter ──────╯
-    (sqlite_threads)                              run ─▶ SqliteReader
+    reactor   writes ─▶ submit ─▶ waiting ─▶ take           complete ─▶ done(batch), in order
+              reads ──▶ ask ────▶ questions                 answered ─▶ done(result), in order
+    threads                       run ─▶ SqliteWriter ──────╯
+                                  run ─▶ SqliteReader
 
-``open`` is called in the thread that starts the node, before anything listens. A test drives the same code without
-threads by ``run_once``. ``docs/store.md`` has the promise, the limits and the figures.
+``open`` is called in the node's start-up thread, before any listener starts. Tests can drive the same code without
+threads through ``run_once``. See ``docs/store.md`` for guarantees, limits and measurements.
 """
 
 from __future__ import annotations
@@ -47,16 +46,18 @@ from relay.store.sqlite.threads import SqliteThreads
 from relay.store.sqlite.writer import SqliteWriter
 
 LOG_TOLD: Final = 16
-"""A log of so many times ``store.wal_bytes`` is worth a warning."""
+"""Log a warning when the WAL exceeds this multiple of ``store.wal_bytes``."""
 
 log = Logger(namespace="relay.store.sqlite")
 
 
 class SqliteStore:
-    """``history``, ``queues``, ``presence`` and ``last_values`` are the stores; ``now_ms`` gives Unix time in ms, from
-    any thread. Without ``past`` nobody sets that time.
+    """A SQLite file that provides the ``history``, ``queues``, ``presence``, ``last_values`` and ``sessions`` stores.
 
-    ``on_fatal`` is called, in whatever thread, with what makes the file unusable; the default ends the process.
+    Args:
+        now_ms: Returns Unix time in milliseconds. Called from any thread.
+        past: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
+        on_fatal: Called, from any thread, with an error that makes the file unusable. The default exits.
     """
 
     file_class: type[StoreFile] = StoreFile
@@ -98,10 +99,10 @@ class SqliteStore:
         self._log_told = False
         self._full_seen = 0
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Open the file, or make it. Raises ``ConfigError`` with one sentence."""
+        """Open or create the file. Raises ``ConfigError``."""
         connection = self._file.open()
         try:
             self._connections.append(connection)
@@ -130,14 +131,14 @@ class SqliteStore:
             )  # fmt: skip
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
-        """Begin to work; ``call_in_loop`` is ``reactor.callFromThread``."""
+        """Start the store's threads. ``call_in_loop`` is ``reactor.callFromThread``."""
         keeper = self._file.keeper()
         self._connections.append(keeper)
         self._threads = SqliteThreads(self, keeper, self.options.wal_bytes, call_in_loop)
         self._threads.start()
 
     def stop(self) -> Deferred[None]:
-        """Store what waits, then close; nothing can be submitted any more. Fires when the file is closed."""
+        """Reject new operations, write the pending ones and close. The Deferred fires when the file is closed."""
         again: Deferred[None] = Deferred()
         if self._stopped is not None:
             self._stopped.chainDeferred(again)
@@ -154,18 +155,18 @@ class SqliteStore:
 
     @property
     def writer(self) -> SqliteWriter:
-        """For the writer's thread."""
+        """The writer, for use in the writer thread."""
         assert self._writer is not None, "the store is not open"
         return self._writer
 
     @property
     def reader(self) -> SqliteReader:
-        """For the reader's thread."""
+        """The reader, for use in the reader thread."""
         assert self._reader is not None, "the store is not open"
         return self._reader
 
     def figures(self) -> dict[str, int]:
-        """See ``Stores.figures``; empty before it is open. ``room_bytes``: what the file may still take."""
+        """Return statistics, or {} before ``open``. ``room_bytes`` is the space left under the file size limit."""
         writer = self._writer
         if writer is None:
             return {}
@@ -177,14 +178,14 @@ class SqliteStore:
         }  # fmt: skip
 
     def tick(self) -> None:
-        """Once in ``store.trim_interval_s``: look for what is to be trimmed, and write who was seen."""
+        """Schedule trimming and write last-seen times. Called every ``store.trim_interval_s``."""
         self.presence.flush()
         self._tell_room()
         self._tell_log()
         self.submit(CallOp(lambda writer: writer.tick(), None))
 
     def run_once(self) -> None:
-        """What the threads do, in this one, until nothing is left to do: for tests and tools."""
+        """Run all pending operations in the calling thread. This is for tests and tools."""
         while self.has_work():
             ops = self.take()
             self.writer.run(ops)
@@ -197,8 +198,11 @@ class SqliteStore:
     # --- the loop's side ------------------------------------------------------------------------------------------
 
     def submit(self, op: Op) -> None:
-        """Have ``op`` done. What is over ``store.waiting_bytes_max`` is refused, in its turn; when as much again waits
-        to be refused, at once."""
+        """Queue a write operation.
+
+        Beyond ``store.waiting_bytes_max``, the operation is rejected, but still completes in order. Once the rejected
+        operations also exceed that limit, further ones complete immediately.
+        """
         if self._stopped is not None or self.failed is not None:
             op.fail(Unavailable("the store is closed"))
             op.complete()
@@ -218,7 +222,7 @@ class SqliteStore:
             self._threads.wake_writer()
 
     def ask(self, question: ReadOp) -> None:
-        """Have ``question`` answered."""
+        """Queue a read operation."""
         if self._stopped is not None or self.failed is not None:
             question.fail(Unavailable("the store is closed"))
             question.complete()
@@ -228,7 +232,7 @@ class SqliteStore:
             self._threads.wake_reader()
 
     def complete(self, ops: Sequence[Op]) -> None:
-        """``ops`` are stored, or have an error: tell their owners."""
+        """Report the results of finished write operations to their submitters."""
         for op in ops:
             if op.refused:
                 self._refused_bytes -= op.size
@@ -237,7 +241,7 @@ class SqliteStore:
         for op in ops:
             try:
                 op.complete()
-            except Exception:  # noqa: BLE001 - a mistake of one owner must not keep the others from knowing
+            except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("completing what was stored")
         full = self.writer.full
         if full and not self._full_told:
@@ -245,7 +249,7 @@ class SqliteStore:
             log.error("{full}; what is to be stored is refused until there is room", full=full)
 
     def answered(self, questions: Sequence[ReadOp]) -> None:
-        """``questions`` have their answers: tell who asked."""
+        """Report the results of finished read operations to their callers."""
         for each in questions:
             try:
                 each.complete()
@@ -253,7 +257,7 @@ class SqliteStore:
                 log.failure("completing what was read")
 
     def closed(self) -> None:
-        """The threads have ended: close the file. What still waits, after a failure, is told that it is lost."""
+        """Close the file after the threads have exited, failing any operations left over from a fatal error."""
         lost = [*self.waiting]
         self.waiting.clear()
         for op in lost:
@@ -272,11 +276,11 @@ class SqliteStore:
     # --- the threads' side ----------------------------------------------------------------------------------------
 
     def has_work(self) -> bool:
-        """Whether a transaction is worth while."""
+        """Return whether there are pending writes or enough trimming to justify a transaction."""
         return bool(self.waiting) or (self._writer is not None and self._writer.trimmer.busy and self._stopped is None)
 
     def take(self) -> list[Op]:
-        """What goes into the next transaction; none: only trimming."""
+        """Dequeue the operations for the next transaction. An empty list means that it only trims."""
         ops: list[Op] = []
         left = self.options.commit_messages_max
         waiting = self.waiting
@@ -289,7 +293,7 @@ class SqliteStore:
         return ops
 
     def fail(self, error: BaseException) -> None:
-        """The file cannot be used any more."""
+        """Mark the file as unusable and call ``on_fatal``."""
         if self.failed is None:
             self.failed = error
         self._on_fatal(error)
@@ -303,8 +307,10 @@ class SqliteStore:
         self._file.close()
 
     def _tell_room(self) -> None:
-        """Say that there is room again, when nothing has met a full disk for some time: small things fit while large
-        ones do not."""
+        """Log that disk space is available again.
+
+        This waits for a whole tick without a full-disk error, because small writes can succeed while large ones fail.
+        """
         if self._writer is None:
             return
         met = self._writer.counters.full
@@ -314,7 +320,7 @@ class SqliteStore:
         self._full_seen = met
 
     def _tell_log(self) -> None:
-        """Say once that the log does not begin anew, until it has."""
+        """Warn that the WAL is not being reset, once each time it grows too large."""
         size = log_bytes(self.path)
         much = size > self.options.wal_bytes * LOG_TOLD
         if much and not self._log_told:
@@ -328,7 +334,7 @@ class SqliteStore:
 
 @implementer(IHistory)
 class SqliteHistory:
-    """``IHistory`` of a SQLite store."""
+    """The SQLite implementation of ``IHistory``."""
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
@@ -347,7 +353,7 @@ class SqliteHistory:
 
 @implementer(IQueueStore)
 class SqliteQueues:
-    """``IQueueStore`` of a SQLite store."""
+    """The SQLite implementation of ``IQueueStore``."""
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
@@ -378,7 +384,7 @@ class SqliteQueues:
 
 @implementer(IPresence)
 class SqlitePresence:
-    """``IPresence`` of a SQLite store: who was seen is written at the next tick, and known before."""
+    """The SQLite implementation of ``IPresence``. Updates are readable at once and written on the next tick."""
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
@@ -386,7 +392,7 @@ class SqlitePresence:
         self._writing: list[dict[tuple[str, str], int]] = []
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
-        """As ``IPresence``."""
+        """Record a batch of (realm, user, time in ms) last-seen entries."""
         unwritten = self._unwritten
         for realm, user, at_ms in batch:
             unwritten[realm, user] = max(at_ms, unwritten.get((realm, user), 0))
@@ -394,7 +400,7 @@ class SqlitePresence:
             self.flush()
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
-        """As ``IPresence``."""
+        """Call ``done`` with the user's last-seen time in ms, or 0 if it is unknown."""
         for unwritten in (self._unwritten, *reversed(self._writing)):
             at_ms = unwritten.get((realm, user))
             if at_ms is not None:
@@ -403,7 +409,7 @@ class SqlitePresence:
         self._store.ask(ReadOp(lambda reader: reader.last_seen(realm, user), done, _itself))
 
     def flush(self) -> None:
-        """Have everything written."""
+        """Submit all buffered updates for writing."""
         if not self._unwritten:
             return
         writing = self._unwritten

@@ -1,14 +1,14 @@
-"""The three threads of a SQLite store: one writes, one reads, one copies the log into the file.
+"""The three threads of a SQLite store: the writer, the reader and the checkpointer.
 
 ::
 
-    loop ─ submit ─▶ waiting ─▶ writer: everything that waits, in one transaction ─▶ loop, once for all of it
-    loop ─ ask ────▶ questions ▶ reader: one after the other                      ─▶ loop, once for what was ready
-                                 writer ─ enough in the log ─▶ keeper: checkpoint
+    reactor ─ submit ─▶ writer: all pending writes in one transaction ─▶ reactor, once per transaction
+    reactor ─ ask ────▶ reader: one query at a time                   ─▶ reactor, once per batch of results
+                        writer ─ the WAL is large enough ─▶ checkpointer
 
-What is submitted while a commit runs is in the next one: group commit. The keeper copies while the writer goes on; the
-log begins anew when all of it was copied, so when it has become large all the same the writer copies the rest itself,
-which is little.
+Writes submitted during a commit go into the next one (group commit). The checkpointer runs concurrently with the
+writer. SQLite resets the WAL only once it is fully checkpointed, so if it keeps growing, the writer checkpoints the
+small remainder itself.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
 
 READS_MAX: Final = 64
-"""Answers that cross to the loop together, at most."""
+"""Maximum number of read results passed to the reactor in one call."""
 SWITCH_INTERVAL_S: Final = 0.0005
-"""The writer asks for the interpreter's lock after each step of a statement; a busy loop lets go of it after this, in
-the whole process. With Python's own 5 ms a commit of a few steps takes longer than the disk."""
+"""The process-wide GIL switch interval. The writer must reacquire the GIL after each step of a statement, so with
+Python's default of 5 ms, a busy reactor would delay a short commit more than the disk does.
+"""
 
 
 class SqliteThreads:
-    """Runs an opened store until ``stop``. ``call_in_loop(f, *args)`` is ``reactor.callFromThread`` or alike."""
+    """Runs the threads of an open store until ``stop``. ``call_in_loop`` acts like ``reactor.callFromThread``."""
 
     def __init__(
         self, store: SqliteStore, keeper: sqlite3.Connection, wal_bytes: int, call_in_loop: Callable[..., object]
@@ -51,34 +52,34 @@ class SqliteThreads:
         self._asked = threading.Condition()
         self._reader_waits = False
         self._copy = threading.Event()
-        self._uncopied = 0  # bytes logged since a copying began, about
-        self._behind = False  # the log is much larger than it should be
-        self._ended = False  # the writer has
+        self._uncopied = 0  # estimated bytes logged since the last checkpoint started
+        self._behind = False  # whether the WAL is far above its target size
+        self._ended = False  # whether the writer has exited
         self._writer = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._reader = threading.Thread(target=self._run_reader, name="store-reader", daemon=True)
         self._keeper = threading.Thread(target=self._run_keeper, name="store-keeper", daemon=True)
 
     def start(self) -> None:
-        """Start them."""
+        """Start the threads."""
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         for each in (self._writer, self._reader, self._keeper):
             each.start()
 
     def stop(self) -> None:
-        """Finish what waits, then end; ``store.closed`` is called in the loop when the last has ended."""
+        """Finish pending work and exit. ``store.closed`` is called in the reactor after the last thread ends."""
         self._stopping = True
         with self._written:
             self._written.notify()
 
     def wake_writer(self) -> None:
-        """Something was submitted."""
-        # The writer sets the flag before it looks at the queue, the loop appends before it looks at the flag.
+        """Wake the writer thread if it is waiting for work."""
+        # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
         if self._writer_waits:
             with self._written:
                 self._written.notify()
 
     def wake_reader(self) -> None:
-        """Something was asked."""
+        """Wake the reader thread if it is waiting for work."""
         if self._reader_waits:
             with self._asked:
                 self._asked.notify()
@@ -97,7 +98,7 @@ class SqliteThreads:
                     self._call_in_loop(store.complete, ops)
                     ops = []
                 self._after_commit()
-        except Exception as error:  # noqa: BLE001 - also a mistake of ours must not leave everyone waiting
+        except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             store.fail(error)
             for op in ops:
                 if not op.refused:
@@ -112,7 +113,7 @@ class SqliteThreads:
         self._call_in_loop(store.closed)
 
     def _work(self) -> bool:
-        """Wait for something to do; False when there is nothing more."""
+        """Wait for work. Return False when the store is stopping and none is left."""
         store = self._store
         if store.has_work():
             return True
@@ -132,9 +133,9 @@ class SqliteThreads:
         if self._behind or self._uncopied >= self._wal_bytes * SELF_COPIED:
             self._behind = False
             self._uncopied = 0
-            writer.checkpoint()  # commits wait here for the keeper: else the log would grow without end
+            writer.checkpoint()  # blocks commits until the checkpoint ends, which bounds the WAL
 
-    # --- the others -----------------------------------------------------------------------------------------------
+    # --- the reader and the checkpointer --------------------------------------------------------------------------
 
     def _run_reader(self) -> None:
         store = self._store
@@ -148,7 +149,7 @@ class SqliteThreads:
                             self._asked.wait()
                         self._reader_waits = False
                 if not questions:
-                    return  # the writer has ended: what it stored last can be read until then
+                    return  # the writer has exited; until then, its last writes could still be read
                 answered: list[ReadOp] = []
                 while questions and len(answered) < READS_MAX:
                     each = questions.popleft()
@@ -163,7 +164,7 @@ class SqliteThreads:
             while not self._ended:
                 self._copy.wait()
                 self._copy.clear()
-                self._uncopied = 0  # what is logged from now on counts again
+                self._uncopied = 0  # count again from the start of this checkpoint
                 size = self._store.writer.copier.copy(self._connection, by_writer=False)
                 if size >= self._wal_bytes * SELF_COPIED:
                     self._behind = True

@@ -1,14 +1,14 @@
-"""One transaction for everything that waits: what the writer thread does, without the thread.
+"""Writes batches of pending operations to SQLite, one transaction per batch. Threading is handled elsewhere.
 
 ::
 
-    BEGIN IMMEDIATE ─▶ look up keys ─▶ write each ─▶ flush ─▶ trim ─▶ rows of channels and queues ─▶ COMMIT
-         │ SQLITE_FULL: ROLLBACK, forget all rows in mind, once more with what needs room refused as ``Full``
-         │ SQLITE_BUSY: ROLLBACK, all fail with ``Unavailable``
-         ╰ anything else: StoreFailed, and the caller ends the process
+    BEGIN IMMEDIATE ─▶ look up keys ─▶ write each ─▶ flush ─▶ trim ─▶ channel and queue rows ─▶ COMMIT
+         │ SQLITE_FULL: ROLLBACK, clear the row cache, and retry, rejecting new data with ``Full``
+         │ SQLITE_BUSY: ROLLBACK, and fail every operation with ``Unavailable``
+         ╰ anything else: raise StoreFailed, and the caller terminates the process
 
-Nothing is completed before COMMIT has returned, with ``synchronous = FULL`` after the sync of the log. Offsets and
-numbers that a rolled-back transaction gave are given again: nobody has seen them.
+No operation completes before COMMIT returns, which with ``synchronous = FULL`` is after the WAL is synced. Offsets and
+message numbers from a rolled-back transaction are reused, because no client has seen them.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from relay.store.sqlite.row_cache import RowCache
 from relay.store.sqlite.schema import ADVANCE
 
 PAGE_SHARE: Final = 4096
-"""What a row that changed in some page costs in the log, about: all of the page."""
+"""Estimated WAL bytes per changed row: one whole page."""
 
 UNFIT: Final = (OverflowError, UnicodeEncodeError)
-"""Numbers over 63 bits, text that is not Unicode: they should have been refused where they came in."""
+"""Raised for integers over 63 bits and invalid Unicode, which input validation should have rejected."""
 
 _SEEN: Final = BulkStatement(
     "INSERT INTO users VALUES {rows} ON CONFLICT (realm, user) DO UPDATE SET seen_ms = max(seen_ms, excluded.seen_ms)",
@@ -55,12 +55,12 @@ class SqliteCounters:
 
     def __init__(self) -> None:
         self.commits = 0
-        self.messages = 0  # appended, put and settled, the refused ones included
-        self.full = 0  # transactions that met a full disk
+        self.messages = 0  # appended, put and settled, including rejected ones
+        self.full = 0  # transactions that hit a full disk
 
 
 class SqliteWriter:
-    """The writing connection and all that goes with it; one thread at a time."""
+    """Owns the write connection and the components that use it. Use it from one thread at a time."""
 
     keys_class: type[IdempotencyKeys] = IdempotencyKeys
     room_class: type[FreeSpace] = FreeSpace
@@ -90,15 +90,16 @@ class SqliteWriter:
         self.queues = QueueWriter(connection, self.names, self.keys, self.room, options)
         self.trimmer = Trimmer(connection, self.names, self.channels, self.keys, options, past)
         self.logged_bytes = 0
-        """About what went into the log; whoever copies it sets it back."""
+        """Estimated bytes written to the WAL. Reset when a checkpoint is requested."""
         self.full = ""
-        """Why the disk has no room, while it is so."""
+        """An error message while the disk is full, otherwise ""."""
         connection.execute(f"PRAGMA journal_size_limit = {options.wal_bytes * SELF_COPIED}")
 
     def run(self, ops: Sequence[Op]) -> None:
-        """Do ``ops``, and some trimming, in one transaction. Afterwards each is stored or has an error.
+        """Execute ``ops`` and some trimming in one transaction. Afterwards, each is stored or has an error.
 
-        Raises ``StoreFailed``; then nobody knows about any of them.
+        Raises:
+            StoreFailed: The outcome of all the operations is unknown.
         """
         ops = [op for op in ops if not op.refused]
         try:
@@ -114,7 +115,7 @@ class SqliteWriter:
             self.trimmer.give_up()
             for op in ops:
                 op.reset()
-            # What makes room may still be possible.
+            # Operations that free space may still succeed.
             error = self._attempt(ops, self.full) if ops else None
             if error is not None and is_full(error, self._path):
                 for op in ops:
@@ -127,7 +128,7 @@ class SqliteWriter:
                 op.fail(Unavailable(f"{self._path} is in use by another program"))
 
     def _run_each(self, ops: Sequence[Op], what: Exception) -> None:
-        """One of ``ops`` holds a number or text that does not go into the file: find it, and do the others."""
+        """Retry ``ops`` one by one, to isolate the operation with a value that SQLite cannot store."""
         self._roll_back()
         if len(ops) > 1:
             for op in ops:
@@ -137,7 +138,7 @@ class SqliteWriter:
             op.fail(InternalError(f"it cannot be stored: {what}", outcome="not_done"))
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
-        """As ``IPresence.seen``, in a transaction."""
+        """Record last-seen times in the current transaction."""
         rows = []
         for name, user, at_ms in batch:
             realm = self.names.realm(name, create=True)
@@ -147,17 +148,19 @@ class SqliteWriter:
             _SEEN.run(self._connection, rows)
 
     def tick(self) -> None:
-        """Once in ``store.trim_interval_s``, in a transaction: look for what is to be trimmed. The next that changes
-        something has the file's next moment."""
+        """Schedule periodic trimming. Called in a transaction every ``store.trim_interval_s``.
+
+        The next transaction that changes anything also advances the file's moment.
+        """
         self.trimmer.tick()
         self._ticked = True
 
     def checkpoint(self) -> None:
-        """Copy the log into the file, as far as no reader needs it. Raises ``StoreFailed``."""
+        """Checkpoint as much of the WAL as readers allow. Raises ``StoreFailed``."""
         self.copier.copy(self._connection, by_writer=True)
 
     def _attempt(self, ops: Sequence[Op], refusing: str) -> sqlite3.Error | None:
-        """One transaction; the error after which nothing of it is stored."""
+        """Run one transaction. Return None if it committed, or the error that rolled it back."""
         connection = self._connection
         changes = connection.total_changes
         try:
@@ -189,11 +192,13 @@ class SqliteWriter:
         return None
 
     def _note(self) -> None:
-        """Write what else belongs to the transaction, last before COMMIT."""
+        """Write additional state just before COMMIT. This is a hook for subclasses."""
 
     def _write_over(self) -> None:
-        """Keep a transaction that failed, and is whole in the log, from coming back after a crash: its place there is
-        taken by another, which nobody misses and which may fail in the same way."""
+        """Overwrite a failed transaction that is complete in the WAL, so that crash recovery cannot revive it.
+
+        The replacement is a dummy transaction, so it does not matter if it fails in the same way.
+        """
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             self._commit(advancing=True)
@@ -202,8 +207,11 @@ class SqliteWriter:
                 raise StoreFailed(f"{self._path}: {error}") from error
 
     def _commit(self, *, advancing: bool) -> None:
-        """COMMIT; with ``advancing`` the file's next moment is in it, so that there certainly is something for the log:
-        SQLite writes nothing for rows that stay the same."""
+        """Commit the transaction.
+
+        If ``advancing`` is true, also increment the file's moment. That guarantees a write to the WAL, which SQLite
+        skips for unchanged rows.
+        """
         execute = self._connection.execute
         copier = self.copier
         moment = 0
@@ -221,8 +229,7 @@ class SqliteWriter:
             self._marks.write(moment, copier.synced)
 
     def _write(self, ops: Sequence[Op]) -> None:
-        """Do ``ops`` in their order, but for one thing: appends and puts have nothing to do with one another, so each
-        kind is done for many batches at once, until something of another kind comes."""
+        """Execute ``ops`` in order, merging runs of appends and puts, which are independent, into one batch each."""
         appends: list[Sequence[HistoryAppend]] = []
         puts: list[Sequence[QueuePut]] = []
         for op in ops:

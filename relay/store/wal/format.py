@@ -1,4 +1,4 @@
-"""The bytes of the write-ahead log: segment headers, records and the synced hint. No I/O.
+"""The on-disk format of the write-ahead log: segment headers, records and the sync hint. This module does no I/O.
 
 All integers are little-endian. A segment is ``header (4096) · records · zeros``; a record is::
 
@@ -6,10 +6,10 @@ All integers are little-endian. A segment is ``header (4096) · records · zeros
     | len u32| crc u32| type | group | index  | term   | payload …
                         u8     u32     u64      u64
 
-``len`` counts the bytes from ``type`` on (21 + payload), so 0 is where the records end. ``crc`` is CRC-32C over
-``salt u64 · offset u64 · type … payload``, where ``salt`` is the segment's random number and ``offset`` the record's
-place in the file: bytes of another file, of another place or of an earlier life of the disk block do not pass.
-``docs/wal.md`` is the reference, with the recovery rules.
+``len`` counts the bytes from ``type`` on (21 + payload), and 0 marks the end of the records. ``crc`` is a CRC-32C over
+``salt u64 · offset u64 · type … payload``, where ``salt`` is the segment's random number and ``offset`` is the record's
+position in the file. Bytes from another file, another offset or an earlier use of the disk block therefore fail the
+check. ``docs/wal.md`` is the reference, and includes the recovery rules.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from relay.cluster.raft.types import Entry
 from relay.errors import RelayError
 
 VERSION = 1
-HEADER_BYTES = 4096  # a page of its own: no record write ever touches the header's sectors
+HEADER_BYTES = 4096  # a whole page, so that record writes never touch the header's sectors
 RECORD_HEAD_BYTES = 29
-RECORD_FIXED_BYTES = 21  # what ``len`` counts beside the payload
+RECORD_FIXED_BYTES = 21  # the part of ``len`` that is not payload
 SEGMENT_BYTES_MIN = 16 << 10
 SEGMENT_BYTES_MAX = 1 << 30
 
-SEQUENCE_SHIFT = 32  # a place is sequence << 32 | offset: where a record stands in the whole log
+SEQUENCE_SHIFT = 32  # a record's position in the whole log is sequence << 32 | offset
 OFFSET_MASK = (1 << SEQUENCE_SHIFT) - 1
 
-_SEGMENT_MAGIC = b"RLYWAL\r\n"  # a transfer as text would change it
+_SEGMENT_MAGIC = b"RLYWAL\r\n"  # the CRLF reveals a text-mode transfer
 _SYNCED_MAGIC = b"RLYSYN\r\n"
 _SEGMENT_HEADER = Struct("<8sIIQQQ")  # magic, version, header bytes, sequence, salt, size
 _SYNCED = Struct("<8sIQQQ")  # magic, version, sequence, salt, offset
 _CRC = Struct("<I")
 _SEAL = Struct("<QQ")  # salt, offset
-_SEALED = Struct("<QQBIQQ")  # the same, then what follows the crc
+_SEALED = Struct("<QQBIQQ")  # salt, offset, type, group, index, term
 _RECORD = Struct("<IIBIQQ")
 _U64 = Struct("<Q")
 
@@ -53,25 +53,25 @@ SYNCED_BYTES = _SYNCED.size + 4
 
 
 class RecordType(IntEnum):
-    """The types of record. What ``index``, ``term`` and the payload hold is in the comments.
+    """The record types. The comments describe how each uses ``index``, ``term`` and the payload.
 
-    Entry kinds are 1 + the number of Raft's entry type, copies 4 above, so both convert by arithmetic.
+    An entry's record type is its Raft entry type plus 1, and a copy's is 4 more, so both convert by arithmetic.
     """
 
-    ENTRY = 1  # an entry of the log; drops what the group had at this index and above
+    ENTRY = 1  # a Raft entry; replaces the group's entries from this index on
     ENTRY_CONF_CHANGE = 2
     ENTRY_CONF_CHANGE_V2 = 3
-    COPY = 5  # the entry that the group has at (index, term), moved here; drops nothing
+    COPY = 5  # the existing entry (index, term), relocated here; drops nothing
     COPY_CONF_CHANGE = 6
     COPY_CONF_CHANGE_V2 = 7
     HARD_STATE = 16  # index = commit, term = term, payload = vote u64
     SNAPSHOT = 17  # a snapshot up to (index, term) exists; payload = configuration state, opaque here
     COMPACT = 18  # entries up to index are dropped; term = term of the entry at index
     RESTORE = 19  # the whole log is replaced by the snapshot (index, term); payload as SNAPSHOT
-    REMOVE = 20  # the group is gone from this node
-    MARK = 32  # group 0, index = segment, term = own offset, payload = salt: all before this place is synced
-    FIRST = 34  # group 0, index = the oldest segment still needed: earlier ones may be gone, it may not
-    END = 33  # group 0, index = segment + 1: the log goes on there; this segment is synced
+    REMOVE = 20  # the group was removed from this node
+    MARK = 32  # group 0, index = segment, term = own offset, payload = salt: everything earlier is synced
+    FIRST = 34  # group 0, index = the oldest segment still needed; only earlier ones may be missing
+    END = 33  # group 0, index = segment + 1, where the log continues; this segment is synced
 
 
 COPY_KINDS = frozenset((RecordType.COPY, RecordType.COPY_CONF_CHANGE, RecordType.COPY_CONF_CHANGE_V2))
@@ -79,7 +79,7 @@ COPY_OF_ENTRY = RecordType.COPY - RecordType.ENTRY
 
 
 class LogDamaged(RelayError):
-    """The log or a snapshot cannot be trusted: the node must not start. ``str`` is one line: file, offset, reason."""
+    """The log or a snapshot is corrupt, and the node must not start. The message gives file, offset and reason."""
 
     label = "log_damaged"
 
@@ -91,16 +91,16 @@ class LogDamaged(RelayError):
 
 
 class SegmentHeader(NamedTuple):
-    """What stands at the start of a segment and never changes."""
+    """The immutable header at the start of a segment."""
 
     sequence: int  # 1, 2, 3 …; also the file's name
     salt: int
-    size: int  # of the file, in bytes
+    size: int  # file size in bytes
 
 
 @attrs.define
 class Record:
-    """One record as it was read. ``end`` is where the next one starts."""
+    """A decoded record. ``end`` is the offset of the next one."""
 
     kind: int
     group: int
@@ -112,7 +112,7 @@ class Record:
 
 
 class SyncPosition(NamedTuple):
-    """The hint file: everything before ``offset`` of segment ``sequence`` was synced when this was written."""
+    """The contents of the hint file: segment ``sequence`` was synced up to ``offset`` when it was written."""
 
     sequence: int
     salt: int
@@ -120,12 +120,12 @@ class SyncPosition(NamedTuple):
 
 
 def segment_name(sequence: int) -> str:
-    """The file name of a segment: 16 hexadecimal digits, so that names sort as numbers do."""
+    """Return a segment's file name, padded to 16 hexadecimal digits so that names sort numerically."""
     return f"{sequence:016x}.wal"
 
 
 def segment_sequence(name: str) -> int | None:
-    """The number of the segment with this file name, or None for other files."""
+    """Parse a segment's file name into its sequence number. Return None for any other name."""
     stem, _, suffix = name.partition(".")
     if suffix != "wal" or len(stem) != 16 or not set(stem) <= set("0123456789abcdef"):
         return None
@@ -133,7 +133,7 @@ def segment_sequence(name: str) -> int | None:
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """The first 4096 bytes of a segment; what follows the checksum is zero."""
+    """Encode a segment header, zero-padded to 4096 bytes."""
     fixed = _SEGMENT_HEADER.pack(_SEGMENT_MAGIC, VERSION, HEADER_BYTES, header.sequence, header.salt, header.size)
     return (fixed + _CRC.pack(crc32c(fixed))).ljust(HEADER_BYTES, b"\0")
 
@@ -155,7 +155,7 @@ def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
 
 
 def encode_record(salt: int, offset: int, kind: int, group: int, index: int, term: int, payload: bytes) -> bytes:
-    """One record for ``offset`` of the segment with ``salt``."""
+    """Encode a record to be written at ``offset`` in the segment with this ``salt``."""
     sealed = _SEALED.pack(salt, offset, kind, group, index, term)
     crc = crc32c(payload, crc32c(sealed))
     return _RECORD.pack(RECORD_FIXED_BYTES + len(payload), crc, kind, group, index, term) + payload
@@ -164,10 +164,13 @@ def encode_record(salt: int, offset: int, kind: int, group: int, index: int, ter
 def encode_entries(
     out: list[bytes], places: array[int], salt: int, place: int, group: int, entries: Sequence[Entry], shift: int
 ) -> int:
-    """Append the records of ``entries`` to ``out`` and their places to ``places``; the place after the last.
+    """Encode ``entries`` into ``out``, append their positions to ``places``, and return the next position.
 
-    ``place`` is ``sequence << 32 | offset`` of the first, ``shift`` what turns an entry's type into a record's. The
-    same as :func:`encode_record` for each, without its calls: this is the loop that all payload goes through.
+    This inlines :func:`encode_record`, because every payload passes through this loop.
+
+    Args:
+        place: The position of the first record, as ``sequence << 32 | offset``.
+        shift: Added to an entry's type to get its record type.
     """
     put, note, seal, pack = out.append, places.append, _SEALED.pack, _RECORD.pack
     for entry in entries:
@@ -182,10 +185,11 @@ def encode_entries(
 
 
 def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 0) -> Record | str | None:
-    """The record at ``offset`` of a segment of which ``data`` holds the bytes from ``base`` on.
+    """Decode the record at ``offset`` of a segment, where ``data`` holds the segment's bytes from ``base`` on.
 
-    None where ``len`` is 0 or fewer than four bytes are left; a string saying why the bytes there are no record. The
-    type may be one that is not known here.
+    Returns:
+        The record, which may be of an unknown type; None if ``len`` is 0 or fewer than four bytes remain;
+        or a string that explains why the bytes are invalid.
     """
     at = offset - base
     left = len(data) - at
@@ -205,14 +209,14 @@ def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 
 
 
 def encode_mark(salt: int, offset: int, sequence: int) -> bytes:
-    """The record that says: everything before ``offset`` of this segment, and all earlier segments, are synced."""
+    """Encode a mark: a record asserting that all earlier segments, and this one up to ``offset``, are synced."""
     return encode_record(salt, offset, RecordType.MARK, 0, sequence, offset, _U64.pack(salt))
 
 
 def find_mark(data: bytes, start: int, salt: int) -> int | None:
-    """The offset of a valid mark at or after ``start`` in the bytes of a whole segment, or None.
+    """Return the offset of the first valid mark at or after ``start`` in a whole segment, or None.
 
-    A mark's payload is the segment's salt, so candidates are found by searching for eight bytes.
+    A mark's payload is the segment's salt, so candidates are found by searching for those eight bytes.
     """
     needle = _U64.pack(salt)
     found = data.find(needle, start + RECORD_HEAD_BYTES)
@@ -226,25 +230,25 @@ def find_mark(data: bytes, start: int, salt: int) -> int | None:
 
 
 def encode_vote(vote: int) -> bytes:
-    """The payload of a hard-state record."""
+    """Encode the payload of a hard-state record."""
     return _U64.pack(vote)
 
 
 def decode_vote(payload: bytes) -> int:
-    """The vote in a hard-state record. Raises ValueError on another length."""
+    """Decode the vote in a hard-state record. Raises ValueError if the length is wrong."""
     if len(payload) != 8:
         raise ValueError(f"a hard state has 8 bytes of payload, not {len(payload)}")
     return int(_U64.unpack(payload)[0])
 
 
 def encode_synced(synced: SyncPosition) -> bytes:
-    """The content of the hint file."""
+    """Encode the contents of the hint file."""
     fixed = _SYNCED.pack(_SYNCED_MAGIC, VERSION, synced.sequence, synced.salt, synced.offset)
     return fixed + _CRC.pack(crc32c(fixed))
 
 
 def decode_synced(data: bytes) -> SyncPosition | None:
-    """The hint, or None when the bytes are not one: a hint that cannot be read is no evidence of anything."""
+    """Decode the hint file. Return None if it is invalid, since an unreadable hint proves nothing."""
     if len(data) != SYNCED_BYTES:
         return None
     fixed = data[:-4]

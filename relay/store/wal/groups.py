@@ -1,4 +1,4 @@
-"""All groups of a log, from the loop's side: what may be submitted, what is durable, which segments are needed."""
+"""Tracks the Raft groups in the write-ahead log: validates writes, applies durable ones, and pins segments."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ RECORDS_BESIDE_ENTRIES_BYTES = 4 * RECORD_HEAD_BYTES + 8  # restore, hard state 
 
 
 class GroupTable:
-    """The storages by group number.
+    """The ``GroupLog`` of each Raft group, by group number. It is used only in the reactor thread.
 
-    ``GroupLog.pin`` is the oldest segment that holds an entry of the group; segments older than every pin can go.
+    ``GroupLog.pin`` is the oldest segment that holds one of the group's entries. Segments older than every pin can be
+    deleted.
     """
 
     __slots__ = ("_cache", "_logs", "_options", "_pins", "_read")
@@ -30,15 +31,15 @@ class GroupTable:
         self._pins: Counter[int] = Counter()
 
     def numbers(self) -> list[int]:
-        """The groups that are here, ascending."""
+        """Return the group numbers in ascending order."""
         return sorted(self._logs)
 
     def logs(self) -> list[GroupLog]:
-        """Their storages, in the order of their making."""
+        """Return the groups' logs in creation order."""
         return list(self._logs.values())
 
     def get(self, group: int) -> GroupLog:
-        """The storage of ``group``, made when it is new. Raises LimitExceeded."""
+        """Return the log of ``group``, creating it if needed. Raises LimitExceeded."""
         log = self._logs.get(group)
         if log is None:
             if len(self._logs) >= self._options.groups_max:
@@ -49,24 +50,24 @@ class GroupTable:
         return log
 
     def age_cache(self) -> None:
-        """Entries that were in memory at the call before are read from the disk from now on."""
+        """Evict the entries that were already cached at the previous call."""
         self._cache.age()
 
     def recovered(self, group: int) -> GroupLog:
-        """The storage of ``group`` during recovery, where the limit is that of a former configuration."""
+        """Return the log of ``group`` during recovery, ignoring ``groups_max``, which may have been higher."""
         log = self._logs.get(group)
         if log is None:
             log = self._logs[group] = GroupLog(group, self._cache, self._read)
         return log
 
     def drop(self, group: int) -> None:
-        """A remove record during recovery."""
+        """Apply a remove record during recovery."""
         log = self._logs.pop(group, None)
         if log is not None:
             log.forget()
 
     def settle(self) -> None:
-        """After recovery: count what each group holds."""
+        """Initialize each group's tail and pin after recovery."""
         for log in self._logs.values():
             log.tail = log.last_index()
             self._pin(log)
@@ -74,7 +75,7 @@ class GroupTable:
     # --- submitting -----------------------------------------------------------------------------------------------
 
     def check(self, write: GroupWrite) -> int:
-        """The bytes that ``write`` takes at most. Raises ValueError for what the log could not give back as it was."""
+        """Validate ``write`` and return its maximum encoded size. Raises ValueError if it could not be replayed."""
         log = self.get(write.group)
         size = RECORDS_BESIDE_ENTRIES_BYTES
         if write.entries:
@@ -116,7 +117,7 @@ class GroupTable:
         return log.term(write.compact)
 
     def submitted(self, write: GroupWrite) -> None:
-        """``write`` is in the queue."""
+        """Record that ``write`` has been queued."""
         log = self._logs[write.group]
         log.pending += 1
         if write.remove:
@@ -130,7 +131,7 @@ class GroupTable:
     # --- completing -----------------------------------------------------------------------------------------------
 
     def apply(self, write: GroupWrite) -> None:
-        """``write`` is durable: let it be seen."""
+        """Make a durable ``write`` visible to readers."""
         log = self._logs[write.group]
         log.pending -= 1
         if write.remove:
@@ -161,11 +162,11 @@ class GroupTable:
             self._pins[log.pin] += 1
 
     def oldest_needed(self) -> int | None:
-        """The number of the oldest segment that holds an entry which a group still has; None without entries."""
+        """Return the oldest segment that holds a live entry, or None if there are no entries."""
         return min(self._pins, default=None)
 
     def holding(self, sequence: int) -> list[GroupLog]:
-        """The groups whose oldest entry is in segment ``sequence``."""
+        """Return the groups whose oldest entry is in segment ``sequence``."""
         return [log for log in self._logs.values() if log.pin == sequence]
 
     def _pin(self, log: GroupLog) -> None:

@@ -1,20 +1,19 @@
-"""The write-ahead log: one for all Raft groups of a node. What it acknowledged survives, or the node refuses to start.
+"""The write-ahead log shared by a node's Raft groups. Acknowledged writes survive, or the node refuses to start.
 
 ::
 
     submit(writes, done) ─▶ queue.take ─▶ write ─▶ sync ─▶ complete ─▶ groups' storage, then done()
-         loop               ╰────── writer thread ──────╯    loop
+        reactor             ╰────── writer thread ──────╯   reactor
 
-All rules are here and in the modules beside; no thread and no clock. :class:`relay.store.wal.threads.LogThreads` runs
-``queue.take``, ``write`` and ``sync`` in a thread and ``maintain`` in another; a simulator calls the same steps itself,
-one by one or with :meth:`WriteAheadLog.run_once`. While one fdatasync runs, submissions queue, and all of them go into
-the next write: group commit.
+This module uses no threads or clocks. :class:`relay.store.wal.threads.LogThreads` runs ``queue.take``, ``write`` and
+``sync`` in one thread and ``maintain`` in another. The simulator calls the same steps itself, individually or through
+:meth:`WriteAheadLog.run_once`. Submissions that arrive during an fdatasync all go into the next write (group commit).
 
-An error of write, fdatasync, fsync or of syncing a directory ends the process through ``on_fatal``: what is on the disk
-is unknown then, and a second fsync may report success for pages that the kernel has dropped. Nothing is ever retried.
-Only a full disk is waited out, because it is noticed when the next segment is made, before anything is written to it.
+Any write or sync error terminates the process through ``on_fatal`` and is never retried: the state of the disk is
+unknown, and a second fsync may report success for pages that the kernel has dropped. A full disk is the exception. It
+is detected while preallocating the next segment, before any record is written there, so the log can wait for space.
 
-``docs/wal.md`` describes the format, the rules of recovery and the figures.
+``docs/wal.md`` covers the format, the recovery rules and measurements.
 """
 
 from __future__ import annotations
@@ -37,23 +36,23 @@ from relay.store.wal.sync_histogram import SyncHistogram
 from relay.store.wal.writer import Batch, GroupWrite, LogOptions, LogWriter
 
 EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
-COPY_SHARE = 8  # at most one part in so many of a segment is filled with entries copied from the oldest one
-RESERVE_SHARE = 4  # without room for another segment, the last part in so many is kept for compaction records
+COPY_SHARE = 8  # entries copied from the oldest segment fill at most 1/n of a new one
+RESERVE_SHARE = 4  # when no new segment can be created, the last 1/n is reserved for compaction records
 
 T = TypeVar("T")
 
 
 class LogStopped(Unavailable):
-    """The log failed, was closed, or is another process's: nothing is written."""
+    """The log cannot be written, because it has failed, is closed, or is locked by another process."""
 
     temporary = False
 
 
 def end_process(error: BaseException) -> NoReturn:
-    """The default ``on_fatal``: one line, and the process is gone before anything can be acknowledged."""
+    """Print one line and exit before anything else can be acknowledged. This is the default ``on_fatal``."""
     try:
         os.write(2, f"relay: fatal: write-ahead log: {type(error).__name__}: {error}\n".encode())
-    finally:  # also when standard error is closed
+    finally:  # exit even if standard error is closed
         os._exit(EXIT_STATUS_FATAL)
 
 
@@ -72,17 +71,20 @@ class LogCounters:
     def __init__(self) -> None:
         self.submissions = 0  # completed
         self.batches = 0  # writes with one fdatasync each
-        self.bytes = 0  # at most; without marks and checkpoints
-        self.refused = 0  # submissions, by LogFull
+        self.bytes = 0  # an upper bound; excludes marks and checkpoints
+        self.refused = 0  # submissions rejected with LogFull
         self.copied_entries = 0
-        self.segments = 0  # now on the disk, those made ahead too
+        self.segments = 0  # currently on disk, including preallocated ones
         self.segments_begun = 0
         self.segments_removed = 0
 
 
 class WriteAheadLog:
-    """See the module. First ``open``. Then ``queue.take``, ``write`` and ``sync`` belong to the writer, ``maintain`` to
-    whoever makes segments, and everything else to the loop."""
+    """A segmented, durable log for many Raft groups. Call ``open`` first.
+
+    ``queue.take``, ``write`` and ``sync`` run in the writer thread, ``maintain`` in the maintenance thread, and
+    everything else in the reactor thread.
+    """
 
     def __init__(
         self,
@@ -96,11 +98,11 @@ class WriteAheadLog:
         self.directory = directory
         self.options = options or LogOptions()
         self.counters = LogCounters()
-        self.sync_times = SyncHistogram()  # kept by who runs the threads: there is no clock here
+        self.sync_times = SyncHistogram()  # updated by LogThreads, since this class has no clock
         self.table = GroupTable(self.options, self._read)
         self.queue = SubmissionQueue(self.options)
-        self.on_work: Callable[[], object] = _nothing  # the writer has a reason to run
-        self.on_maintenance: Callable[[], object] = _nothing  # a segment is to be made or removed
+        self.on_work: Callable[[], object] = _nothing  # wakes the writer
+        self.on_maintenance: Callable[[], object] = _nothing  # a segment needs to be created or deleted
         self.failed: BaseException | None = None
         self.closed = False
         self._files = files
@@ -110,17 +112,21 @@ class WriteAheadLog:
         self._hint: SyncedHint | None = None
         self._supply: SegmentPreallocator | None = None
         self._writer: LogWriter | None = None
-        # Segments that entries are read from, by number, ascending; and those that wait to be removed.
+        # Readable segments by ascending sequence number, and segments awaiting deletion.
         self._segments: dict[int, Segment] = {}
         self._unwanted: deque[Segment] = deque()
 
     # --- opening and closing --------------------------------------------------------------------------------------
 
     def open(self) -> RecoveryResult:
-        """Recover the log in ``directory`` (made when missing) and get ready for writing.
+        """Recover the log in ``directory``, creating it if needed, and prepare for writing.
 
-        Raises LogDamaged; LogStopped when another process has it open; LogFull when the disk has no room for the first
-        segment; ConfigError when it has more groups than are allowed; OSError.
+        Raises:
+            LogDamaged: The log is corrupt.
+            LogStopped: Another process has the log open.
+            LogFull: There is no space for the first segment.
+            ConfigError: The log has more groups than ``groups_max``.
+            OSError: A file operation failed.
         """
         self._files.make_directory(self.directory)
         try:
@@ -156,7 +162,7 @@ class WriteAheadLog:
         if count > self.options.groups_max:
             raise ConfigError(f"{self.directory}: the log has {count} groups, groups_max is {self.options.groups_max}")
         if any(spare.size < self.options.segment_bytes for spare in found.spares):
-            supply.discard_ready()  # made when segments were smaller: a batch might not fit
+            supply.discard_ready()  # created with a smaller segment size, so a batch might not fit
         if known:
             supply.oldest_sequence = known[0].sequence
             active = found.segments[-1]
@@ -170,7 +176,7 @@ class WriteAheadLog:
         self.counters.segments = supply.next_sequence - supply.oldest_sequence
 
     def close(self) -> None:
-        """Make the hint durable, unless the log failed, and close all files. What is still queued is not written."""
+        """Sync the hint file, unless the log has failed, and close all files. Queued submissions are not written."""
         if self.closed:
             return
         self.closed = True
@@ -186,18 +192,19 @@ class WriteAheadLog:
     # --- the loop's side ------------------------------------------------------------------------------------------
 
     def group(self, group: int) -> GroupLog:
-        """The storage of one group for the Raft core; empty when the group is new. Raises LimitExceeded."""
+        """Return a group's Raft storage, which is empty for a new group. Raises LimitExceeded."""
         return self.table.get(group)
 
     def submit(
         self, writes: Sequence[GroupWrite], done: Callable[[], object] | None = None, *, must_sync: bool = True
     ) -> None:
-        """Queue ``writes``, at most one with entries for each group; ``done`` is called by ``complete`` when all of
-        them are durable and can be read.
+        """Queue ``writes``, of which at most one per group may contain entries.
 
-        Without ``must_sync`` they wait for a submission that has it, or for the queue to be half full: meant for what
-        may be lost, as a commit index alone. Raises LogFull, LogStopped, LimitExceeded, and ValueError for what does
-        not belong in a log; then nothing is queued.
+        ``complete`` calls ``done`` once all of them are durable and readable. If ``must_sync`` is false, they wait for
+        a submission that sets it, or until the queue is half full. Use that for data that may be lost, such as a commit
+        index alone.
+
+        Raises LogFull, LogStopped, LimitExceeded, or ValueError for an invalid write. Nothing is queued in that case.
         """
         if self.closed or self.failed is not None:
             raise LogStopped("the write-ahead log is closed" if self.failed is None else f"it failed: {self.failed}")
@@ -218,20 +225,20 @@ class WriteAheadLog:
 
     @property
     def no_room(self) -> str | None:
-        """Why no further segment can be made, while it is so: time to snapshot and compact groups."""
+        """The reason why no new segment can be created, or None. When it is set, snapshot and compact groups."""
         return self._supply.no_room if self._supply is not None else None
 
     def _check_reserve(self, size: int) -> None:
-        """Entries may not take the room in which compaction records make room again."""
+        """Reject entries that would use the space reserved for compaction records."""
         assert self._writer is not None
         active = self._writer.segment
         if active.size - active.end - self.queue.pending_bytes - size < active.size // RESERVE_SHARE:
             raise LogFull(self.no_room or "")
 
     def complete(self, batch: Batch) -> None:
-        """``batch`` is durable: show it in the storages, call what waits for it, let go of segments.
+        """Publish a durable ``batch`` to the groups' storage, release old segments and run the callbacks.
 
-        A mistake of one ``done`` does not keep the others from being called; the first is raised at the end.
+        If a callback raises, the others still run, and the first exception is raised at the end.
         """
         segment = batch.segment
         assert segment is not None
@@ -257,35 +264,35 @@ class WriteAheadLog:
             if submission.done is not None:
                 try:
                     submission.done()
-                except Exception as error:  # noqa: BLE001 - not ours; raised below
+                except Exception as error:  # noqa: BLE001 - raised again below
                     mistake = mistake or error
         if mistake is not None:
             raise mistake
 
     def holding_oldest(self) -> list[int]:
-        """The groups whose entries keep the oldest segment from being removed: compact these first."""
+        """Return the groups whose entries pin the oldest segment. Compact these first."""
         oldest = self.table.oldest_needed()
         return [] if oldest is None else sorted(log.group for log in self.table.holding(oldest))
 
     def _let_go(self, bound: int) -> None:
-        """Give segments that the log says are not needed to ``maintain``, oldest first."""
+        """Hand the segments before ``bound`` to ``maintain`` for deletion, oldest first."""
         while (oldest := next(iter(self._segments))) < bound:
             self._unwanted.append(self._segments.pop(oldest))
             self.counters.segments_removed += 1
             self.on_maintenance()
 
     def _find_oldest(self, active: int) -> None:
-        """Have the next batch say which segment is the oldest that any group needs."""
+        """Arrange for the next batch to record the oldest segment that any group needs."""
         assert self._writer is not None
         needed = self.table.oldest_needed()
         oldest = active if needed is None else min(active, needed)
         if oldest > self._writer.oldest_needed:
             self._writer.oldest_needed = oldest
-            self.queue.put((), None, 0, must_sync=True)  # so that there is a next batch, whatever others do
+            self.queue.put((), None, 0, must_sync=True)  # force a batch even if nothing else is submitted
             self.on_work()
 
     def _copy_out(self) -> None:
-        """Move small logs out of the oldest segment, so that an idle group does not hold everything behind it."""
+        """Copy small logs out of the oldest segment, so that an idle group does not pin all later segments."""
         if len(self._segments) < self.options.segments_kept:
             return
         budget = self.options.segment_bytes // COPY_SHARE
@@ -308,18 +315,18 @@ class WriteAheadLog:
     # --- the writer's side ----------------------------------------------------------------------------------------
 
     def write(self, batch: Batch) -> bool:
-        """Write ``batch`` without syncing it. False, with nothing written, while there is no next segment."""
+        """Write ``batch`` without syncing. Return False, writing nothing, if the next segment is not ready."""
         assert self._writer is not None
         return self._guarded(self._writer.write, batch)
 
     def sync(self, batch: Batch) -> None:
-        """Make ``batch`` durable, and note in the hint file that it is."""
+        """Make ``batch`` durable, and record that in the hint file."""
         assert batch.segment is not None and self._hint is not None
         self._guarded(batch.segment.file.sync_data)
         self._guarded(self._hint.write, batch.segment)
 
     def _guarded(self, step: Callable[..., T], *arguments: object) -> T:
-        """Run a step that writes. An error of the disk is the end of the process; it is never tried again."""
+        """Run a step that writes to disk. A disk error is fatal and is never retried."""
         if self.failed is not None:
             raise LogStopped(f"it failed: {self.failed}")
         try:
@@ -329,14 +336,14 @@ class WriteAheadLog:
             raise LogStopped(f"it failed: {error}") from error
 
     def fail(self, error: BaseException) -> None:
-        """Nothing is written or acknowledged any more, and the process is to end."""
+        """Stop all writes and acknowledgements, and call ``on_fatal``."""
         self.failed = error
         self._on_fatal(error)
 
     # --- making and removing segments -----------------------------------------------------------------------------
 
     def maintain(self) -> bool:
-        """Remove segments that nobody needs and have one ready ahead. False while there is no room for one."""
+        """Delete unneeded segments and preallocate the next one. Return False if there is no space for it."""
         supply = self._supply
         assert supply is not None
         while self._unwanted:
@@ -348,9 +355,10 @@ class WriteAheadLog:
     # --- without threads ------------------------------------------------------------------------------------------
 
     def run_once(self) -> bool:
-        """One whole turn in the caller's thread: take, write, sync, complete, maintain. False when nothing was queued.
+        """Take, write, sync and complete one batch in the calling thread, then ``maintain``.
 
-        Raises LogFull, with everything still queued, when the disk has no room for the segment that is needed.
+        Return False if nothing was queued. Raises LogFull, leaving the batch queued, if there is no space for a new
+        segment.
         """
         batch = self.queue.take()
         if batch is None:

@@ -1,4 +1,4 @@
-"""What waits for the disk: a bounded queue between the loop, which submits, and the writer, which takes."""
+"""The bounded queue that carries log submissions from the reactor thread to the writer thread."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from relay.store.wal.writer import Batch, GroupWrite, LogOptions, Submission
 
 
 class LogFull(Full):
-    """The queue is full, or the disk has no room for another segment: nothing was done, submit again later."""
+    """The queue is full, or there is no disk space for another segment. Nothing was written; try again later."""
 
 
 class SubmissionQueue:
-    """Bounded by bytes and by length; what is counted leaves the count only when it is durable.
+    """A queue bounded by bytes and by length. A submission counts towards both limits until it is durable.
 
-    The loop calls ``room``, ``put`` and ``completed``, the writer ``has_work``, ``take`` and ``put_back``. No counter
-    is changed by both, so that no lock is needed beside the deque's own.
+    The reactor calls ``check_room``, ``put`` and ``completed``; the writer calls ``has_work``, ``take`` and
+    ``put_back``. No counter is modified by both threads, so no lock is needed.
     """
 
     __slots__ = ("_length", "_options", "_queue", "_urgent_put", "_urgent_taken", "pending_bytes")
@@ -31,7 +31,7 @@ class SubmissionQueue:
         self._urgent_taken = 0
 
     def check_room(self, size: int) -> None:
-        """Raises ValueError for more than a submission may have, LogFull when it does not fit now."""
+        """Raise ValueError if a submission of ``size`` bytes is too large, or LogFull if it does not fit now."""
         options = self._options
         if size > options.submission_bytes_max:
             raise ValueError(f"{size} bytes in one submission, the limit is {options.submission_bytes_max}")
@@ -41,7 +41,7 @@ class SubmissionQueue:
     def put(
         self, writes: Sequence[GroupWrite], done: Callable[[], object] | None, size: int, *, must_sync: bool
     ) -> bool:
-        """Append; whether the writer has to be woken: for ``must_sync``, or when the queue is half full."""
+        """Add a submission. Return whether to wake the writer, for ``must_sync`` or a queue over half full."""
         self.pending_bytes += size
         self._length += 1
         options = self._options
@@ -53,17 +53,17 @@ class SubmissionQueue:
         return urgent
 
     def completed(self, batch: Batch) -> None:
-        """``batch`` is durable: there is room again."""
+        """Release the capacity used by a batch that is now durable."""
         self.pending_bytes -= batch.size
         self._length -= len(batch.submissions)
 
     def has_work(self) -> bool:
-        """Whether something urgent waits to be taken."""
-        # Not "other than": what ``put`` has appended and not counted yet may be taken already.
+        """Return whether an urgent submission is waiting."""
+        # Not "!=": the writer may take a submission that ``put`` has appended but not yet counted.
         return self._urgent_put > self._urgent_taken
 
     def take(self) -> Batch | None:
-        """All that waits, up to ``batch_bytes_max``, urgent or not. None when nothing does."""
+        """Dequeue up to ``batch_bytes_max`` of submissions, urgent or not. Return None if the queue is empty."""
         queue = self._queue
         taken: list[Submission] = []
         size = 0
@@ -75,7 +75,7 @@ class SubmissionQueue:
         return Batch(taken, size) if taken else None
 
     def put_back(self, batch: Batch) -> None:
-        """What was taken goes back to the front, in its order."""
+        """Return a batch's submissions to the front of the queue, preserving their order."""
         for submission in reversed(batch.submissions):
             self._urgent_taken -= submission.urgent
             self._queue.appendleft(submission)

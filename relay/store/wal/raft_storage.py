@@ -1,22 +1,20 @@
-"""One Raft group's part of the log as it is on disk: the storage that the Raft core reads.
+"""The Raft storage of one group: an index of its durable entries in the write-ahead log.
 
-Terms, places and sizes of all entries stand in flat arrays (20 bytes an entry); the entries themselves are kept from
-the newest down within a bound, and older ones are read back from their segment. The same methods apply a record when
-it has become durable and when it is replayed at start, so both give the same state by construction.
+The terms, positions and sizes of all entries are held in flat arrays (20 bytes per entry). The newest entries are
+cached, and older ones are read from their segment. The same methods apply a record when it becomes durable and when it
+is replayed at start-up, so both produce the same state.
 
-What a record does to the group (``base`` is the index up to which entries were dropped):
+Records have these effects, where ``base`` is the index up to which entries have been dropped::
 
-===========  =========================================================================================================
-entry        index <= base: nothing. Otherwise drops what was at index and above, then stands there (paper 5.3)
-copy         the same entry (index, term) at a new place; nothing is dropped
-compact      drops entries up to its index and remembers the term there
-restore      drops the whole log; base, term and configuration become the snapshot's (paper figure 13, step 7)
-snapshot     a newer snapshot exists; no entry is dropped by it
-hard state   replaces term, vote and commit
-===========  =========================================================================================================
+    entry       ignored if index <= base; otherwise replaces all entries from index on (Raft paper, 5.3)
+    copy        moves the entry (index, term) to a new position; drops nothing
+    compact     drops entries up to its index, and remembers the term at that index
+    restore     drops the whole log; takes base, term and configuration from the snapshot (figure 13, step 7)
+    snapshot    notes that a newer snapshot exists; drops nothing
+    hard state  replaces term, vote and commit
 
-A log whose oldest segments were released starts in the middle: entries may follow a hole, which a later compact record
-covers or copies of the missing entries fill. ``hole`` is set until then; one left at the end of a replay is damage.
+Once old segments have been deleted, replay starts in the middle of the log, so entries may follow a gap. ``hole`` is
+set until a later compact record covers the gap or copies fill it. A gap that remains after replay means corruption.
 """
 
 from __future__ import annotations
@@ -39,12 +37,12 @@ SnapshotSource = Callable[[Snapshot], Snapshot]  # fills in the data; may raise 
 
 
 def encode_conf_state(state: ConfState) -> bytes:
-    """The payload of snapshot and restore records."""
+    """Encode the payload of a snapshot or restore record."""
     return _encode_conf_state(state)
 
 
 def decode_conf_state(payload: bytes) -> ConfState:
-    """The configuration in a snapshot or restore record. Raises ValueError."""
+    """Decode the configuration in a snapshot or restore record. Raises ValueError."""
     try:
         return _decode_conf_state(payload)
     except msgspec.DecodeError as error:
@@ -52,12 +50,12 @@ def decode_conf_state(payload: bytes) -> ConfState:
 
 
 def without_data(snapshot: Snapshot) -> Snapshot:
-    """Index, term and configuration of ``snapshot``: what the log keeps of it."""
+    """Return ``snapshot`` with only the index, term and configuration, which are all that the log stores."""
     return Snapshot(b"", snapshot.index, snapshot.term, snapshot.conf_state)
 
 
 class EntryCache:
-    """How many bytes of entries all groups of a log keep in memory, and who appended least recently."""
+    """The memory budget that all groups share for cached entries, with their order for eviction."""
 
     __slots__ = ("bytes", "bytes_max", "group_bytes_max", "holders")
 
@@ -68,25 +66,25 @@ class EntryCache:
         self.holders: dict[CachedEntries, None] = {}  # in the order of their last append
 
     def age(self) -> None:
-        """Forget what was here at the call before: only a node that lags asks for that, and the disk has it."""
+        """Evict entries that were cached at the previous call. Only lagging nodes need them, and they are on disk."""
         for holder in list(self.holders):
             holder.keep(holder.fresh)
             holder.fresh = 0
 
 
 class CachedEntries:
-    """The newest entries of one group, without a gap up to its last one; ``entries`` is for reading only."""
+    """A contiguous cache of one group's newest entries. Callers must not modify ``entries``."""
 
     __slots__ = ("_bytes", "_shared", "entries", "fresh")
 
     def __init__(self, shared: EntryCache) -> None:
         self.entries: deque[Entry] = deque()
-        self.fresh = 0  # how many came since the cache has aged
+        self.fresh = 0  # entries added since the last EntryCache.age
         self._bytes = 0
         self._shared = shared
 
     def extend(self, entries: Sequence[Entry], size: int) -> None:
-        """Add what comes next, ``size`` bytes; then forget this group's oldest, and all of the most idle groups'."""
+        """Add entries totalling ``size`` bytes. Over budget, evict this group's oldest, then the idlest groups'."""
         shared = self._shared
         self.entries.extend(entries)
         self.fresh += len(entries)
@@ -105,13 +103,13 @@ class CachedEntries:
                 idle.keep(0)
 
     def drop(self, count: int) -> None:
-        """Forget the newest ``count`` entries, or all when there are fewer."""
+        """Evict the newest ``count`` entries, or all of them if there are fewer."""
         for _ in range(min(count, len(self.entries))):
             self._forget(self.entries.pop())
         self.keep(len(self.entries))
 
     def keep(self, count: int) -> None:
-        """Keep the newest ``count`` entries at most."""
+        """Evict all but the newest ``count`` entries."""
         while len(self.entries) > count:
             self._forget(self.entries.popleft())
         if not self.entries:
@@ -124,7 +122,7 @@ class CachedEntries:
 
 
 class GroupLog:
-    """What is durable of one group. Read by the Raft core, changed by the log only, all in one thread."""
+    """The durable state of one Raft group. The Raft core reads it and the log updates it, in the same thread."""
 
     __slots__ = (
         "_base",
@@ -153,7 +151,7 @@ class GroupLog:
         self.snapshot_source: SnapshotSource | None = None
         self.hole = False
         self.overwritten = False  # set where entries are dropped from the end, cleared by GroupTable
-        # Kept by GroupTable: writes submitted and not complete, the last index after them, the oldest segment needed.
+        # Maintained by GroupTable: writes in flight, the last index after them, and the oldest segment needed.
         self.pending = 0
         self.tail = 0
         self.pin: int | None = None
@@ -161,7 +159,7 @@ class GroupLog:
         self.known_snapshot = Snapshot()  # index, term and configuration of the newest snapshot
         self._base = 0
         self._base_term = 0
-        # What the last compact or restore record said: the base, unless there is a hole behind it.
+        # From the last compact or restore record. This equals the base unless a hole follows it.
         self._compacted = 0
         self._compacted_term = 0
         # One element for each entry from base + 1 on.
@@ -173,19 +171,19 @@ class GroupLog:
     # --- the storage interface of the Raft core -------------------------------------------------------------------
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """The hard state and the configuration of the newest snapshot known."""
+        """Return the hard state and the configuration of the newest snapshot."""
         return self.hard_state, self.known_snapshot.conf_state
 
     def first_index(self) -> int:
-        """The index of the oldest entry that can be had, or of the next one when there is none."""
+        """Return the index of the oldest available entry, or of the next entry if the log is empty."""
         return self._base + 1
 
     def last_index(self) -> int:
-        """The index of the newest entry, or what was compacted up to."""
+        """Return the index of the newest entry, or the compaction point if the log is empty."""
         return self._base + len(self._terms)
 
     def term(self, index: int) -> int:
-        """The term of the entry at ``index``, from ``first_index() - 1`` on. Raises Compacted or Unavailable."""
+        """Return the term at ``index``, which may be ``first_index() - 1``. Raises Compacted or Unavailable."""
         at = index - self._base - 1
         if at < 0:
             if at == -1:
@@ -196,10 +194,10 @@ class GroupLog:
         return self._terms[at]
 
     def entries(self, low: int, high: int, size_max: int = NO_LIMIT) -> tuple[Entry, ...]:
-        """The entries ``low`` to ``high - 1`` up to ``size_max`` bytes, but at least one.
+        """Return the entries ``low`` to ``high - 1``, limited to ``size_max`` bytes but at least one.
 
-        Old ones are read from disk. Raises Compacted, Unavailable or RaftInvariantError as the core's memory storage
-        does, and LogDamaged when the disk gives back other bytes.
+        Uncached entries are read from disk. Raises Compacted, Unavailable or RaftInvariantError like the Raft core's
+        in-memory storage, and LogDamaged if the data on disk is corrupt.
         """
         base = self._base
         last = base + len(self._terms)
@@ -218,7 +216,7 @@ class GroupLog:
         return tuple(found)
 
     def snapshot(self) -> Snapshot:
-        """The newest snapshot, with its data where a ``snapshot_source`` was given. May raise SnapshotUnavailable."""
+        """Return the newest snapshot, with data if ``snapshot_source`` is set. May raise SnapshotUnavailable."""
         if self.snapshot_source is None:
             return self.known_snapshot
         return self.snapshot_source(self.known_snapshot)
@@ -226,7 +224,7 @@ class GroupLog:
     # --- what records do ------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry, place: int) -> None:
-        """An entry record."""
+        """Apply an entry record."""
         index = entry.index
         at = index - self._base - 1
         if at != len(self._terms):
@@ -248,7 +246,7 @@ class GroupLog:
         self._cached.extend((entry,), ENTRY_OVERHEAD_BYTES + len(entry.data))
 
     def extend(self, entries: Sequence[Entry], places: array[int]) -> None:
-        """The records of consecutive entries: :meth:`append` for each, in a few steps when they continue the log."""
+        """Apply consecutive entry records. This is like :meth:`append` for each, but faster at the end of the log."""
         if entries[0].index != self._base + 1 + len(self._terms):
             for entry, place in zip(entries, places, strict=True):
                 self.append(entry, place)
@@ -260,7 +258,7 @@ class GroupLog:
         self._cached.extend(entries, sum(sizes) + ENTRY_OVERHEAD_BYTES * len(sizes))
 
     def copy(self, entry: Entry, place: int) -> None:
-        """A copy record. Raises ValueError when the log has another entry there."""
+        """Apply a copy record. Raises ValueError if the log has a different entry at that index."""
         at = entry.index - self._base - 1
         if at >= len(self._terms) or (at < 0 and self.hole):
             self.append(entry, place)
@@ -270,7 +268,7 @@ class GroupLog:
             self._places[at] = place
 
     def compact(self, index: int, term: int) -> None:
-        """A compact record: drop entries up to ``index``."""
+        """Apply a compact record, dropping the entries up to ``index``."""
         self._compacted, self._compacted_term = index, term
         if index < self._base:
             return
@@ -287,7 +285,7 @@ class GroupLog:
         self.hole = False
 
     def restore(self, snapshot: Snapshot) -> None:
-        """A restore record: the log is this snapshot and nothing else."""
+        """Apply a restore record, replacing the whole log with ``snapshot``."""
         self._start_after(snapshot.index)
         self._base_term = self._compacted_term = snapshot.term
         self._compacted = snapshot.index
@@ -295,26 +293,26 @@ class GroupLog:
         self.known_snapshot = without_data(snapshot)
 
     def note_snapshot(self, snapshot: Snapshot) -> None:
-        """A snapshot record."""
+        """Apply a snapshot record."""
         self.known_snapshot = without_data(snapshot)
 
-    # --- what the log asks ----------------------------------------------------------------------------------------
+    # --- used by the write-ahead log ------------------------------------------------------------------------------
 
     def oldest_segment(self) -> int | None:
-        """The number of the oldest segment that holds an entry of this group, or None without entries."""
-        # Places ascend but for a copy that a crash cut short, so all are looked at; min() of an array is quick.
+        """Return the oldest segment that holds one of this group's entries, or None if it has none."""
+        # Positions ascend unless a crash interrupted a copy, so check them all; min() on an array is fast.
         return min(self._places) >> SEQUENCE_SHIFT if self._places else None
 
     def places(self) -> array[int]:
-        """Where the entries are, oldest first."""
+        """Return the positions of the entries, oldest first."""
         return self._places[:]
 
     def live_bytes(self) -> int:
-        """The bytes that copying all entries would take, about."""
+        """Return the approximate number of bytes needed to copy all entries."""
         return sum(self._sizes) + ENTRY_OVERHEAD_BYTES * len(self._sizes)
 
     def forget(self) -> None:
-        """The group is gone: give its memory back."""
+        """Clear all state after the group has been removed."""
         self._start_after(0)
         self._compacted = self._compacted_term = 0
         self.hole = False
@@ -338,14 +336,14 @@ class GroupLog:
         self._cached.drop(gone)
 
     def _start_after(self, index: int) -> None:
-        """No entries; the next one is ``index + 1``."""
+        """Drop all entries, so that the next index is ``index + 1``."""
         self._truncate(0)
         self._base = index
         self._base_term = 0
 
 
 def _within(sizes: array[int], low: int, high: int, size_max: int) -> int:
-    """How many of the entries at ``[low, high)`` are within ``size_max`` bytes; at least one if there is one."""
+    """Count the entries in ``[low, high)`` that fit in ``size_max`` bytes. The first one always counts."""
     total = 0
     for at in range(low, high):
         total += ENTRY_OVERHEAD_BYTES + sizes[at]

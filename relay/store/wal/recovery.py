@@ -1,23 +1,19 @@
-"""Reading a log back after a stop of any kind: what is kept, what is cut, and what is refused.
+"""Recovers the write-ahead log at start-up: replays valid records, discards a torn tail and detects corruption.
 
-Let X be the first place of a segment that holds no valid record. The rules, in this order:
+Let X be the first offset in a segment without a valid record. These rules apply in order::
 
-====  ========================================================================================  =====================
-rule  found                                                                                     done
-====  ========================================================================================  =====================
-1     a header that fails its check, a length other than the header's, a number missing         refuse
-      between others or before them and still needed, a hint of another log
-2     X right after an end record, and the next segment exists                                  go on there
-3     X without an end record, but a later segment has records                                  refuse
-4     a valid mark after X, or a hint that says more than X was synced                          refuse
-5     only zeros from X on                                                                      the log ends at X
-6     anything else from X on, or in a later segment without records                            torn: zero it, sync
-====  ========================================================================================  =====================
+    1  a bad header, a wrong file length, a gap in the segment numbers, a missing    refuse to start
+       segment that is still needed, or a hint file from another log
+    2  X follows an end record, and the next segment exists                          continue there
+    3  there is no end record, but a later segment has records                       refuse to start
+    4  a valid mark follows X, or the hint says that more than X was synced          refuse to start
+    5  only zeros follow X                                                           the log ends at X
+    6  other bytes follow X, or are in a later segment without records               torn write: zero and sync
 
-Rule 4 is what tells a torn tail from corruption: a mark opens every write and is written only when everything before it
-was synced, so bytes before a valid mark were durable once; and the hint file, rewritten after every sync (but itself
-only synced when the log is closed), says so for the last write too, as long as the machine did not lose power.
-What was acknowledged is before X or the log is refused.
+Rule 4 distinguishes a torn tail from corruption. Every write starts with a mark, which is written only after all
+earlier data was synced, so the bytes before a valid mark were once durable. The hint file gives the same evidence for
+the last write. It is rewritten after every sync but is itself synced only on close, so it may lag after a power
+failure. As a result, either all acknowledged data lies before X or the node refuses to start.
 """
 
 from __future__ import annotations
@@ -63,17 +59,23 @@ Visit = Callable[[Segment, Record], None]
 
 @attrs.define
 class RecoveryResult:
-    """What the scan of a directory found."""
+    """The result of scanning a log directory."""
 
-    segments: list[Segment]  # oldest first, up to the one that takes the next record; its ``end`` is set
-    spares: list[Segment]  # made ahead, still empty
-    torn_bytes: int  # length of what was (or, when only looking, would be) cut; 0 after a clean stop
-    temporary: list[str]  # names of segments that were being made
+    segments: list[Segment]  # oldest first, ending with the active segment, whose ``end`` is set
+    spares: list[Segment]  # preallocated and still empty
+    torn_bytes: int  # size of the torn tail; 0 after a clean stop
+    temporary: list[str]  # names of unfinished segment files
     records: int = 0
 
 
 class SegmentScan:
-    """Walk over the records of one segment; then ``end`` is X, ``reason`` why the walk stopped, ``ended`` rule 2."""
+    """Iterates over the records of one segment.
+
+    Attributes:
+        end: The offset after the last valid record (X in the recovery rules).
+        reason: Why the bytes at ``end`` are invalid, or None.
+        ended: Whether the segment finished with an end record.
+    """
 
     __slots__ = ("data", "end", "ended", "last_write", "path", "reason", "records", "segment")
 
@@ -81,7 +83,7 @@ class SegmentScan:
         self.segment = segment
         self.data = segment.file.read(0, segment.size)
         self.end = HEADER_BYTES
-        self.last_write = HEADER_BYTES  # where the last mark is
+        self.last_write = HEADER_BYTES  # offset of the last mark
         self.reason: str | None = None
         self.ended = False
         self.records = 0
@@ -105,14 +107,14 @@ class SegmentScan:
             yield record
 
     def holds_records(self) -> bool:
-        """Whether any record can be found, at the start or after a mark; not what a wrong bit among zeros is."""
+        """Return whether there is a valid first record or a mark. A flipped bit among zeros does not count."""
         salt = self.segment.salt
         return isinstance(decode_record(self.data, HEADER_BYTES, salt), Record) or (
             find_mark(self.data, HEADER_BYTES, salt) is not None
         )
 
     def used_to(self) -> int:
-        """Where the zeros begin that reach to the end of the file."""
+        """Return the offset at which the trailing zeros start."""
         data = self.data
         stop = len(data)
         # Comparing blocks is 30 times as fast as stripping bytes.
@@ -123,7 +125,7 @@ class SegmentScan:
 
 
 def list_segments(files: FileSystem, directory: str) -> tuple[list[int], list[str]]:
-    """The numbers of the segments in ``directory``, ascending, and the names of unfinished ones. Checks for gaps."""
+    """Return the sorted segment numbers and the names of unfinished segments. Raises LogDamaged for a gap."""
     names = files.list(directory)
     sequences = sorted(found for name in names if (found := segment_sequence(name)) is not None)
     for before, after in pairwise(sequences):
@@ -133,7 +135,7 @@ def list_segments(files: FileSystem, directory: str) -> tuple[list[int], list[st
 
 
 def read_hint(files: FileSystem, directory: str) -> SyncPosition | None:
-    """The content of the hint file; None when it is missing or cannot be read, which proves nothing."""
+    """Read the hint file. Return None if it is missing or invalid, which is not evidence of corruption."""
     try:
         file = files.open(os.path.join(directory, SYNCED_NAME), writable=False)
     except FileNotFoundError:
@@ -145,7 +147,7 @@ def read_hint(files: FileSystem, directory: str) -> SyncPosition | None:
 
 
 class SyncedHint:
-    """The hint file while the log is open: rewritten after every sync, never waited for, synced when the log closes."""
+    """The hint file of an open log. It is rewritten after every sync, but is itself synced only on close."""
 
     __slots__ = ("file",)
 
@@ -157,19 +159,19 @@ class SyncedHint:
         except FileNotFoundError:
             self.file = files.create(path)
             self.write(active)
-            self.file.sync()  # it has its block now: later writes need no room
+            self.file.sync()  # allocates its block, so later writes succeed on a full disk
             files.sync_directory(directory)
 
     def write(self, segment: Segment) -> None:
-        """Everything in ``segment`` is synced."""
+        """Record that everything in ``segment`` is synced."""
         self.file.write(0, encode_synced(SyncPosition(segment.sequence, segment.salt, segment.end)))
 
 
 def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> RecoveryResult:
-    """Walk over all records in order, by the rules of the module. Raises :class:`LogDamaged`.
+    """Pass every record to ``visit`` in order, applying the recovery rules. Raises :class:`LogDamaged`.
 
-    With ``repair`` a torn tail is overwritten with zeros, everything found is synced, and the segments stay open for
-    writing; without it nothing is changed.
+    With ``repair``, a torn tail is zeroed, all segments are synced, and they stay open for writing. Without it, nothing
+    is modified.
     """
     hint = read_hint(files, directory)
     sequences, temporary = list_segments(files, directory)
@@ -177,8 +179,8 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
         raise LogDamaged(directory, 0, f"segment {hint.sequence} is missing: it was in use")
     found = RecoveryResult([], [], 0, temporary)
     last: SegmentScan | None = None
-    spoiled: list[tuple[Segment, int]] = []  # segments where nothing is, and where their zeros begin
-    last_writes: list[int] = []  # of each segment found, where its last write begins
+    spoiled: list[tuple[Segment, int]] = []  # segments with a tail to check, and where their zeros start
+    last_writes: list[int] = []  # for each segment, the offset of its last write
     try:
         for sequence in sequences:
             segment = Segment.open(files, directory, sequence, writable=repair)
@@ -226,7 +228,7 @@ def _cut_short(last: SegmentScan, later: int) -> LogDamaged:
 
 
 def _judge_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
-    """Rules 1 and 4, as far as the hint is concerned."""
+    """Check a segment against the hint file (rules 1 and 4)."""
     segment = walk.segment
     if hint is None or hint.sequence != segment.sequence:
         return
@@ -238,7 +240,7 @@ def _judge_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
 
 
 def _judge_end(last: SegmentScan) -> None:
-    """Rules 2 and 4 for the segment in which the log ends."""
+    """Check the log's last segment (rules 2 and 4)."""
     segment = last.segment
     if last.ended:
         raise LogDamaged(segment.path, last.end, f"segment {segment.sequence + 1} is missing: the log goes on there")
@@ -249,7 +251,7 @@ def _judge_end(last: SegmentScan) -> None:
 
 
 def _cut(found: RecoveryResult, spoiled: list[tuple[Segment, int]], repair: bool) -> None:
-    """Rules 5 and 6, for the segment in which the log ends and for the empty ones after it; then sync everything."""
+    """Measure and optionally zero the torn bytes in the last segment and the empty ones after it (rules 5 and 6)."""
     for segment, used_to in spoiled:
         torn = max(0, used_to - segment.end)
         found.torn_bytes += torn
@@ -258,12 +260,12 @@ def _cut(found: RecoveryResult, spoiled: list[tuple[Segment, int]], repair: bool
 
 
 def _rewrite(segments: list[Segment], last_writes: list[int]) -> None:
-    """Make what was found durable, whatever the process before this one had come to.
+    """Write the log's last batch again, so that the following sync makes it durable.
 
-    A process that was killed leaves valid records that only the kernel's memory has: nobody may see them before they
-    are durable. If it ended because fdatasync failed, the kernel has marked them clean without having written them, and
-    another sync would do nothing: so the last write, the only one that can be meant, is written again. An end record
-    may have been the last, so the segment before counts, too.
+    A killed process leaves valid records that exist only in the page cache, and they must not be used until they are
+    durable. If it exited because fdatasync failed, the kernel has marked those pages clean without writing them, and
+    another sync would do nothing. Only the last write can be affected. It may have been an end record, so the previous
+    segment is rewritten too.
     """
     for segment, start in list(zip(segments, last_writes, strict=True))[-2:]:
         if start < segment.end:
@@ -271,7 +273,7 @@ def _rewrite(segments: list[Segment], last_writes: list[int]) -> None:
 
 
 class Replay:
-    """The state of all groups, built record by record; :meth:`visit` is handed to :func:`scan`, then ``finish``."""
+    """Rebuilds the state of all groups from records. Pass :meth:`visit` to :func:`scan`, then call ``finish``."""
 
     def __init__(self, table: GroupTable) -> None:
         self._table = table
@@ -283,7 +285,7 @@ class Replay:
         self._run_next = 0
 
     def visit(self, segment: Segment, record: Record) -> None:
-        """Apply one record. Raises :class:`LogDamaged` where a valid record makes no sense."""
+        """Apply one record. Raises :class:`LogDamaged` if it has a valid checksum but inconsistent contents."""
         kind = record.kind
         place = segment.sequence << SEQUENCE_SHIFT | record.offset
         if 0 < kind <= LAST_ENTRY_KIND:  # fast path
@@ -319,7 +321,7 @@ class Replay:
         self._run_next = 0
 
     def finish(self, found: RecoveryResult) -> None:
-        """Refuse a log in which something is missing. Raises :class:`LogDamaged`."""
+        """Finish the replay. Raises :class:`LogDamaged` if segments or entries are missing."""
         self._end_run()
         if not found.segments:
             return
@@ -334,7 +336,7 @@ class Replay:
 
 
 def apply_record(log: GroupLog, record: Record, place: int) -> None:
-    """Do to ``log`` what ``record``, not an entry, says. Raises ValueError where it makes no sense."""
+    """Apply a record other than an entry to ``log``. Raises ValueError if it is inconsistent."""
     kind = record.kind
     if kind in COPY_KINDS:
         log.copy(Entry(kind - RecordType.COPY, record.term, record.index, record.payload), place)
@@ -347,5 +349,5 @@ def apply_record(log: GroupLog, record: Record, place: int) -> None:
     elif kind == RecordType.SNAPSHOT:
         log.note_snapshot(Snapshot(b"", record.index, record.term, decode_conf_state(record.payload)))
     else:
-        # Whole, so it is not torn: written by a later version, and what it says may matter.
+        # The checksum is valid, so a later version wrote this record. It may not be safe to ignore.
         raise ValueError(f"a record has the unknown type {kind}")

@@ -1,11 +1,10 @@
-"""Whether the log of a cluster's member went back in time: by marks beside its directory
-(``relay.store.rollback_markers``).
+"""Detects that a cluster node's write-ahead log was restored from an older copy.
 
-Who forgot a vote or an entry that it acknowledged must not take part again: two leaders could be elected, and what was
-committed could be lost. So a log that is behind its mark is refused. The moment is the place up to which the log was
-synced, as its hint says, noted once a second.
+A node that has lost a vote or an acknowledged entry must not rejoin: two leaders could be elected, and committed data
+could be lost. A log that is older than its marker (see ``relay.store.rollback_markers``) is therefore rejected. The
+marker's moment is the synced position from the hint file, and is updated once a second.
 
-A directory that was copied as a whole may be the only one, when it was moved, or an older one: that is warned of.
+A directory that was copied as a whole may have simply been moved, or may be stale. That case only logs a warning.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ from relay.store.wal.format import SEQUENCE_SHIFT
 from relay.store.wal.recovery import read_hint
 
 NOTED_S: Final = 1.0
-"""How often the mark is brought up to date."""
+"""Interval between marker updates."""
 LINEAGE_BYTES: Final = 7
 
 log = Logger(namespace="relay.store.wal_marks")
 
 
 class LogRollbackMarkers:
-    """The marks of ``directory``, which holds the log of the member with this ``incarnation`` in ``log_directory``."""
+    """Maintains the markers of ``directory``, for the node ``incarnation`` whose log is in ``log_directory``."""
 
     def __init__(
         self,
@@ -45,9 +44,9 @@ class LogRollbackMarkers:
         self._marks = RollbackMarkers(directory)
 
     def begin(self) -> None:
-        """Compare the opened log with the marks, and make that of this start.
+        """Check the open log against the existing markers, and create this run's marker.
 
-        Raises ``ConfigError`` when the log is older than it was; ``OSError``.
+        Raises ``ConfigError`` if the log was rolled back, or ``OSError``.
         """
         moment = self._synced()
         marks = [mark for _, mark in self._marks.read() if mark.place.lineage == self._lineage]
@@ -69,13 +68,13 @@ class LogRollbackMarkers:
                 raise
 
     def start(self) -> None:
-        """Note how far the log is, from now on."""
+        """Start recording the log's synced position periodically."""
         self._noting.start(NOTED_S).addErrback(
             lambda failure: log.failure("noting how far the cluster's log is has failed", failure)
         )
 
     def close(self) -> None:
-        """Note it for the last time; the log is closed."""
+        """Record the final position after the log has been closed."""
         if self._noting.running:
             self._noting.stop()
         self._note()

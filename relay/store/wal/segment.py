@@ -1,8 +1,8 @@
-"""A segment: one file of the write-ahead log, zero from its last record to its end.
+"""Segment files of the write-ahead log, which are preallocated and filled with zeros.
 
-A segment is made under a temporary name, filled with zeros, given its header, synced and renamed, and then the
-directory is synced: under its final name it is whole or it is not there. From then on it only ever takes writes
-that change no metadata, which is what makes fdatasync cheap.
+A segment is created under a temporary name, zeroed, given its header, synced and renamed, and then the directory is
+synced. A file with its final name is therefore always complete. Later writes change no metadata, which keeps fdatasync
+cheap.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from relay.store.wal.format import (
 
 TEMPORARY_SUFFIX = ".tmp"
 NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
-ZERO_BYTES_MAX = 1 << 20  # one write when a torn tail is overwritten
+ZERO_BYTES_MAX = 1 << 20  # size of each write when zeroing a torn tail
 
 
 class Segment:
@@ -44,7 +44,7 @@ class Segment:
 
     @classmethod
     def create(cls, files: FileSystem, directory: str, header: SegmentHeader) -> Segment:
-        """Make the file of ``header.size`` zero bytes durably. On OSError the temporary file is removed first."""
+        """Durably create a zero-filled segment. If the disk is full, delete the temporary file and raise OSError."""
         path = os.path.join(directory, segment_name(header.sequence))
         temporary = path + TEMPORARY_SUFFIX
         file = files.create(temporary)
@@ -71,7 +71,7 @@ class Segment:
             if header.sequence != sequence:
                 raise LogDamaged(path, 0, f"the file is segment {header.sequence} under another name")
             if file.size() != header.size:
-                # It had its full length before it had its name, so no crash explains another one.
+                # A segment has its full length before it is renamed, so a crash cannot explain this.
                 raise LogDamaged(path, min(file.size(), header.size), f"{file.size()} bytes long, not {header.size}")
         except LogDamaged:
             file.close()
@@ -79,13 +79,13 @@ class Segment:
         return cls(path, file, header)
 
     def append(self, data: bytes) -> None:
-        """Write ``data`` at ``end`` and move on. The caller has seen to it that there is room."""
+        """Write ``data`` at ``end`` and advance it. The caller must ensure that the data fits."""
         assert self.end + len(data) <= self.size
         self.file.write(self.end, data)
         self.end += len(data)
 
     def read_record(self, offset: int, payload_bytes: int) -> Record:
-        """The record at ``offset``, checked again. Raises :class:`LogDamaged` when the disk gives back other bytes."""
+        """Read and verify the record at ``offset``. Raises :class:`LogDamaged` if it is corrupt."""
         data = self.file.read(offset, RECORD_HEAD_BYTES + payload_bytes)
         record = decode_record(data, offset, self.salt, base=offset)
         if not isinstance(record, Record):
@@ -101,10 +101,10 @@ class Segment:
 
 
 class SegmentPreallocator:
-    """Makes segments ahead of need and removes those nobody needs.
+    """Creates segments before they are needed, and deletes old ones.
 
-    ``prepare``, ``remove`` and their file work may run in a thread of their own; ``take`` is the writer's. At most one
-    thread calls each. ``ready`` is a plain list because appending and popping are single steps of the interpreter.
+    ``prepare`` and ``remove`` may run in a maintenance thread while the writer calls ``take``. Each method is called by
+    at most one thread. ``ready`` needs no lock, because appending to and popping from a list are atomic.
     """
 
     def __init__(
@@ -124,10 +124,10 @@ class SegmentPreallocator:
         self.next_sequence = next_sequence
         self.oldest_sequence = next_sequence
         self.ready: list[Segment] = []
-        self.no_room: str | None = None  # why there is no segment ready, while it is so
+        self.no_room: str | None = None  # why no segment could be created, or None
 
     def prepare(self) -> bool:
-        """Have one segment ready. False when the disk has no room now; other errors of the disk are raised."""
+        """Ensure that a segment is ready. Return False if there is no space; other disk errors are raised."""
         if self.ready:
             return True
         if self.next_sequence - self.oldest_sequence >= self._count_max:
@@ -147,7 +147,7 @@ class SegmentPreallocator:
         return True
 
     def discard_ready(self) -> None:
-        """Remove the segments made ahead, last first, so that no gap is left at any time."""
+        """Delete the preallocated segments, newest first, so that there is never a gap."""
         while self.ready:
             segment = self.ready.pop()
             segment.file.close()
@@ -156,11 +156,11 @@ class SegmentPreallocator:
             self.next_sequence = segment.sequence
 
     def take(self) -> Segment | None:
-        """The next segment, or None when it is not made yet."""
+        """Return the next segment, or None if it is not ready yet."""
         return self.ready.pop(0) if self.ready else None
 
     def remove(self, segment: Segment) -> None:
-        """Delete the oldest segment, durably: they go in order, and a gap found later would mean damage."""
+        """Durably delete the oldest segment. Deletions must be ordered, because recovery treats a gap as corruption."""
         segment.file.close()
         self._files.unlink(segment.path)
         self._files.sync_directory(self._directory)

@@ -1,4 +1,4 @@
-"""How long the syncs of the log took: a histogram of a few integers."""
+"""A histogram of the write-ahead log's sync latency."""
 
 from __future__ import annotations
 
@@ -6,26 +6,26 @@ from bisect import bisect_left
 from typing import Final
 
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048)
-"""Upper bounds of the buckets: from a drive with a cache of its own that keeps, to a disk that is ill."""
+"""Upper bounds of the buckets, ranging from a drive with a non-volatile cache to a failing disk."""
 
 
 class SyncHistogram:
-    """Written by the one thread that syncs, read by any: a reader may miss the sync of this moment."""
+    """Counts syncs by duration. One thread writes it; any thread may read it, but may miss the latest sync."""
 
     __slots__ = ("counts", "sum_s")
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
-        """Syncs by bucket, not cumulated; the last is of those above all bounds."""
+        """Non-cumulative counts per bucket. The last bucket counts durations above all bounds."""
         self.sum_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """One more."""
+        """Record the duration of one sync."""
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Upper bounds as text, and how many syncs took no longer: as Prometheus wants them."""
+        """Return (upper bound, cumulative count) pairs in the form that Prometheus expects."""
         total = 0
         found: list[tuple[str, float]] = []
         for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), self.counts, strict=True):

@@ -1,7 +1,7 @@
-"""The two threads of a write-ahead log: one writes and syncs, one makes segments ahead and removes old ones.
+"""The two threads of the write-ahead log: one writes and syncs, and the other preallocates and deletes segments.
 
-Making a segment writes 64 MiB of zeros; in the writer that would be a pause of a tenth of a second or more each time.
-Everything that touches the storages happens in the loop: a batch crosses over once, by ``call_in_loop``.
+Creating a segment writes 64 MiB of zeros, which would stall the writer for a tenth of a second or more. The groups'
+storage is touched only in the reactor thread, which receives each batch through one ``call_in_loop``.
 """
 
 from __future__ import annotations
@@ -13,12 +13,16 @@ from collections.abc import Callable
 from relay.store.wal.log import LogStopped, WriteAheadLog
 from relay.store.wal.writer import Batch
 
-ROOM_RETRY_S = 1.0  # how long a full disk is left alone before the next attempt
+ROOM_RETRY_S = 1.0  # delay between retries on a full disk
 
 
 class LogThreads:
-    """Runs an opened log until ``stop``. ``call_in_loop(f, *args)`` is ``reactor.callFromThread`` or alike;
-    ``seconds()``, a clock for differences, is asked before and after each sync."""
+    """Runs the threads of an open log until ``stop``.
+
+    Args:
+        call_in_loop: ``reactor.callFromThread`` or an equivalent.
+        seconds: A monotonic clock, used to time each sync.
+    """
 
     def __init__(
         self,
@@ -48,9 +52,9 @@ class LogThreads:
         self._writer.start()
 
     def stop(self, stopped: Callable[[], object]) -> None:
-        """Write what is queued, then end; ``stopped`` is called in the loop after all completions. Close the log then.
+        """Write the queued submissions and exit. ``stopped`` is called in the reactor after all completions.
 
-        When the disk has no room for what is queued it stays unwritten and is never acknowledged.
+        Close the log after that. If the disk is full, queued submissions are neither written nor acknowledged.
         """
         with self._wake:
             self._stopped = stopped
@@ -61,7 +65,7 @@ class LogThreads:
                 self._call_in_loop(stopped)
 
     def _wake_writer(self) -> None:
-        # The writer sets the flag before it looks at the queue, the loop appends before it looks at the flag.
+        # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
         if self._waiting:
             with self._wake:
                 self._wake.notify()
@@ -75,8 +79,8 @@ class LogThreads:
                 log.sync_times.add(seconds() - begun)
                 self._call_in_loop(log.complete, batch)
         except LogStopped:
-            pass  # on_fatal was called, and returned only because it is not the default one
-        except Exception as error:  # noqa: BLE001 - a mistake of ours here must not leave everyone waiting
+            pass  # a custom on_fatal was called and returned
+        except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             log.fail(error)
         with self._wake:
             self._ended = True
@@ -97,7 +101,7 @@ class LogThreads:
         return queue.take()
 
     def _written(self, batch: Batch) -> bool:
-        """Write ``batch``, waiting for a segment if need be. False when stopped before there was one."""
+        """Write ``batch``, waiting for a new segment if needed. Return False if stopped while the disk is full."""
         while not self._log.write(batch):
             self._segment_made.clear()
             self._maintenance.set()

@@ -1,9 +1,11 @@
-"""From submitted writes to bytes in the active segment: what one fdatasync makes durable.
+"""Encodes batches of submissions and appends them to the active segment of the write-ahead log.
 
-A batch is one write into one segment: ``mark · records``. When it does not fit any more, the segment gets its end
-record and is synced, and the batch opens the next segment, behind a mark and a checkpoint: hard state, snapshot and
-compaction point of every group. So a segment is needed only for the entries in it, and an old one without live
-entries can be removed, once a batch has said so: a segment that is missing without that is damage.
+A batch is a single write to one segment: ``mark · records``. If it does not fit, the segment is closed with an end
+record and synced. The batch then goes into the next segment, after a mark and a checkpoint with every group's hard
+state, snapshot and compaction point.
+
+An old segment is therefore needed only for its entries. One without live entries can be deleted once a later batch has
+recorded that; a segment that is missing without such a record means corruption.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from relay.store.wal.segment import Segment, SegmentPreallocator
 
 HARD_STATE_BYTES = RECORD_HEAD_BYTES + 8
 BATCH_OVERHEAD_BYTES = MARK_BYTES + FIRST_BYTES + END_BYTES
-CHECKPOINT_BYTES = HARD_STATE_BYTES + 2 * RECORD_HEAD_BYTES  # of a group, beside its configuration state
+CHECKPOINT_BYTES = HARD_STATE_BYTES + 2 * RECORD_HEAD_BYTES  # per group, excluding its configuration state
 
 
 @attrs.frozen
@@ -43,10 +45,10 @@ class LogOptions:
     """The limits of a log. All sizes are in bytes."""
 
     segment_bytes: int = 64 << 20
-    segments_max: int = 256  # 16 GiB; then entries are refused until groups are compacted
-    segments_kept: int = 4  # from so many on, small groups that hold the oldest one are copied out of it
+    segments_max: int = 256  # 16 GiB; beyond this, entries are rejected until groups are compacted
+    segments_kept: int = 4  # with this many segments, small groups are copied out of the oldest one
     record_bytes_max: int = 16 << 20  # the payload of one entry
-    batch_bytes_max: int = 4 << 20  # one write and fdatasync; what is queued beyond waits for the next
+    batch_bytes_max: int = 4 << 20  # per write and fdatasync; the rest waits for the next batch
     submission_bytes_max: int = 32 << 20
     queue_bytes_max: int = 64 << 20  # submitted and not yet durable, all groups
     queue_length_max: int = 65536  # submissions
@@ -54,10 +56,10 @@ class LogOptions:
     conf_state_bytes_max: int = 4096  # encoded; 200 members need less
     cache_bytes_max: int = 256 << 20  # entries kept in memory, all groups
     cache_group_bytes_max: int = 16 << 20  # as much as a leader may have uncommitted
-    copy_bytes_max: int = 1 << 20  # groups with more in the oldest segment have to be compacted
+    copy_bytes_max: int = 1 << 20  # larger groups are not copied, and must be compacted instead
 
     def __attrs_post_init__(self) -> None:
-        """Raises ValueError when a checkpoint and the largest submission do not fit into one segment."""
+        """Validate the limits. Raises ValueError unless a checkpoint and the largest submission fit in a segment."""
         if not SEGMENT_BYTES_MIN <= self.segment_bytes <= SEGMENT_BYTES_MAX:
             raise ValueError(f"segment_bytes must be {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}")
         fixed = HEADER_BYTES + BATCH_OVERHEAD_BYTES
@@ -72,26 +74,27 @@ class LogOptions:
 
 @attrs.define(eq=False)
 class GroupWrite:
-    """What is to become durable for one group, recorded in the order of the fields.
+    """Changes to make durable for one Raft group.
 
-    Entries before the hard state: a crash between them then never leaves a commit index beyond the log.
+    They are written in the order restore, entries, hard state, snapshot, compact. Because entries precede the hard
+    state, a crash between them never leaves a commit index beyond the end of the log.
     """
 
     group: int
-    entries: Sequence[Entry] = ()  # consecutive; replaces what the log has from the first index on
+    entries: Sequence[Entry] = ()  # consecutive; they replace existing entries from the first index on
     hard_state: HardState | None = None
     restore: Snapshot | None = None  # replaces the whole log, before the entries; its data is not written
     snapshot: Snapshot | None = None  # a snapshot that was stored; its data is not written
     compact: int = 0  # drop the entries up to this index, when greater than 0
-    remove: bool = False  # the group leaves this node: nothing else is written
-    compact_term: int = attrs.field(default=0, init=False)  # the log's own business from here on
+    remove: bool = False  # remove the group from this node; the other fields are ignored
+    compact_term: int = attrs.field(default=0, init=False)  # this and the fields below are internal
     copies: bool = attrs.field(default=False, init=False)
     places: array[int] = attrs.field(factory=lambda: array("Q"), init=False)
 
 
 @attrs.define(eq=False)
 class Submission:
-    """Writes that become durable together, and whom to tell."""
+    """Writes that become durable together, with their completion callback."""
 
     writes: Sequence[GroupWrite]
     done: Callable[[], object] | None
@@ -101,7 +104,7 @@ class Submission:
 
 @attrs.define(eq=False)
 class Batch:
-    """What goes to disk in one write and one fdatasync."""
+    """The submissions that share one write and one fdatasync."""
 
     submissions: list[Submission]
     size: int
@@ -111,7 +114,7 @@ class Batch:
 
 @attrs.define
 class _Head:
-    """What the checkpoint of a group says: the state after the last record written, synced or not."""
+    """A group's state for the next checkpoint, as of the last record written, whether synced or not."""
 
     hard_state: HardState | None = None
     snapshot: Snapshot | None = None
@@ -126,7 +129,7 @@ class LogWriter:
 
     def __init__(self, segment: Segment, supply: SegmentPreallocator, groups: Iterable[GroupLog], oldest: int) -> None:
         self.segment = segment
-        self.oldest_needed = oldest  # set by the loop; said in the next batch
+        self.oldest_needed = oldest  # set by the reactor; recorded in the next batch
         self._oldest = oldest
         self._supply = supply
         self._needs_checkpoint = segment.end == HEADER_BYTES
@@ -140,9 +143,9 @@ class LogWriter:
             self._heads[log.group] = head
 
     def write(self, batch: Batch) -> bool:
-        """Put ``batch`` into the active segment, or into the next one when it is full; not synced.
+        """Append ``batch`` without syncing, switching to the next segment if the active one is full.
 
-        False, and nothing of the batch is written, while there is no next segment. Raises OSError.
+        Return False, writing nothing, if the next segment is not ready. Raises OSError.
         """
         segment = self.segment
         if segment.end + BATCH_OVERHEAD_BYTES + batch.size > segment.size:
@@ -171,7 +174,7 @@ class LogWriter:
         return True
 
     def _end_segment(self, following: Segment) -> None:
-        """Say that the log goes on in ``following``, durably, before anything is written there."""
+        """Durably record that the log continues in ``following``, before anything is written there."""
         segment = self.segment
         segment.append(encode_record(segment.salt, segment.end, RecordType.END, 0, following.sequence, 0, b""))
         segment.file.sync_data()

@@ -1,12 +1,11 @@
-"""Stored sessions in a store that shows a group's log: the tables of any store, and who holds each session.
+"""Persistent sessions in a Raft replica: the regular session tables, plus the owner of each session.
 
-A session has one holder, the life of a node, and only that one's changes count. A device has one session.
+Each session has one *holder*, an incarnation of a node, and only the holder's changes are applied. Each device has at
+most one session.
 
-===================================  ===================================================================================
-the first change of a session        takes the place of what its device had
-a further one                        is done if the speaker holds the session; else it is told that it has lost it
-``AdoptSessions``                            gives it another holder, if it still has the one that is named
-===================================  ===================================================================================
+A session's first change replaces any earlier session of its device. Later changes are applied if the proposer is still
+the holder; otherwise the proposer is told that it has lost the session. ``AdoptSessions`` assigns a new holder,
+provided that the session still has the expected one.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _HOLDERS: Final = (
     " SELECT (SELECT min(holder) FROM session_holders WHERE holder > found.holder) FROM found WHERE holder NOTNULL)"
     " SELECT holder FROM found WHERE holder NOTNULL"
 )
-"""A step for each holder, not for each session."""
+"""Takes one step per holder instead of one per session."""
 _SESSION: Final = (
     "SELECT dialect, realm, user, device, ends_ms FROM sessions JOIN session_holders ON session = id"
     " WHERE id = ? AND holder = ?"
@@ -54,7 +53,10 @@ _MESSAGES: Final = (
 
 
 def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
-    """Do it in a transaction; the sessions that the speaker holds no more. A command has one row for a session."""
+    """Apply session changes in the current transaction, and return the sessions that the proposer has lost.
+
+    A command has at most one row per session.
+    """
     execute = writer.connection.execute
     last = execute("SELECT ifnull(max(id), 0) FROM session_frames").fetchone()[0]
     frames = {id(frame): (last + at, frame) for at, frame in enumerate(command.frames, 1)}
@@ -66,7 +68,7 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
                 changes[number] = SessionChange(number, ended=True)
                 execute(_LET_GO, (number,))
             execute("REPLACE INTO session_holders VALUES (?, ?)", (row.number, command.holder))
-            # At once: a later row may be about the same device.
+            # Write it now, because a later row may refer to the same device.
             execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (row.number, *row.owner, row.ends_ms))
         elif execute(_HELD, (row.number, command.holder)).fetchone() is None:
             lost.append(row.number)
@@ -82,35 +84,38 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
 
 
 def adopt(writer: SqliteWriter, command: AdoptSessions) -> list[int]:
-    """Do it in a transaction; the sessions that have changed their holder."""
+    """Reassign sessions in the current transaction, and return those whose holder changed."""
     execute = writer.connection.execute
     query = "UPDATE session_holders SET holder = ? WHERE session = ? AND holder = ?"
     return [each for each in command.numbers if execute(query, (command.holder, each, command.before)).rowcount]
 
 
 class ReplicaSessions:
-    """To read from. Each answer shows what was applied before it was asked for; an error when the store is closed."""
+    """Queries for replicated sessions.
+
+    Results reflect all entries applied before the call. If the store is closed, ``done`` receives an error.
+    """
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
 
     def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
-        """All who hold a session, as far as that is in the file: it is asked every second, and wakes no writer."""
+        """List all session holders. This is polled every second, so it does not wait for pending writes."""
         self._read(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
 
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
-        """The numbers of some of its sessions."""
+        """List the numbers of up to ``limit`` sessions of ``holder``."""
         query = "SELECT session FROM session_holders WHERE holder = ? LIMIT ?"
         self._ask(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
 
     def of_device(self, device: tuple[str, str, str], done: Callable[[list[OwnedSession] | RelayError], None]) -> None:
-        """The session of a realm, user and device, if there is one."""
+        """Find the session of a (realm, user, device), if there is one."""
         self._ask(lambda file: [OwnedSession(*row) for row in file.execute(_OF_DEVICE, device)], done)
 
     def read(
         self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
     ) -> None:
-        """Those of these sessions that ``holder`` has."""
+        """Load those of the given sessions that belong to ``holder``."""
         self._ask(lambda file: [found for each in numbers for found in _session(file, each, holder)], done)
 
     def _ask(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:

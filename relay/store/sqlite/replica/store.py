@@ -1,13 +1,12 @@
-"""A store that shows what the log of a Raft group says: histories and queues of a cluster, on each of its nodes.
+"""The SQLite replica of a Raft group's histories and queues, kept on each node of a cluster.
 
 ::
 
-    committed entry ─▶ apply ─▶ writer: several in a transaction, with the index of the last ─▶ ``done``, in order
-    snapshot: copy (in another thread) ─▶ chunks ─▶ another node: restore ─▶ the same file
+    committed entry ─▶ apply ─▶ writer: a batch per transaction, with its last index ─▶ ``done``, in order
+    snapshot: copy (in another thread) ─▶ chunks ─▶ another node: restore ─▶ an identical file
 
-The log makes it durable. So nothing here is synced before it is told: after a loss of power the file is a little
-behind, and the log's entries come again. A file that is lost or damaged is made anew from the newest snapshot and the
-log.
+Durability comes from the Raft log, so commits are reported without a sync. After a power failure the file lags slightly
+and the missing entries are applied again. A lost or corrupt file is rebuilt from the newest snapshot and the log.
 """
 
 from __future__ import annotations
@@ -42,20 +41,20 @@ RECEIVED_SUFFIX: Final = ".received"
 CHUNK_BYTES: Final = 131_072
 FORMAT: Final = 1
 NAMES_MAX: Final = 10_000_000
-"""Channels, and queues, of one group. The same on all nodes, as what is over it is refused by each of them."""
+"""Limit on the channels, and on the queues, of one group. It is a constant because all nodes must enforce it alike."""
 VIEWS: Final = 4
-"""So many of them share what a node's own store has for its pages."""
+"""Each replica gets this fraction (1/n) of the configured page cache and pending-write limit."""
 IDLE_MAX: Final = 1000
-"""Channels that are found at once."""
+"""Maximum number of idle channels returned by one query."""
 _ENDLESS: Final = 1 << 60
 _HEAD: Final = Struct("<IQ")
-"""Of a snapshot: its format, and the last entry that is in it; the rest is the file."""
+"""The snapshot header: format version and index of the last included entry. The database file follows it."""
 
 log = Logger(namespace="relay.store.sqlite_view")
 
 
 def options_for(options: Store) -> Store:
-    """Those of a view: what would make it differ from the others is off."""
+    """Return the options for a replica, disabling the local limits that could make replicas diverge."""
     return msgspec.structs.replace(
         options, realm_bytes_max=0, waiting_bytes_max=_ENDLESS, channels_max=NAMES_MAX, queues_max=NAMES_MAX,
         keys_max=_ENDLESS, channel_idle_s=1e12, cache_bytes=max(1, options.cache_bytes // VIEWS),
@@ -63,7 +62,7 @@ def options_for(options: Store) -> Store:
 
 
 class ReplicaFile(StoreFile):
-    """A file that may go back in time, and may be lost."""
+    """A replica's database file, which may safely be rolled back or lost."""
 
     def _connect(self) -> sqlite3.Connection:
         try:
@@ -84,16 +83,16 @@ class ReplicaFile(StoreFile):
         connection.execute("BEGIN IMMEDIATE")
         connection.execute(PLACE)
         connection.execute("INSERT INTO log_place VALUES (0, 0, NULL)")
-        # Where a store begins to count is random, and here the same on all nodes.
+        # A standalone store starts this counter at random, but replicas must agree on it.
         connection.execute("UPDATE counters SET value = 1 WHERE name = ?", (FORGOTTEN,))
         connection.execute("COMMIT")
 
     def end(self, connection: sqlite3.Connection) -> None:
-        """Nothing: it does not matter whether somebody used it."""
+        """Do nothing; a replica does not record clean shutdowns."""
 
 
 class SqliteReplica(SqliteStore):
-    """``history`` and ``queues`` are to be read only; what changes them comes by ``apply``."""
+    """A SQLite store driven by a Raft log. Use ``history`` and ``queues`` only to read, and ``apply`` to write."""
 
     file_class = ReplicaFile
     writer_class = ReplicaWriter
@@ -116,40 +115,40 @@ class SqliteReplica(SqliteStore):
 
     @property
     def writer(self) -> ReplicaWriter:
-        """For the writer's thread."""
+        """The writer, for use in the writer thread."""
         writer = super().writer
         assert isinstance(writer, ReplicaWriter)
         return writer
 
     @property
     def size_bytes(self) -> int:
-        """What a copy has, about."""
+        """The approximate size of a snapshot."""
         return os.stat(self.path).st_size
 
     @property
     def crowded(self) -> bool:
-        """Whether as much waits as ``store.waiting_bytes_max`` says: no more should be applied then."""
+        """Whether pending writes exceed this replica's share of ``store.waiting_bytes_max``. If so, stop applying."""
         return self.waiting_bytes > self._limits.waiting_bytes_max // VIEWS
 
     @property
     def full(self) -> str:
-        """A sentence while what is applied waits for room on the disk; else ''."""
+        """An error message while applied entries are waiting for disk space, otherwise ""."""
         return self.writer.full
 
     @property
     def keys(self) -> int:
-        """How many idempotency keys are kept."""
+        """The number of stored idempotency keys."""
         return self.writer.keys.count
 
     @property
     def place(self) -> int:
-        """The last entry that is in the file; before ``start``."""
+        """The index of the last entry in the file. Read it before calling ``start``."""
         return self.writer.applied
 
     def refusal(self, realm: str, size: int) -> str:
-        """Why ``size`` more bytes of ``realm`` should not be proposed, as a sentence; '' when they may."""
+        """Return an error message if ``size`` more bytes in ``realm`` should not be proposed, otherwise ""."""
         writer, limits = self.writer, self._limits
-        if writer.full or not size:  # what adds nothing may make room
+        if writer.full or not size:  # a command that adds nothing may free space
             return writer.full
         if writer.room.bytes < size:
             return f"the store has no room: {self.path} is at its limit of {limits.file_bytes_max} bytes"
@@ -159,23 +158,23 @@ class SqliteReplica(SqliteStore):
         return ""
 
     def queue_bytes(self, realm: str, queue: str) -> int:
-        """What a queue holds, if a message came to it lately; else 0."""
+        """Return the size of a recently used queue, or 0 if its row is not cached."""
         known = self.writer.names.realms.get(realm)
         row = None if known is None else known.queues.get(queue)
         return 0 if row is None else row.size
 
     def stop(self) -> Deferred[None]:
-        """As of any store; what a full disk does not take is in the cluster's log."""
+        """Stop the store without waiting for disk space. Unwritten entries remain in the Raft log."""
         self.writer.stopping.set()
         return super().stop()
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
-        """Begin to work; as of any store."""
+        """Start the store's threads."""
         self._started = True
         super().start(call_in_loop)
 
     def tick(self) -> None:
-        """As of any store; and say once that the disk is full, as nothing is refused for it."""
+        """Run periodic maintenance, and log a full disk once, because no failed write will report it."""
         full = self.writer.full
         if full and not self._told_full:
             log.error("{full}", full=full)
@@ -183,11 +182,11 @@ class SqliteReplica(SqliteStore):
         super().tick()
 
     def apply(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
-        """Do what an entry says; ``done`` hears what became of it, in the order of the entries."""
+        """Apply a committed entry. ``done`` is called with the outcome, in log order."""
         self.submit(EntryOp(index, data, done))
 
     def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
-        """Some channels that keep nothing, and to which nothing came since then: realm, name and last offset."""
+        """Call ``done`` with (realm, name, last offset) for some empty channels idle since ``before_ms``."""
 
         def found(rows: list[tuple[str, str, int]]) -> None:
             done(rows)
@@ -195,7 +194,7 @@ class SqliteReplica(SqliteStore):
         self.ask(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), found, lambda error: []))
 
     def settle(self, done: Callable[[], object]) -> None:
-        """Call when everything that was applied until now can be read."""
+        """Call ``done`` once all entries applied so far are visible to readers."""
 
         def settled(_: object) -> None:
             done()
@@ -205,7 +204,7 @@ class SqliteReplica(SqliteStore):
     # --- snapshots ------------------------------------------------------------------------------------------------
 
     def copy(self) -> None:
-        """Write a copy of what can be read now, for ``copied``. Blocks: for another thread."""
+        """Copy the current database for ``copied`` to read. This blocks, so call it in a thread."""
         source = connect(self.path, 0, readonly=True)
         try:
             copy(source, self.path + COPY_SUFFIX, lambda: None)
@@ -213,7 +212,7 @@ class SqliteReplica(SqliteStore):
             source.close()
 
     def copied(self) -> Iterator[bytes]:
-        """The copy in chunks; it is removed with the last."""
+        """Yield the snapshot made by ``copy`` in chunks, and then delete it."""
         path = self.path + COPY_SUFFIX
         copied = connect(path, 0, without_log=True)
         try:
@@ -227,8 +226,14 @@ class SqliteReplica(SqliteStore):
         remove(path)
 
     def restore(self, chunks: Iterable[bytes], applied: int, done: Callable[[], object]) -> int:
-        """Become what ``copied`` gave, unless what was ``applied`` here is as new; up to which entry it goes. ``done``
-        when it can be read. Before ``start`` it is done at once, as ``chunks`` cannot be read later."""
+        """Replace the database with a snapshot from ``copied``, unless the index ``applied`` is at least as new.
+
+        ``done`` is called when the data is readable. Before ``start``, the restore runs synchronously, because
+        ``chunks`` cannot be read later.
+
+        Returns:
+            The index of the last entry that the store will contain.
+        """
         rest = iter(chunks)
         head = b""
         while len(head) < _HEAD.size:

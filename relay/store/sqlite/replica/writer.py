@@ -1,17 +1,14 @@
-"""The writer of a store that shows what a Raft group has committed: the same on every node, whatever its clock, disk
-and configuration are.
+"""Applies committed Raft entries to SQLite deterministically, whatever the node's clock, disk or configuration.
 
-==============================  ======================================================================================
-of the node's own store         here
-==============================  ======================================================================================
-epochs are random               made of the command that began the channel
-``Full``                        said before a command is proposed; what was committed is stored, and waits for room
-idempotency keys end by time    by the place in the log up to which the leader says so
-an idle channel is forgotten    never by itself
-how far it is                   in the file with what it says: entries that come again after a start are passed over
-==============================  ======================================================================================
+A replica differs from a standalone store as follows::
 
-Trimming is each node's own: what is over its limits may still be read, and nothing else follows from it.
+    epochs            derived from the command that created the channel, not random
+    Full              raised before a command is proposed; committed entries wait for disk space
+    idempotency keys  expire at a log index chosen by the leader, not by time
+    idle channels     deleted only by a command
+    applied index     stored with the data, so that entries replayed after a restart are skipped
+
+Each node trims independently. The only effect is that data beyond the retention limits may still be readable.
 """
 
 from __future__ import annotations
@@ -57,12 +54,12 @@ from relay.store.sqlite.replica import sessions
 from relay.store.sqlite.writer import SqliteWriter
 
 ROOM_S: Final = 0.25
-"""Between two looks for room on a full disk."""
+"""Delay between retries on a full disk."""
 LIVES_MAX: Final = 1024
-"""Of those who propose; the one that was silent longest makes room."""
+"""Maximum number of proposer incarnations to track. The least recently active one is evicted."""
 KEYED: Final = (Appends, Puts)
 PAGES_MAX: Final = 4_294_967_294
-"""SQLite's own limit: the file's is looked at before a command is proposed."""
+"""SQLite's own maximum. The configured file limit is checked before a command is proposed."""
 
 PLACE: Final = "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
 _READ: Final = "SELECT applied, keys, lives FROM log_place"
@@ -72,7 +69,12 @@ _pack: Final = msgspec.msgpack.Encoder().encode
 
 
 class ReplicaIdempotencyKeys(IdempotencyKeys):
-    """Idempotency keys by the place in the log where they came, ``index``; those up to ``over`` stand for nothing."""
+    """Idempotency keys that expire by log index instead of by time.
+
+    Attributes:
+        index: The index of the entry being applied.
+        over: Keys added at or before this index have expired.
+    """
 
     index = 0
     over = 0
@@ -89,12 +91,12 @@ class ReplicaIdempotencyKeys(IdempotencyKeys):
 
     @property
     def count(self) -> int:
-        """How many are kept."""
+        """The number of stored keys."""
         return self._count
 
 
 class UnlimitedSpace(FreeSpace):
-    """Refuses nothing; ``bytes`` tells who is about to propose something."""
+    """A ``FreeSpace`` that never rejects a write. Proposers check ``bytes`` in advance instead."""
 
     def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
         super().__init__(connection, path, file_bytes_max)
@@ -105,8 +107,13 @@ class UnlimitedSpace(FreeSpace):
 
 
 class EntryOp(Op):
-    """One entry of the log. Afterwards ``command`` is what it said, ``taken`` whether it was the next of its life, and
-    ``batch``, ``result`` or ``error`` what became of it."""
+    """Applies one Raft log entry.
+
+    Attributes:
+        command: The decoded command, or None if it was invalid.
+        taken: Whether the command was next in its proposer's sequence, and was therefore executed.
+        batch, result, error: The outcome.
+    """
 
     __slots__ = ("batch", "command", "done", "error", "index", "result", "taken")
 
@@ -151,7 +158,7 @@ class EntryOp(Op):
 
 
 class RestoreOp(Op):
-    """All of the file is to become what ``copy()`` gives the path of."""
+    """Replaces the whole database with the one that ``copy()`` opens."""
 
     __slots__ = ("copy", "done")
 
@@ -165,7 +172,11 @@ class RestoreOp(Op):
 
 
 class ReplicaWriter(SqliteWriter):
-    """See the module. ``applied``: the index of the last entry that is in the file, or is about to be."""
+    """A ``SqliteWriter`` that executes replicated commands deterministically.
+
+    Attributes:
+        applied: The index of the last entry that is in the file or in the current transaction.
+    """
 
     keys_class = ReplicaIdempotencyKeys
     room_class = UnlimitedSpace
@@ -175,19 +186,19 @@ class ReplicaWriter(SqliteWriter):
         self, connection: sqlite3.Connection, path: str, options: Store, now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes], marks: RollbackMarkers, past: AgeClock,
     ) -> None:  # fmt: skip
-        self._beginning = b""  # of epochs: the command that is being done
-        self._begun = 0  # channels that it has begun
+        self._beginning = b""  # epoch seed, identifying the current command
+        self._begun = 0  # channels created by the current command
         super().__init__(connection, path, options, now_ms, self._fresh, marks, past)
         self.stopping = threading.Event()
         self._lost = False
         self.applied = 0
         self._noted = 0
         self._lives: dict[int, int] = {}
-        """The last command of each life, those heard of last at the end."""
+        """The last command number of each proposer incarnation, most recently active last."""
         self._read_place()
 
     def run(self, ops: Sequence[Op]) -> None:
-        """As the store's, but for what the module says."""
+        """Execute ``ops`` in order. Restores run between transactions, and a full disk is waited out."""
         batch: list[Op] = []
         for op in ops:
             if isinstance(op, RestoreOp):
@@ -200,7 +211,7 @@ class ReplicaWriter(SqliteWriter):
             self._store(batch)
 
     def perform(self, op: EntryOp) -> bool:
-        """Do what an entry says, in a transaction; False: it is not the next of its life."""
+        """Apply an entry in the current transaction. Return False if it is invalid or out of its proposer's order."""
         self.applied = self.keys.index = op.index
         command = op.command
         if command is None:
@@ -244,7 +255,7 @@ class ReplicaWriter(SqliteWriter):
         return True
 
     def _import(self, part: Import) -> None:
-        """Take over what a node had before it joined."""
+        """Import history that a node stored before it joined the cluster."""
         retention = Retention(*part.retention)
 
         def append(kept: ImportedPublication) -> HistoryAppend:
@@ -261,7 +272,7 @@ class ReplicaWriter(SqliteWriter):
             self.channels.append(publications)
 
     def _store(self, ops: Sequence[Op]) -> None:
-        """One transaction; on a full disk it is waited for."""
+        """Write ``ops`` in one transaction, retrying while the disk is full or the file is locked."""
         while not self._lost:
             error = self._attempt(ops, "")
             if error is None:
@@ -275,7 +286,7 @@ class ReplicaWriter(SqliteWriter):
             self.trimmer.give_up()
             for op in ops:
                 op.reset()
-            # What comes behind may not be stored without this: the next start reads all of it from the log.
+            # Once we give up, later entries must not be stored either. The next start replays them all.
             self._lost = self.stopping.wait(ROOM_S)
         for op in ops:
             op.fail(Unavailable("the node is stopping"))
@@ -288,9 +299,9 @@ class ReplicaWriter(SqliteWriter):
             copy.backup(connection)
         finally:
             copy.close()
-        for statement in sessions.TABLES:  # the copy may be of an earlier version
+        for statement in sessions.TABLES:  # the snapshot may come from an earlier version
             connection.execute(statement)
-        # The log's copier goes by moments: they do not go back, whatever the other node's were.
+        # The checkpointer needs moments to increase, whatever the other node's moment was.
         connection.execute("REPLACE INTO counters VALUES ('moment', ?)", (moment + 1,))
         self.channels.rolled_back()
         self.queues.rolled_back()

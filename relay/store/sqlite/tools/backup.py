@@ -1,13 +1,14 @@
-"""Copies of a store: made while a node uses it, put back while none does.
+"""Online backup and offline restore of a SQLite store.
 
 ::
 
-    backup    the file and its log, as of one moment ─▶ TARGET.part ─▶ read as a whole ─▶ synced, takes its name
-    restore   a sound copy ─▶ relay.db.restored ─▶ everything anew (sqlite_marks) ─▶ takes the store's place, which is
-                                                                                     kept as relay.db.replaced
+    backup    a consistent snapshot of the file and its WAL ─▶ TARGET.part ─▶ checked ─▶ synced and renamed
+    restore   a checked copy ─▶ relay.db.restored ─▶ epochs reset ─▶ replaces the store, which is kept
+                                                                     as relay.db.replaced
 
-A backup is one file, without a log, and of lineage 0: wherever a node finds it as its store, everything begins anew.
-SQLite's log cannot begin anew while it is read for the copy, so that grows by what the node stores meanwhile.
+A backup is a single file with no WAL. Its lineage is 0, so any node that opens it as its store resets all epochs (see
+``relay.store.sqlite.rollback_markers``). SQLite cannot reset the WAL during the copy, so the WAL grows by whatever the
+node writes meanwhile.
 """
 
 from __future__ import annotations
@@ -33,16 +34,22 @@ PART_SUFFIX: Final = ".part"
 RESTORED_SUFFIX: Final = ".restored"
 REPLACED_SUFFIX: Final = ".replaced"
 STEP_PAGES: Final = 4096
-"""Copied between two looks at the log: 16 MiB."""
+"""Pages copied between checks of the WAL size: 16 MiB."""
 NAME: Final = "relay-%Y%m%dT%H%M%SZ.db"
-"""Of a backup in a directory, in UTC."""
+"""File name for a backup written to a directory. The time is in UTC."""
 
 
 def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport]:
-    """Copy the store at ``path`` to the file ``target``, or into that directory: the copy's name, and what it holds.
+    """Back up the store at ``path`` to ``target``, which is a file or a directory.
 
-    An older backup of that name is replaced when the new one is whole. Raises ``ConfigError``: there is no store, no
-    room, something else has the name, or the store's log grew to ``log_bytes_max``; ``sqlite3.Error`` for damage.
+    An existing backup with the same name is replaced once the new one is complete.
+
+    Returns:
+        The backup's path and a report on its contents.
+
+    Raises:
+        ConfigError: No store, a full disk, a target that is not a backup, or a WAL above ``log_bytes_max``.
+        sqlite3.Error: The store is corrupt.
     """
     if os.path.isdir(target):
         target = os.path.join(target, time.strftime(NAME, time.gmtime()))
@@ -63,10 +70,13 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
 
 
 def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tuple[str, CheckReport]:
-    """Make the copy at ``source_path`` the store at ``path``: the name that the replaced one has now, '' when there was
-    none, and what the copy holds.
+    """Replace the store at ``path`` with the copy at ``source_path``.
 
-    Raises ``ConfigError``: a node uses the store, the copy is damaged, incomplete or no store, there is no room.
+    Returns:
+        The new path of the replaced store ("" if there was none), and a report on the copy.
+
+    Raises:
+        ConfigError: The store is in use, the disk is full, or the copy is corrupt, incomplete or not a store.
     """
     if os.path.exists(path) and os.path.exists(source_path) and os.path.samefile(source_path, path):
         raise ConfigError(f"{path} is the store itself, no copy")
@@ -89,10 +99,12 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
 
 
 def copy(source: sqlite3.Connection, target: str, between: Callable[[], object]) -> None:
-    """Copy all of ``source``, as of one moment, into a new file that belongs to nobody. ``between`` is called between
-    steps. Raises ``ConfigError`` when there is no room."""
+    """Copy a consistent snapshot of ``source`` to a new file with lineage 0, calling ``between`` after each step.
+
+    Raises ``ConfigError`` if the disk is full.
+    """
     remove(target)
-    mask = os.umask(0o077)  # as the store, it is nobody else's to read
+    mask = os.umask(0o077)  # as with the store, only the owner may read it
     try:
         connection = connect(target, CACHE_BYTES, create=True)
     except sqlite3.Error as error:
@@ -101,7 +113,7 @@ def copy(source: sqlite3.Connection, target: str, between: Callable[[], object])
         os.umask(mask)
     try:
         source.execute("BEGIN")
-        source.execute("SELECT count(*) FROM realms").fetchone()  # from here on it is read as of this moment
+        source.execute("SELECT count(*) FROM realms").fetchone()  # starts the read snapshot
         source.backup(connection, pages=STEP_PAGES, progress=lambda *_: between(), sleep=0)
         connection.execute("PRAGMA journal_mode = DELETE")
         next_moment(connection, 0, in_use=False)
@@ -117,7 +129,7 @@ def copy(source: sqlite3.Connection, target: str, between: Callable[[], object])
 
 
 def _begin_anew(path: str) -> None:
-    """Also for a relay of an earlier version, which knows no lineages."""
+    """Reset the epochs now, because earlier versions of relay do not check the lineage."""
     connection = connect(path, CACHE_BYTES)
     try:
         prepare(connection, path)
@@ -141,7 +153,7 @@ def _look_at_log(path: str, log_bytes_max: int) -> None:
 
 
 def _refuse_other(target: str) -> None:
-    """A file that is no backup is not replaced: it may be the store."""
+    """Refuse to overwrite a file that is not a backup, since it could be the store itself."""
     if not os.path.exists(target):
         return
     try:

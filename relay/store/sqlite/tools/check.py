@@ -1,7 +1,7 @@
-"""Looks at the file of a SQLite store: its structure, and whether what it counts is what it holds.
+"""Checks a SQLite store for structural corruption and for counters that disagree with its rows.
 
-A commit changes rows and counts together, so counts that are wrong mean that something else wrote to the file, or that
-relay has a mistake. ``MISTAKES`` are questions whose rows are mistakes; none of them changes anything.
+A commit changes rows and counters together, so a wrong counter means that another program wrote to the file or that
+relay has a bug. The checks are read-only.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from relay.store.sqlite.schema import APPLICATION_ID, VERSION
 
 CACHE_BYTES: Final = 16_777_216
 LOG_BYTES_MAX: Final = 1 << 30
-"""While a running node's file is read, its log cannot begin anew: at this size the reading gives up."""
+"""Reading a running node's file prevents its WAL from being reset. The read is aborted when the WAL reaches this size.
+"""
 STEPS_BETWEEN_LOOKS: Final = 1_000_000
-"""Of SQLite's machine, between two looks at the log: some milliseconds."""
+"""SQLite virtual machine instructions between checks of the WAL size; a few milliseconds."""
 SHOWN_MAX: Final = 20
-"""Mistakes of one kind that are listed."""
+"""Maximum number of problems reported per check."""
 
 _HELD_QUEUE: Final = (
     "SELECT realm, queue, generation, count(*) AS n, sum(length(frame) + {overhead}) AS size, max(number) AS highest"
@@ -93,12 +94,12 @@ MISTAKES: Final = {
         " UNION SELECT realm FROM queue_names WHERE realm NOT IN (SELECT id FROM realms)"
     ),
 }
-"""What is wrong with the things that a question gives, and the question."""
+"""Maps each problem's message template to a query that returns the affected IDs."""
 
 
 @attrs.frozen
 class CheckReport:
-    """What ``look`` found. ``problems`` are sentences; none: the file is sound."""
+    """The result of checking a store. ``problems`` holds error messages, and is empty if the file is healthy."""
 
     version: int
     realms: int
@@ -115,9 +116,9 @@ class CheckReport:
 
 
 def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
-    """A connection to a file that says it is a store. Raises ``ConfigError``; ``sqlite3.Error`` when it is damaged.
+    """Open a file and verify that it is a relay store. Raises ``ConfigError``, or ``sqlite3.Error`` if corrupt.
 
-    With ``readonly`` it is interrupted (SQLITE_INTERRUPT) when the log beside the file is over ``LOG_BYTES_MAX``.
+    With ``readonly``, queries fail with SQLITE_INTERRUPT once the WAL exceeds ``LOG_BYTES_MAX``.
     """
     if not os.path.isfile(path):
         raise ConfigError(f"{path}: no store is here")
@@ -140,7 +141,7 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
 
 
 def examine(path: str) -> CheckReport:
-    """Look at the file at ``path``, which may be a copy or in use. Raises as ``opened``."""
+    """Check the file at ``path``, which may be a copy or in use. Raises the same errors as ``opened``."""
     alone = not log_bytes(path)
     connection = opened(path, readonly=True)
     try:
@@ -152,7 +153,7 @@ def examine(path: str) -> CheckReport:
 
 
 def look(connection: sqlite3.Connection) -> CheckReport:
-    """Read all of the file, each question as of one moment. Raises ``sqlite3.Error`` when that is not possible."""
+    """Check the whole database, with a separate snapshot per query. Raises ``sqlite3.Error`` if it is unreadable."""
     execute = connection.execute
     version = execute("PRAGMA user_version").fetchone()[0]
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]
@@ -181,7 +182,7 @@ def look(connection: sqlite3.Connection) -> CheckReport:
 
 
 def mistakes(connection: sqlite3.Connection) -> list[str]:
-    """What is wrong in a file with a sound structure."""
+    """Return the logical inconsistencies in a structurally intact file."""
     found = []
     for sentence, question in MISTAKES.items():
         rows = connection.execute(f"{question} LIMIT {SHOWN_MAX}").fetchall()

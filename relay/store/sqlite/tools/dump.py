@@ -1,7 +1,7 @@
-"""All publications and messages of a store, in pages, for whoever looks into the file of a running node.
+"""Iterates over the publications and queue messages in a store, which may belong to a running node.
 
-Nothing is being read between two pages, however slowly they are taken: SQLite's log cannot begin anew while somebody
-reads, and would grow by all that the node writes. So what comes is not as of one moment.
+Rows are read in pages, with no transaction open in between, however slow the consumer is. An open reader would stop
+SQLite from resetting its WAL, which would grow with every write. The output is therefore not a consistent snapshot.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 from relay.store.quota import READ_BYTES_MAX
 
 ROWS_MAX: Final = 1000
-"""Names or messages of a page; of frames about ``READ_BYTES_MAX``."""
+"""Maximum names or messages per page. A page also ends after about ``READ_BYTES_MAX`` bytes of frames."""
 
 Row = dict[str, Any]
 
@@ -41,14 +41,14 @@ _MESSAGE: Final = (
 
 
 def publications(connection: sqlite3.Connection, realm: str | None, channel: str | None) -> Iterator[Row]:
-    """Those of one realm or channel, or of all: by realm, channel and offset."""
+    """Yield publications in order of realm, channel and offset, optionally filtered by realm or channel."""
     for realm_name, realm_number, name, number, epoch in _names(connection, _CHANNELS, realm, channel):
         for offset, *rest in _pages(connection, _PUBLICATIONS, (realm_number, number)):
             yield dict(zip(_PUBLICATION, (realm_name, name, offset, epoch, *rest), strict=True))
 
 
 def messages(connection: sqlite3.Connection, realm: str | None, queue: str | None, *, dead: bool) -> Iterator[Row]:
-    """Those that wait, or the dead: by realm, queue and number."""
+    """Yield waiting messages, or dead letters, in order of realm, queue and number."""
     names = _QUEUES.format(generation="dead_generation" if dead else "generation")
     sql = _MESSAGES.format(table="dead", reason="reason") if dead else _MESSAGES.format(table="messages", reason="''")
     for realm_name, realm_number, name, number, generation in _names(connection, names, realm, queue):
@@ -59,7 +59,7 @@ def messages(connection: sqlite3.Connection, realm: str | None, queue: str | Non
 def _names(
     connection: sqlite3.Connection, sql: str, realm: str | None, name: str | None
 ) -> Iterator[tuple[str, int, str, int, Any]]:
-    """Each channel or queue: the realm's name and number, its own, and what else ``sql`` has of it."""
+    """Yield (realm name, realm number, name, number, epoch or generation) for each channel or queue."""
     realms = connection.execute("SELECT name, id FROM realms WHERE ?1 IS NULL OR name = ?1 ORDER BY name", (realm,))
     for realm_name, realm_number in realms.fetchall():
         after = ""
@@ -70,7 +70,7 @@ def _names(
 
 
 def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:
-    """Rows of ``owner``, whose first column is their place."""
+    """Yield the rows of ``owner``, paginating on their first column."""
     after = -1
     while page := _page(connection.execute(sql, (*owner, after, ROWS_MAX))):
         yield from page
@@ -85,5 +85,5 @@ def _page(cursor: sqlite3.Cursor) -> list[tuple[Any, ...]]:
         size += sum(len(each) for each in row if isinstance(each, bytes))
         if size >= READ_BYTES_MAX:
             break
-    cursor.close()  # it must not go on reading while the page is used
+    cursor.close()  # end the read transaction before the page is consumed
     return rows

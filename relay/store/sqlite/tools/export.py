@@ -1,11 +1,11 @@
-"""Histories and queues of a node that joins a cluster: taken out of its own store, to be taken over by all nodes.
+"""Exports a standalone node's histories and queues, so that the cluster it joins can import them.
 
 ::
 
-    relay.db ─▶ a copy, ``IMPORT`` in the cluster's directory ─▶ all of it is removed from relay.db
-    the node starts ─▶ ``parts`` and ``messages_of`` of the copy go into the cluster ─▶ the copy is removed
+    relay.db ─▶ copied to ``IMPORT`` in the cluster directory ─▶ the data is deleted from relay.db
+    the node starts ─▶ ``parts`` and ``messages_of`` feed the copy into the cluster ─▶ the copy is deleted
 
-A crash in between leaves both; then nothing was taken over yet, and the copy may be made again.
+A crash during the export leaves the data in both files. Nothing has been imported yet, so the export can be repeated.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from relay.store.sqlite.tools.replace import StoreLock, remove
 IMPORT: Final = "import.db"
 CACHE_BYTES: Final = 4_194_304
 DEAD_DUE_MS: Final = 1 << 52
-"""A dead message is put as one for much later, and then buried: nobody gets it in between."""
+"""A dead letter is enqueued with this far-future due time and then dead-lettered, so it is never delivered."""
 PART_BYTES: Final = 262_144
 PART_ROWS: Final = 1000
 
@@ -39,7 +39,7 @@ _CHANNELS: Final = (
     " JOIN channel_names n USING (realm, channel) JOIN realms r ON r.id = c.realm WHERE c.last > 0 ORDER BY 1, 2"
 )
 _OWN_QUEUES: Final = "SELECT queue FROM queue_names WHERE name LIKE '$webhook.%'"
-"""They stay: webhooks keep their outbox on each node."""
+"""Webhook outboxes are local to each node and are not exported."""
 _KEY: Final = (
     "SELECT k.key, k.digest FROM keys k JOIN queue_names n ON n.realm = k.realm AND n.queue = k.owner"
     " JOIN realms r ON r.id = n.realm WHERE r.name = ? AND n.name = ? AND k.place = ?"
@@ -69,8 +69,10 @@ _HELD: Final = (
 
 
 def held_by(path: str) -> tuple[int, int]:
-    """How many channels with a history, and queues with messages, the store at ``path`` has; none without a store, or
-    where that cannot be told."""
+    """Count the channels with history and the non-empty or paused queues in the store at ``path``.
+
+    Return (0, 0) if the store is missing or unreadable.
+    """
     if not os.path.exists(path):
         return 0, 0
     try:
@@ -81,12 +83,14 @@ def held_by(path: str) -> tuple[int, int]:
         finally:
             connection.close()
     except sqlite3.Error:
-        return 0, 0  # whoever opens it says what is wrong
+        return 0, 0  # the error is reported when the store is opened
 
 
 def leave(path: str, directory: str) -> tuple[int, int]:
-    """Take histories and queues out of the store at ``path``, for the cluster whose files are in ``directory``; how
-    many of each. Raises ``ConfigError``."""
+    """Move histories and queues from the store at ``path`` to an import file in the cluster's ``directory``.
+
+    Return the numbers of channels and queues. Raises ``ConfigError``.
+    """
     target = os.path.join(directory, IMPORT)
     held = StoreLock(path)
     try:
@@ -105,7 +109,7 @@ def leave(path: str, directory: str) -> tuple[int, int]:
             source.close()
         copied = connect(target + ".part", CACHE_BYTES)
         try:
-            prepare(copied, target)  # it may be of an earlier relay
+            prepare(copied, target)  # it may have an older schema
             copied.execute("PRAGMA journal_mode = DELETE")
         finally:
             copied.close()
@@ -125,7 +129,7 @@ def leave(path: str, directory: str) -> tuple[int, int]:
 
 
 def parts(directory: str) -> Iterator[Import]:
-    """What waits to be taken over, a channel after the other; nothing when there is nothing."""
+    """Yield the ``Import`` commands for the exported histories, channel by channel."""
     path = os.path.join(directory, IMPORT)
     if not os.path.exists(path):
         return
@@ -146,7 +150,7 @@ def parts(directory: str) -> Iterator[Import]:
                 retained = (
                     None if last is None else ImportedPublication(last.offset, last.at_ms, last.expires_ms, last.frame)
                 )
-                # A channel goes on behind all that it ever had, also when the newest are gone.
+                # Offsets continue after the highest ever assigned, even if that publication is gone.
                 yield Import(realm, channel, page.epoch, tuple(retention), page.last if end else after, rows, retained)
                 if end:
                     break
@@ -155,8 +159,10 @@ def parts(directory: str) -> Iterator[Import]:
 
 
 def messages_of(directory: str) -> Iterator[tuple[QueuePut, QueueSettlement | None]]:
-    """The messages of queues that wait to be taken over, each as it is to be put, and what follows for a dead one.
-    Every one has an idempotency key, so that it may be put again."""
+    """Yield a put for each exported queue message, paired with a settlement if it is a dead letter.
+
+    Every put has an idempotency key, so it can be repeated safely.
+    """
     path = os.path.join(directory, IMPORT)
     if not os.path.exists(path):
         return
@@ -182,7 +188,7 @@ def messages_of(directory: str) -> Iterator[tuple[QueuePut, QueueSettlement | No
 
 
 def paused_in(directory: str) -> list[tuple[str, str]]:
-    """Realm and name of the queues of which nothing is to be delivered."""
+    """Return the (realm, name) of each paused queue in the export."""
     path = os.path.join(directory, IMPORT)
     if not os.path.exists(path):
         return []
@@ -194,5 +200,5 @@ def paused_in(directory: str) -> list[tuple[str, str]]:
 
 
 def taken(directory: str) -> None:
-    """All of it was taken over."""
+    """Delete the import file after the cluster has imported it."""
     remove(os.path.join(directory, IMPORT))

@@ -1,14 +1,11 @@
-"""Makes a store that a node can start from out of one that it refuses.
+"""Repairs and compacts a SQLite store.
 
-::
+If the file is structurally intact, its counters are recomputed in place. Otherwise, all readable rows are copied to a
+new file that replaces it, and the old file is kept with the suffix ``.damaged`` (then ``.damaged-2``, and so on).
 
-    structure sound ─▶ count again, in place
-    damaged ─────────▶ copy what can be read into a new file, count, put it in the old one's place; the old one is kept
-                       as ``….damaged``, ``….damaged-2`` …
-
-What was on a damaged page is lost. Nobody can tell which publications those were, so after a copy every channel begins
-another epoch: whoever resumes is told that the history is not the one it knew, and nobody is told that nothing is
-missing. Numbers of queues go on well above the highest that was found. Names that were lost are ``recovered.N``.
+Rows on corrupt pages are lost, and there is no way to tell which they were. After a copy, every channel therefore gets
+a new epoch, so that resuming clients learn that the history has changed and are never told that they missed nothing.
+Queue message numbers continue well above the highest one found. Lost names are replaced by ``recovered.N``.
 """
 
 from __future__ import annotations
@@ -56,13 +53,14 @@ _KEYS: Final = {
     "dead": "id",
 }
 _NEW: Final = dict.fromkeys(("last_values", "sessions", "session_parts", "session_messages", "session_frames"), 4)
-"""Tables that files of earlier versions than this do not have."""
+"""The schema version that introduced each of the newer tables."""
 _OWNED: Final = {
     "publications": ("channel", "channel_names", "offset"),
     "messages": ("queue", "queue_names", "generation, number"),
     "dead": ("queue", "queue_names", "generation, number"),
 }
-"""Large tables, read a second time for each owner by itself: what the one index cannot reach the other may."""
+"""Large tables that are read again per channel or queue, since the second index may reach rows that the first cannot.
+"""
 
 RECOUNT: Final = f"""
 INSERT OR IGNORE INTO realms SELECT realm, 'recovered.' || realm FROM (
@@ -114,8 +112,13 @@ REPLACE INTO counters SELECT 'number', max(1 + ifnull((SELECT max(channel) FROM 
 
 @attrs.frozen
 class RepairReport:
-    """What was done. ``kept_as`` is the damaged file's new name, '' when it was repaired in place; ``rows`` per table
-    that the new file has; ``unread`` tables of which something could not be read."""
+    """The result of a repair.
+
+    Attributes:
+        kept_as: The new path of the corrupt file, or "" if it was repaired in place.
+        rows: The number of rows in each table of the new file.
+        unread: Tables that could not be read completely.
+    """
 
     kept_as: str
     problems: list[str]
@@ -124,7 +127,7 @@ class RepairReport:
 
 
 def repair(path: str) -> RepairReport:
-    """Repair the store at ``path``. Raises ``ConfigError`` when it is no store, in use, or there is no room."""
+    """Repair the store at ``path``. Raises ``ConfigError`` if it is not a store, is in use, or the disk is full."""
     if not os.path.isfile(path):
         raise ConfigError(f"{path}: no store is here")
     held = StoreLock(path)
@@ -141,8 +144,8 @@ def repair(path: str) -> RepairReport:
 
 
 def compact(path: str) -> tuple[int, int]:
-    """Write the store anew without its free pages; bytes of the file before and after. Raises ``ConfigError``."""
-    opened(path, readonly=True).close()  # it is a store
+    """Vacuum the store, and return its file size before and after. Raises ``ConfigError``."""
+    opened(path, readonly=True).close()  # verify that it is a store
     held = StoreLock(path)
     connection = connect(path, CACHE_BYTES)
     try:
@@ -161,7 +164,7 @@ def compact(path: str) -> tuple[int, int]:
 
 
 def _in_place(path: str) -> list[str]:
-    """Count again in a file with a sound structure; what was wrong. Raises ``sqlite3.DatabaseError`` when it is not."""
+    """Recompute the counters and return the problems fixed. Raises ``sqlite3.DatabaseError`` if that is not enough."""
     connection = opened(path, readonly=False)
     try:
         prepare(connection, path)
@@ -224,11 +227,11 @@ def _copy(path: str, problem: str) -> RepairReport:
 
 
 def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) -> bool:
-    """Copy what can be read; False when something could not be."""
+    """Copy a table's readable rows. Return False if some could not be read."""
     reading = _Reading(old, table)
     new.execute("BEGIN IMMEDIATE")
     columns = new.execute(f"PRAGMA table_info({table})").fetchall()
-    # A file of an earlier version lacks what has a default, at the end.
+    # Rows from an older schema lack the trailing columns, which have defaults.
     least = sum(default is None for _, _, _, _, default, _ in columns)
     for row in reading.rows(new):
         if least <= len(row) <= len(columns) and not any(each is None for each in row):
@@ -239,7 +242,7 @@ def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) ->
 
 
 class _Reading:
-    """Reads a table from both its ends, and a large one from both ends of each owner."""
+    """Salvages rows by scanning a table from both ends and, for large tables, each owner's rows from both ends."""
 
     def __init__(self, connection: sqlite3.Connection, table: str) -> None:
         self._connection = connection
@@ -247,7 +250,7 @@ class _Reading:
         self.complete = True
 
     def rows(self, new: sqlite3.Connection) -> Iterator[tuple[Any, ...]]:
-        """Rows, some of them twice. ``new`` has the names already."""
+        """Yield the readable rows, possibly with duplicates. The name tables must already be copied to ``new``."""
         yield from self._both_ways("", (), _KEYS[self._table])
         if self._table in _OWNED and not self.complete:
             owner, names, key = _OWNED[self._table]
@@ -270,5 +273,5 @@ class _Reading:
             cursor = self._connection.execute(f"SELECT * FROM {self._table} {where} ORDER BY {order}", values)
             while rows := cursor.fetchmany(1):
                 yield from rows
-        except sqlite3.Error:  # what comes after it cannot be read this way; that is what this is for
+        except sqlite3.Error:  # corruption ends this scan; the other scans may reach the remaining rows
             self.complete = False

@@ -1,4 +1,4 @@
-"""Another file in the place of a store's, while no node uses it; the replaced one is kept."""
+"""Replaces a store's file while no node is using it, and keeps the old file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relay.store.sqlite.file import LOCK_SUFFIX
 
 
 class StoreLock:
-    """The lock of a file that no node may have open meanwhile."""
+    """Holds a store's lock file, so that no node can open the store."""
 
     def __init__(self, path: str) -> None:
         try:
@@ -23,24 +23,25 @@ class StoreLock:
             raise ConfigError(f"{path} is in use by another process: stop the node first") from None
 
     def release(self) -> None:
-        """Let others have it."""
+        """Release the lock."""
         self._lock.close()
 
 
 def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
-    """Give the file at ``new_path`` the name ``path``; the name that the file there has now, '' when there was none.
+    """Move ``new_path`` to ``path``. Return the new name of the replaced file, or "" if there was none.
 
-    A crash in between leaves the old one or the new one there, never none: a node would begin an empty store.
+    A crash leaves either the old or the new file at ``path``. If neither were there, a node would create an empty
+    store.
     """
     kept_as = ""
     files = OsFileSystem()
     if os.path.exists(path):
-        with contextlib.suppress(sqlite3.Error):  # what cannot be copied stays in the log, which goes along
+        with contextlib.suppress(sqlite3.Error):  # uncheckpointed data stays in the WAL, which is moved too
             _settle(path)
         kept_as = _free_name(path + kept_suffix)
         try:
             os.link(path, kept_as)
-        except OSError:  # a file system without links
+        except OSError:  # the file system does not support hard links
             files.rename(path, kept_as)
         for suffix in ("-wal", "-shm"):
             if os.path.exists(path + suffix):
@@ -51,7 +52,7 @@ def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
 
 
 def remove(path: str) -> None:
-    """A file and its log, if they are there."""
+    """Delete a database file and its auxiliary files, if they exist."""
     for suffix in ("", "-wal", "-shm", "-journal"):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path + suffix)
