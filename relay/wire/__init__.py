@@ -1,15 +1,18 @@
-"""relay's own bytes: frames, messages, body codecs, transfer filters and handshakes; no I/O.
+"""Wire formats: frames, messages, body codecs, transfer filters and handshakes. This package does no I/O.
 
-============================  =========================================================================================
-message, kinds, names         one message; the numbers of the protocol; names, patterns and the table that finds them
-binary, text                  the two forms of the protocol: frames, and lines of JSON
-plain                         plain binary frames by compiled code, where there is some
-handshake, bodies, filters    bodies of the protocol's own kinds; the five codecs; gzip, zstd and checksums
-contracts                     what a dialect, a codec and a filter are to the rest
-upgrade, websocket            WebSocket: the request that opens it, and its frames
-secure, secure_records        the secure channel: its handshake, and its records
-udp_packets, udp_link         relay over UDP: datagrams, and one connection of either side
-quic_connection, quic_link    relay over QUIC: aioquic's connection with bounds, and a session on it
-kcp                           KCP and smux
-============================  =========================================================================================
+    message, kinds, senders     the message type, protocol constants, and sender stamps
+    names, name_table           channel names, wildcard patterns and their lookup tables
+    binary, text                the binary and JSON encodings
+    speedups                    optional C implementations of the framing code
+    handshake, control          bodies of handshake and control frames
+    bodies, filters, events     body codecs; compression and checksums; the application's view of a message
+    contracts                   interfaces of protocol adapters (dialects), encoders and filters
+    upgrade, websocket          the WebSocket handshake and framing
+    secure, secure_records      the secure channel's handshake and records
+    udp_*, quic_*, kcp          the UDP, QUIC and KCP transports
+    grpc_*, protobuf*           gRPC framing and Protocol Buffers
+    internode, audience         routing data exchanged between nodes
+    trace_context               W3C Trace Context
+    files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls
+    tunnels                     stream multiplexing for tunnels
 """

@@ -1,4 +1,4 @@
-"""Whom of the subscribers a publication is for, in a form that other nodes of the cluster can be told."""
+"""Serializable filters that restrict a publication to some subscribers, on any node of the cluster."""
 
 from __future__ import annotations
 
@@ -8,36 +8,36 @@ from typing import Final, Protocol
 import msgspec
 
 SESSION: Final = 1
-"""Lists ``number_of`` its id."""
+"""Match on ``number_of`` the session ID."""
 USER: Final = 2
-"""Lists its user."""
+"""Match on the user name."""
 KNOWN: Final = 3
-"""Lists whether it has a user, of those without a role of their own."""
+"""Match on whether the session has a user. Applies only to sessions without an explicit role."""
 ROLE: Final = 4
-"""Lists its role."""
+"""Match on the role."""
 
 
 class HasIdentity(Protocol):
-    """Who a session speaks for."""
+    """The part of a session's identity that audience filters use."""
 
     @property
     def known_as(self) -> str:
-        """Its role: ``user`` or ``anonymous``, where it has none of its own."""
+        """The role, which defaults to ``user`` or ``anonymous``."""
 
 
 class Subscriber(Protocol):
-    """The core's session."""
+    """The part of a session that audience filters use."""
 
     id: str
     user: str
 
     @property
     def identity(self) -> HasIdentity:
-        """Who it speaks for."""
+        """The session's authenticated identity."""
 
 
 def number_of(text: str) -> int:
-    """What stands for an id, 1 to 2^53, where a protocol has only numbers."""
+    """Hash a string ID to an integer from 1 to 2^53, for protocols that have only numeric IDs."""
     return int.from_bytes(blake2b(text.encode(), digest_size=7).digest()) >> 3 or 1
 
 
@@ -45,14 +45,14 @@ _COMMON: Final = {"user": True, "anonymous": False}
 
 
 class AudienceList(msgspec.Struct, array_like=True, frozen=True):
-    """The sessions whose ``what`` is among ``values``, or with ``wanted`` False the others."""
+    """An allow list (``wanted`` is True) or deny list of ``values`` for the session attribute ``what``."""
 
     what: int
     wanted: bool
     values: frozenset[int | str | bool]
 
     def has(self, session: Subscriber) -> bool:
-        """Whether ``session`` is one of them. What only a newer node knows is nobody."""
+        """Return whether ``session`` passes. An unknown attribute, sent by a newer node, matches no session."""
         match self.what:
             case 1:
                 return (number_of(session.id) in self.values) is self.wanted
@@ -67,12 +67,12 @@ class AudienceList(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Audience(msgspec.Struct, array_like=True, frozen=True):
-    """The value of the field ``AUDIENCE``: who is in all ``lists``."""
+    """The value of the ``AUDIENCE`` field: selects the sessions that pass all of ``lists``."""
 
     lists: tuple[AudienceList, ...]
 
     def __call__(self, session: Subscriber) -> bool:
-        """Whether ``session`` gets it."""
+        """Return whether ``session`` should receive the publication."""
         return all(each.has(session) for each in self.lists)
 
 

@@ -1,12 +1,12 @@
-"""The binary form of the protocol: frames, their fields, and the decoder of a stream of them.
+"""Encodes and decodes the binary form of relay's protocol.
 
-Source: ``docs/protocol.md`` section 2. A frame is a header of 12 bytes, name, field section and body; on a stream a
-length stands before it, so that one ``Struct`` of 16 bytes reads both::
+``docs/protocol.md`` section 2 specifies it. A frame consists of a 12-byte header, a name, a field section and a body.
+On a stream it has a length prefix, so that one 16-byte ``Struct`` reads the length and the header::
 
     length u32 | kind u8 · codec u8 · flags u16 · seq u32 · name_bytes u8 · reserved u8 · field_bytes u16
                | name · fields · body
 
-The grammar of names is not looked at here (``relay.wire.names``): only that they are UTF-8.
+Names are only checked to be UTF-8; ``relay.wire.names`` checks their syntax.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ HEADER_BYTES: Final = 12
 LENGTH_BYTES: Final = 4
 NAME_BYTES_MAX: Final = 255
 FIELD_SECTION_BYTES_MAX: Final = 0xFFFF
-# Before the welcome says otherwise (docs/protocol.md section 1).
+# The limit until the welcome frame sets another (docs/protocol.md section 1).
 FRAME_BYTES_MAX_AT_FIRST: Final = 65_536
 
 _WRONG: Final = (struct_error, ValueError, TypeError, AttributeError, OverflowError)
-"""What a value that is no value of its field's type raises when it is written."""
+"""The exceptions that a field writer raises for a value of the wrong type or range."""
 
 _FRAME: Final = Struct(">BBHIBBH")
 _STREAM: Final = Struct(">IBBHIBBH")
@@ -133,7 +133,6 @@ def _write_map(value: dict[str, str]) -> bytes:
     return b"".join(parts)
 
 
-# Any: the type of a field's value follows from its number.
 _BY_TYPE: Final[dict[str, tuple[Callable[[bytes], Any], Callable[[Any], bytes]]]] = {
     "uint": (_read_uint, _write_uint),
     "text": (bytes.decode, str.encode),
@@ -148,7 +147,7 @@ _READERS.update({number | CRITICAL_FIELD: reader for number, reader in list(_REA
 
 
 def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
-    """Writes a whole field: number, length and value."""
+    """Return a function that encodes a whole field: number, length and value."""
     write = _BY_TYPE[type_][1]
     if type_ != "uint":
 
@@ -157,7 +156,7 @@ def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
             return _FIELD.pack(number, len(raw)) + raw
 
         return write_field
-    # Ready for each length: a pack less, of which every event and answer with a place in a history has some.
+    # Precomputed headers save a ``pack`` call per integer field, which every event and reply with an offset has.
     heads = [_FIELD.pack(number, size) for size in range(9)]
 
     def write_number(value: int) -> bytes:
@@ -173,14 +172,17 @@ _WRITERS: Final = {number: _field_writer(number, type_) for number, (_, type_) i
 
 
 _epoch: Final = lru_cache(maxsize=256)(_WRITERS[kinds.EPOCH])
-"""All events of a channel, and the answers to their publishers, have the same."""
+"""Cached, because all events of a channel and the replies to their publishers share one epoch."""
 _offset: Final = _WRITERS[kinds.OFFSET]
 
 
 def _read_fields(data: bytes, at: int, end: int) -> Fields:
-    """The field section ``data[at:end]``. Unknown fields are left out; a critical one leaves a sentence in REFUSE."""
+    """Parse the field section ``data[at:end]``.
+
+    Unknown fields are skipped. An unknown critical field puts an error message in the ``REFUSE`` field.
+    """
     if end - at >= _FIELD_BYTES:
-        # Fast path: one field alone, as a push says whom it is for.
+        # Fast path: a single field, such as the recipient of a push.
         number, size = _FIELD.unpack_from(data, at)
         reader = _READERS.get(number)
         if reader is not None and at + _FIELD_BYTES + size == end:
@@ -215,11 +217,11 @@ def _read_fields(data: bytes, at: int, end: int) -> Fields:
 
 
 def write_fields(fields: Fields, stamped: bool = False) -> bytes:
-    """``fields`` as a field section, without ``from_…`` when those are ``stamped``; ``BadBody`` for a wrong value."""
+    """Encode a field section, omitting ``from_…`` if ``stamped``. Raises ``BadBody`` for an invalid value."""
     parts = []
     try:
         for number, value in fields.items():
-            # What a client wrote into from_... never leaves beside the server's stamp.
+            # The server's stamp replaces any from_... fields that the client set.
             if number in OFF_WIRE or (stamped and number in _FROM):
                 continue
             parts.append(_WRITERS[number](value))
@@ -231,7 +233,7 @@ def write_fields(fields: Fields, stamped: bool = False) -> bytes:
 
 
 def stamp(sender: Sender) -> bytes:
-    """The ``from_…`` fields of ``sender`` as bytes of a field section, for ``Sender.binary``."""
+    """Encode the ``from_…`` fields of ``sender``, for ``Sender.binary``."""
     values = ((kinds.FROM_USER, sender.user), (kinds.FROM_SESSION, sender.session), (kinds.FROM_DEVICE, sender.device))
     return write_fields({number: text for number, text in values if text})
 
@@ -240,23 +242,23 @@ def stamp(sender: Sender) -> bytes:
 
 
 def _section(fields: Fields | None, sender: Sender | None) -> bytes:
-    """The field section of a message that has one."""
+    """Encode a message's field section, including the sender's stamp."""
     section = b"" if sender is None else sender.binary
     if not fields:
         return section
-    # Fast path: an event, or an answer, of a channel with history.
+    # Fast path: an event or reply on a channel with history.
     if kinds.EPOCH in fields and len(fields) - (kinds.REACHED in fields) == 2 and kinds.OFFSET in fields:
         try:
             if kinds.REACHED in fields:
                 section += _WRITERS[kinds.REACHED](fields[kinds.REACHED])
             return section + _offset(fields[kinds.OFFSET]) + _epoch(fields[kinds.EPOCH])
         except _WRONG:
-            pass  # the other path says which field it is
+            pass  # write_fields reports which field is invalid
     return section + write_fields(fields, sender is not None)
 
 
 def _unwritable(message: Message, error: Exception) -> RelayError:
-    """The error to raise for a message that is not to be written in this form."""
+    """Return the error that explains why ``message`` cannot be encoded."""
     try:
         size = len(message.name.encode())
     except UnicodeEncodeError:
@@ -270,9 +272,9 @@ def _unwritable(message: Message, error: Exception) -> RelayError:
 
 
 def encode_frame(message: Message) -> bytes:
-    """``message`` as one frame without a length: a WebSocket message or a datagram.
+    """Encode ``message`` without a length prefix, for a WebSocket message or a datagram.
 
-    Raises ``BadName`` or ``BadBody`` when it cannot be written.
+    Raises ``BadName`` or ``BadBody`` if it cannot be encoded.
     """
     fields, sender = message.fields, message.sender
     if compiled_frame is not None:
@@ -292,7 +294,7 @@ def encode_frame(message: Message) -> bytes:
 
 
 def encode_websocket(message: Message) -> bytes:
-    """``message`` as one frame of a WebSocket server; raises as ``encode_frame``."""
+    """Encode ``message`` inside an unmasked WebSocket frame. Raises ``BadName`` or ``BadBody``."""
     if compiled_frame is not None:
         sender = message.sender
         frame = compiled_frame(
@@ -305,12 +307,12 @@ def encode_websocket(message: Message) -> bytes:
 
 
 def join_frame(kind: int, name: bytes, body: bytes, codec: int, flags: int, section: bytes) -> bytes:
-    """A frame as ``encode_frame`` makes it, of parts that are written already; ``section``: its fields."""
+    """Assemble a frame, without a length prefix, from encoded parts. ``section`` is the field section."""
     return b"".join((_FRAME.pack(kind, codec, flags, 0, len(name), 0, len(section)), name, section, body))
 
 
 def encode_stream(message: Message) -> bytes:
-    """``message`` as one frame with its length before it; raises as ``encode_frame``."""
+    """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
     sender, fields = message.sender, message.fields
     if compiled_frame is not None:
         frame = compiled_frame(
@@ -325,7 +327,7 @@ def encode_stream(message: Message) -> bytes:
         body = message.body
         size = len(name)
         if plain:
-            # Fast path; and one pack for length and header, as two cost 100 ns more.
+            # Fast path. Length and header are packed in one call, because two cost 100 ns more.
             header = _STREAM.pack(
                 HEADER_BYTES + size + len(body), message.kind, message.codec, message.flags, message.seq, size, 0, 0
             )
@@ -342,9 +344,9 @@ def encode_stream(message: Message) -> bytes:
 
 
 def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message:
-    """The frame ``data[start:end]``; raises ``RemoteProtocolError``.
+    """Decode the frame ``data[start:end]``. Raises ``RemoteProtocolError`` if it is malformed.
 
-    What this side must refuse (a critical flag or field that it does not know) is a sentence in the field REFUSE.
+    An unknown critical flag or field puts an error message in the ``REFUSE`` field.
     """
     if end is None:
         end = len(data)
@@ -370,7 +372,10 @@ def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message
 
 
 def is_loose_frame(frame: bytes) -> bool:
-    """``is_loose(decode_frame(frame))`` by the header alone: 0.2 us instead of 1.5. Of what is no frame, any answer."""
+    """Compute ``is_loose(decode_frame(frame))`` from the header alone, in 0.2 us instead of 1.5.
+
+    The result is unspecified for an invalid frame.
+    """
     if len(frame) < HEADER_BYTES:
         return False
     kind, flags, seq = _LOOSE.unpack_from(frame)
@@ -378,24 +383,24 @@ def is_loose_frame(frame: bytes) -> bool:
 
 
 class BinaryDecoder:
-    """A stream of frames, in any chunks, as messages.
+    """Incrementally decodes a byte stream of binary frames into messages.
 
-    ``frame_bytes_max`` may be raised while it runs. Holds at most one incomplete frame and the read that brought its
-    last bytes. ``failed`` is set once, then ``receive`` must not be called again.
+    It buffers at most one incomplete frame plus the read that completes it. ``frame_bytes_max`` may be raised at any
+    time. Once ``failed`` is set, ``receive`` must not be called again.
     """
 
     __slots__ = ("_need", "_preface", "failed", "frame_bytes_max", "held")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST, preface: bool = False) -> None:
-        """``preface``: whether the four bytes of ``PREFACE`` must come first (a server's side)."""
+        """Create a decoder. Servers pass ``preface=True`` to require that the stream starts with ``PREFACE``."""
         self.frame_bytes_max = frame_bytes_max
         self.failed: RemoteProtocolError | None = None
         self._preface = PREFACE if preface else b""
         self.held = bytearray()  # an incomplete frame, or an incomplete preface
-        self._need = 0  # nothing can be completed before that many bytes are held
+        self._need = 0  # bytes to buffer before parsing can make progress
 
     def receive(self, data: bytes) -> list[Message]:
-        """The messages that ``data`` completes, in order; see ``relay.wire.contracts.Dialect``."""
+        """Return the messages that ``data`` completes, in order. See ``relay.wire.contracts.Dialect``."""
         messages: list[Message] = []
         at = 0
         if self.held:
@@ -403,7 +408,7 @@ class BinaryDecoder:
             if not data:
                 return messages
         if compiled_take is not None and not self._preface:
-            # Fast path: whole and plain frames. What is left is looked at below, from the first of the others on.
+            # Fast path: C decodes complete, plain frames. Python continues at the first other frame.
             at = compiled_take(data, 0, self.frame_bytes_max, Message, messages)
             if at == len(data):
                 return messages
@@ -420,7 +425,7 @@ class BinaryDecoder:
         return messages
 
     def joined(self, data: bytes) -> bytes:
-        """What is ``held``, and ``data`` behind it: it is held no more. b"" while that completes nothing."""
+        """Append ``data`` to the buffer, then drain and return the buffer. Return b"" if more bytes are needed."""
         self.held += data
         if len(self.held) < self._need:
             return b""
@@ -433,13 +438,13 @@ class BinaryDecoder:
         if data[:size] != self._preface[: len(data)]:
             raise RemoteProtocolError("the stream does not begin with the preface of relay's protocol")
         if len(data) < size:
-            self._need = len(data) + 1  # each byte is looked at as it comes
+            self._need = len(data) + 1  # check each byte as it arrives
             return 0
         self._preface = b""
         return size
 
     def _parse(self, data: bytes, at: int, messages: list[Message]) -> int:
-        """Appends the whole frames of ``data`` from ``at`` on; returns where the incomplete one begins."""
+        """Append the complete frames in ``data[at:]`` to ``messages``, and return the offset of the remainder."""
         size = len(data)
         header_max = size - _STREAM_BYTES
         length_max = self.frame_bytes_max

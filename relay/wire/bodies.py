@@ -1,7 +1,7 @@
-"""Bodies as values: what the codecs that relay itself can read turn into, and back.
+"""Converts between Python values and message bodies, for the codecs that relay understands.
 
-Used where relay or an application looks into a body (handlers, the SDK, the command); a body that is only forwarded
-never comes here. Source of the codec numbers: ``docs/protocol.md`` section 4, "Bodies".
+Handlers, clients and the command line use this; bodies that are only forwarded are never decoded. ``docs/protocol.md``
+section 4, "Bodies", lists the codec numbers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowEr
 
 
 def encode_body(value: Any, codec: int) -> bytes:
-    """``value`` as a body of that codec; ``BadBody`` when it cannot be, or relay does not write that codec."""
+    """Encode ``value`` with ``codec``. Raises ``BadBody`` if the value or the codec is not supported."""
     try:
         if codec in (kinds.JSON, kinds.WAMP):
             return msgspec.json.encode(value)
@@ -33,10 +33,10 @@ def encode_body(value: Any, codec: int) -> bytes:
 
 
 def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
-    """The value in ``body``, as ``type`` (anything msgspec understands).
+    """Decode ``body`` as ``type``, which may be any type that msgspec supports.
 
-    raw gives bytes, text a string, json and msgpack what they hold, wamp a dictionary of args and kwargs. ``BadBody``
-    when the body is damaged or no ``type``, or relay does not read that codec.
+    The raw codec yields bytes, text a string, json and msgpack the encoded value, and wamp a dictionary of args and
+    kwargs. Raises ``BadBody`` if the body is malformed, does not match ``type``, or has an unsupported codec.
     """
     try:
         if codec in (kinds.JSON, kinds.WAMP):
@@ -53,7 +53,7 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
 
 
 def body_of(value: Any) -> tuple[bytes, int]:
-    """Body and codec for ``value``: bytes as raw, a string as text, anything else as JSON."""
+    """Encode bytes as raw, a string as text and anything else as JSON. Return the body and the codec."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), kinds.RAW
     if isinstance(value, str):

@@ -1,4 +1,4 @@
-"""Contracts of floors 0 and 1: what a dialect, a body codec and a transfer filter are to the rest."""
+"""Interfaces for protocol adapters (dialects), message encoders and transfer filters."""
 
 from __future__ import annotations
 
@@ -8,36 +8,37 @@ from typing import Any, Final, Protocol
 from relay.errors import RemoteProtocolError
 from relay.wire.message import Message
 
-# Encodings: dialect x form x framing as one small integer; receivers of one encoding share the same bytes.
-# (Those of further dialects follow from 8 on.)
+# An encoding identifies a combination of dialect, serialization and framing. Receivers with the same encoding share the
+# encoded bytes. Other dialects use numbers from 8 up.
 BINARY_STREAM: Final = 0
 BINARY_MESSAGE: Final = 1
 JSON_LINE: Final = 2
 JSON_MESSAGE: Final = 3
 WS_BINARY: Final = 4  # BINARY_MESSAGE inside one unmasked (server's) WebSocket frame
-WS_JSON: Final = 5  # JSON_MESSAGE likewise
-GRPC: Final = 6  # a message of gRPC, with its length before it
+WS_JSON: Final = 5  # JSON_MESSAGE inside one unmasked WebSocket frame
+GRPC: Final = 6  # a length-prefixed gRPC message
 
 
 DISCLOSE: Final = "wamp.disclose"
-"""Metadata of a message whose sender wants to be known to clients of WAMP: by this role, which the node says."""
+"""Metadata key that discloses the sender to WAMP clients. The node sets its value to the sender's role."""
 OTHER_POLICY: Final = "share it by the policy"
-"""Part of a ``Conflict``'s text: a procedure has providers of another policy. Some dialects have an error for it."""
+"""Identifies the ``Conflict`` raised when a procedure's providers use another policy. Some dialects have their own
+error for it.
+"""
 ALL_BUSY: Final = "all providers answer as many calls as they take at a time"
-"""Likewise of a ``LimitExceeded``'s."""
+"""Identifies the ``LimitExceeded`` raised when every provider is at its concurrency limit."""
 ALL_DECLINED: Final = "all its providers have said that they cannot answer now"
-"""Likewise of a ``NoProvider``'s."""
+"""Identifies the ``NoProvider`` raised when every provider has declined the call."""
 
 Frame = Any
-"""What ``encode`` makes of a message, once for all receivers of an encoding, and what ``IPeer.send`` takes."""
+"""An encoded message, produced once per encoding by ``encode`` and passed to ``IPeer.send``."""
 
 
 class Dialect(Protocol):
-    """A wire protocol as a machine without I/O, one per connection.
+    """A client protocol implemented as a state machine without I/O. Each connection has its own instance.
 
-    ``receive`` takes any chunk of the byte stream (or one whole message on message transports) and returns the
-    messages completed by it, in order. When the peer broke the protocol it returns what was complete before that,
-    sets ``failed`` to the ``RemoteProtocolError``, and must not be called again.
+    ``receive`` accepts any chunk of the byte stream, or one whole message on message transports. On a protocol
+    violation it returns the messages completed up to that point and sets ``failed``; it must not be called again.
     """
 
     name: str
@@ -45,33 +46,33 @@ class Dialect(Protocol):
     failed: RemoteProtocolError | None
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """The messages that ``data`` completes."""
+        """Return the messages that ``data`` completes, in order."""
 
     def encode(self, message: Message) -> Frame:
-        """``message`` as the bytes for this connection's transport, framing included."""
+        """Encode ``message`` for this connection's transport, including framing."""
 
 
 class BoundedDialect(Dialect, Protocol):
-    """A dialect with a bound that may be raised while it runs."""
+    """A dialect whose frame size limit can be raised during the connection."""
 
     frame_bytes_max: int
 
 
 class Encoder(Protocol):
-    """The stateless half of a dialect: same message, same bytes, for every receiver of one encoding."""
+    """A stateless encoder, whose output can be shared by all receivers with the same encoding."""
 
     def __call__(self, message: Message) -> bytes:
-        """The bytes of ``message``, framing included."""
+        """Encode ``message``, including framing."""
 
 
 class Filter(Protocol):
-    """A transfer filter on a body."""
+    """A reversible transformation of a message body, such as compression or a checksum."""
 
     name: str
     number: int
 
     def wrap(self, body: bytes) -> bytes:
-        """``body`` filtered."""
+        """Apply the filter to ``body``."""
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
-        """The body back; ``FilterError`` when it is damaged or would be larger than ``bytes_max`` bytes."""
+        """Undo the filter. Raises ``FilterError`` if ``body`` is corrupt or the result would exceed ``bytes_max``."""

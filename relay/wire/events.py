@@ -1,4 +1,7 @@
-"""Messages as an application sees them: made of values and keywords, and read again; in clients and in a node."""
+"""The application's view of messages: builds them from values and keywords, and exposes received ones as ``Event``.
+
+Both the clients and in-process applications use this module.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _UNREAD: Any = object()
 
 
 class Extras(TypedDict, total=False):
-    """Fields that may go with a message, by their names in ``docs/protocol.md`` section 3."""
+    """Optional message fields, named as in ``docs/protocol.md`` section 3."""
 
     ttl_ms: int
     idempotency_key: str
@@ -33,7 +36,7 @@ class Extras(TypedDict, total=False):
 
 
 class Event:
-    """A message from the server: an event, push, pull or reply, or that somebody comes or goes."""
+    """A message received from the server: a publication, push, call, reply or presence notification."""
 
     __slots__ = ("_value", "message")
 
@@ -48,16 +51,16 @@ class Event:
 
     @property
     def name(self) -> str:
-        """The channel, or the name of the push or pull."""
+        """The channel, push route or procedure name."""
         return self.message.name
 
     @property
     def body(self) -> bytes:
-        """The body's bytes, transfer filters undone. Raises ``FilterError``."""
+        """The body as bytes, with transfer filters removed. Raises ``FilterError``."""
         numbers = self.message.get(kinds.FILTERS)
         if not numbers:
             return self.message.body
-        from relay.wire import filters  # zlib, zstd and crc32c are not wanted at every start
+        from relay.wire import filters  # imported lazily to keep zlib, zstd and crc32c out of start-up
 
         return filters.unwrap(self.message.body, numbers, INFLATE_RATIO_MAX, INFLATE_BYTES_MAX)
 
@@ -68,9 +71,9 @@ class Event:
 
     @property
     def value(self) -> Any:
-        """The body as a value: text as ``str``, json and msgpack as what they hold, all else as ``bytes``.
+        """The decoded body: ``str`` for text, the encoded value for json and msgpack, and otherwise ``bytes``.
 
-        Raises ``BadBody`` or ``FilterError`` when it is damaged.
+        Raises ``BadBody`` or ``FilterError`` if the body is corrupt.
         """
         if self._value is _UNREAD:
             codec = self.message.codec
@@ -79,28 +82,28 @@ class Event:
 
     @property
     def sender_user(self) -> str:
-        """The user it is from; '' for an unbound session or the server itself. Stamped by the server."""
+        """The sender's user, as stamped by the server, or '' for an anonymous session or the server itself."""
         return str(self.message.get(kinds.FROM_USER, ""))
 
     @property
     def sender_session(self) -> str:
-        """The session it is from."""
+        """The sender's session ID."""
         return str(self.message.get(kinds.FROM_SESSION, ""))
 
     @property
     def sender_device(self) -> str:
-        """The device it is from."""
+        """The sender's device."""
         return str(self.message.get(kinds.FROM_DEVICE, ""))
 
     @property
     def offset(self) -> int | None:
-        """Its place in the channel's history, where there is one; with ``epoch``."""
+        """The position in the channel's history within ``epoch``, or None if the channel has no history."""
         offset: int | None = self.message.get(kinds.OFFSET)
         return offset
 
     @property
     def epoch(self) -> str:
-        """The life of the channel's history that ``offset`` counts in."""
+        """The incarnation of the channel's history that ``offset`` refers to."""
         return str(self.message.get(kinds.EPOCH, ""))
 
     @property
@@ -121,7 +124,7 @@ class Event:
 
     @property
     def member(self) -> handshake.Member:
-        """Who joined or left. Raises ``BadBody`` when the message is neither."""
+        """The member that joined or left. Raises ``BadBody`` for other kinds of message."""
         return handshake.read(self.message, handshake.Member)
 
     def __repr__(self) -> str:
@@ -129,8 +132,13 @@ class Event:
 
 
 class History(msgspec.Struct, frozen=True):
-    """A part of a channel's history. ``first``: the oldest offset that is kept, ``last``: the newest ever given.
-    ``next``: where to go on (``after``, or going backwards ``before``); 0: there is no more."""
+    """One page of a channel's history.
+
+    Attributes:
+        first: The oldest stored offset.
+        last: The highest offset ever assigned.
+        next: The ``after`` (when reading backwards, ``before``) for the next page, or 0 if there is none.
+    """
 
     events: tuple[Event, ...]
     epoch: str
@@ -140,9 +148,10 @@ class History(msgspec.Struct, frozen=True):
 
 
 def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:
-    """Body and codec number: bytes as raw, strings as text, all else as JSON, or as ``codec`` says.
+    """Encode ``value`` and return the body and the codec number. Raises ``BadBody``.
 
-    Bytes under a codec that relay does not write itself are taken as they are. Raises ``BadBody``.
+    Without ``codec``, bytes are sent as raw, strings as text and anything else as JSON. For a codec that relay cannot
+    encode, bytes are passed through unchanged.
     """
     if codec is None:
         return body_of(value)
@@ -155,7 +164,7 @@ def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:
 
 
 def fields_of(extras: dict[str, Any]) -> Fields | None:
-    """Keyword arguments as fields; ``None``, ``False`` and empty maps are left out. Raises ``BadBody``."""
+    """Convert keyword arguments to fields, omitting ``None``, ``False`` and empty maps. Raises ``BadBody``."""
     fields: Fields = {}
     for name, value in extras.items():
         number = kinds.FIELD_NUMBERS.get(name)
@@ -178,7 +187,7 @@ def compose(
     flags: Iterable[str] = (),
     filters: Iterable[str] = (),
 ) -> Message:
-    """A message with ``value`` as its body. Raises ``BadBody`` or ``FilterError``."""
+    """Build a message with ``value`` as its body. Raises ``BadBody`` or ``FilterError``."""
     body, number = encode(value, codec)
     fields = fields_of(extras)
     bits = 0
@@ -188,7 +197,7 @@ def compose(
         bits |= kinds.FLAG_NUMBERS[flag]
     chosen = tuple(filters)
     if chosen:
-        from relay.wire.filters import known, wrap  # as above
+        from relay.wire.filters import known, wrap  # imported lazily to shorten start-up
 
         numbers = known()
         for each in chosen:

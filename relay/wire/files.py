@@ -1,14 +1,14 @@
-"""How a file travels: the same four calls to another client (``file.…``) and to a node's store (``$files.…``).
+"""The file transfer protocol: four calls, made to another client (``file.…``) or a node's store (``$files.…``).
 
 ::
 
-    offer {name, size, root} ─▶ {transfer, have, window}      again after every break
-    data  head · bytes       ─▶ window                        several at once, those of one chunk in order
-    done  transfer           ─▶                               when the file is on the disk under its name
-    cancel transfer          ─▶                               what has come is deleted
+    offer {name, size, root} ─▶ {transfer, have, window}      repeated after every interruption
+    data  header · bytes     ─▶ window                        concurrent, but in order within a chunk
+    done  transfer           ─▶                               returns once the file is on disk under its name
+    cancel transfer          ─▶                               deletes the data received so far
 
-A file is cut into chunks of 1 MiB, each with its SHA-256; ``root`` is the SHA-256 of these, one behind the other. The
-head of a piece: transfer 8 bytes · chunk u32 · offset in the chunk u32 · the chunk's hash 32 bytes.
+A file is split into 1 MiB chunks, each with a SHA-256 hash. ``root`` is the SHA-256 of the concatenated hashes. The
+header of a piece is: transfer 8 bytes · chunk u32 · offset in the chunk u32 · chunk hash 32 bytes.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ CHUNK_BYTES: Final = 1_048_576
 HASH_BYTES: Final = 32
 PIECE_BYTES: Final = 262_144
 WINDOW_BYTES: Final = 3 * PIECE_BYTES
-"""Under way through a node, which by default keeps 1 MiB for a receiver."""
+"""Bytes in flight through a node, which by default buffers 1 MiB per receiver."""
 SIZE_MAX: Final = 2**40
 NAME_BYTES_MAX: Final = 200
-"""Leaves room for the ending of a partial file."""
+"""Leaves space for the suffix of a partial file."""
 HASHES_MAX: Final = 4096
-"""In one answer of the store."""
+"""The maximum number of chunk hashes in one reply from the store."""
 HEAD: Final = Struct(f"!8sII{HASH_BYTES}s")
 
 _RESERVED: Final = re.compile(r"(con|prn|aux|nul|com[0-9¹²³]|lpt[0-9¹²³]) *(\..*)?", re.IGNORECASE | re.DOTALL)
@@ -46,7 +46,10 @@ Transfer = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 
 
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A file. For the store: whom it is ``to``, and for how long it is kept; 0: as long as the node does."""
+    """Offers a file for transfer.
+
+    For uploads to the store, ``to`` names the recipient and ``keep_s`` the retention time (0 for the node's own).
+    """
 
     name: str
     size: Size
@@ -56,8 +59,14 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class OfferAccepted(msgspec.Struct, frozen=True):
-    """``have``: a bit for each chunk that is there, the lowest of the first byte first. ``window``: bytes that may be
-    under way. ``whole``: the file is there already. ``session``: of a client that accepts."""
+    """The reply that accepts an offer.
+
+    Attributes:
+        have: A bitmap of the chunks already received, starting at the lowest bit of the first byte.
+        window: How many bytes may be in flight.
+        whole: Whether the receiver already has the complete file.
+        session: The session of the accepting client.
+    """
 
     transfer: Transfer
     have: bytes
@@ -67,7 +76,7 @@ class OfferAccepted(msgspec.Struct, frozen=True):
 
 
 class StoredFileInfo(msgspec.Struct, frozen=True):
-    """A file in a node's store. ``path``: for a download over HTTP without a token."""
+    """A file in a node's store. ``path`` is a URL path from which it can be downloaded without a token."""
 
     id: str
     name: str
@@ -80,7 +89,7 @@ class StoredFileInfo(msgspec.Struct, frozen=True):
 
 
 class ChunkPart(NamedTuple):
-    """Some bytes of a chunk; ``digest`` is None where the sender gives none."""
+    """A piece of a chunk. ``digest`` is the chunk's hash, or None if the sender provides none."""
 
     transfer: str
     chunk: int
@@ -90,22 +99,22 @@ class ChunkPart(NamedTuple):
 
 
 def chunks_of(size: int) -> int:
-    """How many a file has."""
+    """Return the number of chunks in a file of ``size`` bytes."""
     return -(-size // CHUNK_BYTES)
 
 
 def chunk_bytes(size: int, chunk: int) -> int:
-    """How long one of a file's chunks is."""
+    """Return the length of chunk number ``chunk`` in a file of ``size`` bytes."""
     return min(CHUNK_BYTES, size - chunk * CHUNK_BYTES)
 
 
 def write_piece(piece: ChunkPart) -> bytes:
-    """The body of ``data``."""
+    """Encode the body of a ``data`` call."""
     return HEAD.pack(bytes.fromhex(piece.transfer), piece.chunk, piece.offset, piece.digest) + piece.data
 
 
 def read_piece(body: bytes) -> ChunkPart:
-    """The opposite. Raises ``BadBody``."""
+    """Decode the body of a ``data`` call. Raises ``BadBody``."""
     if len(body) <= HEAD.size:
         raise BadBody(f"a piece of a file has a head of {HEAD.size} bytes, and data")
     transfer, chunk, offset, digest = HEAD.unpack_from(body)
@@ -113,7 +122,7 @@ def read_piece(body: bytes) -> ChunkPart:
 
 
 def check_file_name(name: str) -> None:
-    """Raises ``BadName`` unless it is a plain file's name on every system, which shows as what it is."""
+    """Raise ``BadName`` unless ``name`` is a safe file name on every platform and cannot disguise itself on screen."""
     if "/" in name or "\\" in name or ":" in name or name in ("", ".."):
         why = "a name without folders, drives or `..` is expected"
     elif name.startswith((".", "-", " ")) or name.endswith((".", " ")):

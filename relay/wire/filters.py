@@ -1,8 +1,8 @@
-"""Transfer filters on bodies: gzip, zstd, crc32c, md5, and those that applications register.
+"""Transfer filters for message bodies: gzip, zstd, crc32c, md5, and any that applications register.
 
-Source: ``docs/protocol.md`` section 4, "Bodies". A list of filters names the outermost first. gzip is one member of
-RFC 1952, zstd one frame of RFC 8878; the checksums stand before the body, big-endian. Unwrapping inflates step by
-step and stops at the limit, so that a bomb costs no more than the limit.
+See ``docs/protocol.md`` section 4, "Bodies". Filter lists name the outermost filter first. Checksums precede the body
+and are big-endian. Decompression is incremental and stops at the size limit, which bounds the cost of a decompression
+bomb.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ else:
     from backports import zstd
 
 APPLICATION_NUMBERS: Final = range(64, 128)
-GZIP_WINDOW: Final = 31  # zlib's way of saying "32 KiB window, gzip header and trailer"
+GZIP_WINDOW: Final = 31  # zlib's code for a 32 KiB window with a gzip header and trailer
 GZIP_LEVEL: Final = 6
-# RFC 8878 section 3.1.1.1.2 recommends that decoders support windows of 8 MiB; what asks for more is refused.
+# RFC 8878 section 3.1.1.1.2 recommends that decoders support 8 MiB windows. Larger ones are rejected.
 ZSTD_WINDOW_LOG_MAX: Final = 23
 
 
 class GzipFilter:
-    """gzip, RFC 1952: exactly one member."""
+    """Compresses a body into exactly one gzip member (RFC 1952)."""
 
     name = "gzip"
     number = kinds.GZIP
 
     def wrap(self, body: bytes) -> bytes:
-        """``body`` as a gzip member."""
+        """Compress ``body``."""
         machine = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW)
         return machine.compress(body) + machine.flush()
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
-        """The body back; ``FilterError``."""
+        """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
         machine = zlib.decompressobj(GZIP_WINDOW)
         try:
-            # One byte over the limit is enough to see that it is passed (and 0 would mean "no limit").
+            # One extra byte reveals that the limit is exceeded, and avoids 0, which means "no limit".
             found = machine.decompress(body, bytes_max + 1)
         except zlib.error as error:
             raise FilterError(f"gzip: {error}") from None
@@ -58,17 +58,17 @@ class GzipFilter:
 
 
 class ZstdFilter:
-    """Zstandard, RFC 8878: exactly one frame."""
+    """Compresses a body into exactly one Zstandard frame (RFC 8878)."""
 
     name = "zstd"
     number = kinds.ZSTD
 
     def wrap(self, body: bytes) -> bytes:
-        """``body`` as a zstd frame."""
+        """Compress ``body``."""
         return zstd.compress(body)
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
-        """The body back; ``FilterError``."""
+        """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
         machine = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
         try:
             found = machine.decompress(body, bytes_max + 1)
@@ -82,18 +82,18 @@ class ZstdFilter:
 
 
 class Crc32cFilter:
-    """CRC-32C (Castagnoli, RFC 3720 appendix B.4) in 4 bytes before the body."""
+    """Prefixes a body with its 4-byte CRC-32C (Castagnoli, RFC 3720 appendix B.4)."""
 
     name = "crc32c"
     number = kinds.CRC32C
 
     def wrap(self, body: bytes) -> bytes:
-        """The checksum, then ``body``."""
+        """Prepend the checksum."""
         checksum: int = crc32c.crc32c(body)
         return checksum.to_bytes(4) + body
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
-        """The body back; ``FilterError`` when the checksum is another."""
+        """Verify and remove the checksum. Raises ``FilterError`` on a mismatch."""
         rest = body[4:]
         if len(body) < 4 or crc32c.crc32c(rest) != int.from_bytes(body[:4]):
             raise FilterError("crc32c: the checksum is wrong")
@@ -101,17 +101,17 @@ class Crc32cFilter:
 
 
 class Md5Filter:
-    """MD5 (RFC 1321) in 16 bytes before the body: against accidents, not against people."""
+    """Prefixes a body with its 16-byte MD5 digest (RFC 1321). This detects corruption, not tampering."""
 
     name = "md5"
     number = kinds.MD5
 
     def wrap(self, body: bytes) -> bytes:
-        """The digest, then ``body``."""
+        """Prepend the digest."""
         return hashlib.md5(body, usedforsecurity=False).digest() + body
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
-        """The body back; ``FilterError`` when the digest is another."""
+        """Verify and remove the digest. Raises ``FilterError`` on a mismatch."""
         rest = body[16:]
         if hashlib.md5(rest, usedforsecurity=False).digest() != body[:16]:
             raise FilterError("md5: the digest is wrong")
@@ -127,7 +127,7 @@ _by_number: Final[dict[int, Filter]] = {each.number: each for each in _own}
 
 
 def register(filter_: Filter) -> None:
-    """Makes an application's filter known: ``number`` in 64-127, number and name not yet taken; else ``ValueError``."""
+    """Register a custom filter. Raises ``ValueError`` if its number is not in 64-127 or its number or name is taken."""
     if filter_.number not in APPLICATION_NUMBERS:
         raise ValueError(f"filter {filter_.name}: number {filter_.number} is not in 64-127")
     if filter_.number in _by_number or any(filter_.name == each.name for each in _by_number.values()):
@@ -136,14 +136,14 @@ def register(filter_: Filter) -> None:
 
 
 def unregister(filter_: Filter) -> None:
-    """Takes back what ``register`` did; ``ValueError`` when it was not registered."""
+    """Remove a custom filter. Raises ``ValueError`` if it is not registered."""
     if filter_.number not in APPLICATION_NUMBERS or _by_number.get(filter_.number) is not filter_:
         raise ValueError(f"filter {filter_.name} is not registered")
     del _by_number[filter_.number]
 
 
 def known() -> dict[str, int]:
-    """Names and numbers of the filters that work here, in the order of their numbers."""
+    """Return the numbers of the available filters by name, in numeric order."""
     return {each.name: number for number, each in sorted(_by_number.items())}
 
 
@@ -160,17 +160,17 @@ def _chosen(numbers: Iterable[int]) -> list[Filter]:
 
 
 def wrap(body: bytes, numbers: Iterable[int]) -> bytes:
-    """``body`` under the filters ``numbers``, the outermost first; ``FilterError`` for an unknown one."""
+    """Apply the filters ``numbers``, listed outermost first. Raises ``FilterError`` for an unknown filter."""
     for each in reversed(_chosen(numbers)):
         body = each.wrap(body)
     return body
 
 
 def unwrap(body: bytes, numbers: Iterable[int], ratio_max: int, bytes_max: int) -> bytes:
-    """The body inside the filters ``numbers``, the outermost first.
+    """Undo the filters ``numbers``, listed outermost first.
 
-    ``FilterError`` when a filter is unknown, a check fails, or at any step the body would be larger than
-    ``bytes_max`` bytes or than ``ratio_max`` times the ``body`` given.
+    Raises ``FilterError`` if a filter is unknown, a check fails, or any step would produce more than ``bytes_max``
+    bytes or more than ``ratio_max`` times the size of ``body``.
     """
     bytes_max = min(bytes_max, len(body) * ratio_max)
     for each in _chosen(numbers):

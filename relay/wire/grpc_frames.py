@@ -1,7 +1,7 @@
-"""The protocol's frames as messages of Protocol Buffers: what a session over gRPC is made of.
+"""Encodes relay's frames as Protocol Buffers messages, for sessions over gRPC.
 
-Source: ``docs/grpc.md``, "Sessions". Every frame of ``docs/protocol.md`` has one counterpart, as in the JSON form; the
-numbers follow from those of the protocol, and so never change::
+See ``docs/grpc.md``, "Sessions". Every frame of ``docs/protocol.md`` has one equivalent. The field numbers are derived
+from the protocol's own, so they never change::
 
     1 kind · 2 seq · 3 name · 4 body (JSON) · 5 text · 6 data · 7 codec     16 + bit: flags     100 + id: fields
 """
@@ -27,14 +27,14 @@ KIND, SEQ, NAME, BODY, TEXT, DATA, CODEC = range(1, 8)
 _CODECS: Final = {BODY: kinds.JSON, TEXT: kinds.TEXT}
 _MAPS: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ == "map")
 _CHECKED: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ in ("map", "filters", "outcome"))
-"""Fields that can be wrong however short they are."""
+"""Fields that need validation even in a short frame."""
 _SHORT: Final = 255
 _FROM: Final = (("from_user", "user"), ("from_session", "session"), ("from_device", "device"))
 _STAMPED: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
 
 def write(message: Message) -> bytes:
-    """``message`` with its length before it. Raises ``BadName`` or ``BadBody`` when it cannot be written."""
+    """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
     said: dict[str, Any] = {}
     sender, fields, body, codec = message.sender, message.fields, message.body, message.codec
     if sender is not None:
@@ -70,7 +70,7 @@ def _unreadable() -> str:
 
 
 def read(data: bytes) -> Message:
-    """The message in ``data``. Raises ``RemoteProtocolError``."""
+    """Decode a message without its length prefix. Raises ``RemoteProtocolError``."""
     try:
         frame = Frame.FromString(data)
     except DecodeError as error:
@@ -82,7 +82,7 @@ def read(data: bytes) -> Message:
         number = field.number
         if number > FIELD_BASE:
             number -= FIELD_BASE
-            # What is only present is, when it is false, not.
+            # A presence-only field that is false counts as absent.
             if value is not False:
                 fields[number] = _value(number, value)
         elif number >= FLAG_BASE:
@@ -99,7 +99,7 @@ def read(data: bytes) -> Message:
     if fields:
         message.fields = fields
     if len(data) > _SHORT or not _CHECKED.isdisjoint(fields):
-        # What the binary form has no room for is nothing that a frame can have.
+        # Every frame must also be representable in the binary form.
         try:
             if len(write_fields(fields)) > FIELD_SECTION_BYTES_MAX:
                 raise RemoteProtocolError(f"the fields have more than {FIELD_SECTION_BYTES_MAX} bytes")

@@ -1,4 +1,4 @@
-"""Messages on a stream of gRPC, in any chunks: each has a byte before it, whether it is compressed, and its length.
+"""gRPC message framing: each message is prefixed with a compression flag and its length.
 
 Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md, "Length-Prefixed-Message".
 """
@@ -15,13 +15,16 @@ PREFIX: Final = Struct(">BI")
 
 
 def framed(message: bytes) -> bytes:
-    """``message`` as it is sent."""
+    """Add the length prefix to an uncompressed ``message``."""
     return PREFIX.pack(0, len(message)) + message
 
 
 def taken(held: bytearray, bytes_max: int) -> Iterator[bytes]:
-    """The messages that are whole, each taken out of ``held``. Raises ``FrameTooLarge`` for one of more than
-    ``bytes_max`` bytes as soon as its length is known, and ``RemoteProtocolError`` for one that is compressed."""
+    """Remove complete messages from the buffer ``held`` and yield them.
+
+    Raises ``FrameTooLarge`` as soon as a length above ``bytes_max`` is read, and ``RemoteProtocolError`` for a
+    compressed message.
+    """
     start = PREFIX.size
     while len(held) >= start:
         compressed, size = PREFIX.unpack_from(held)

@@ -1,5 +1,7 @@
-"""The message that carries a frame over gRPC, as a ``.proto`` file has it; ``relay.wire.grpc_frames`` reads and writes
-it. Made from the protocol's own tables: it needs nothing to be installed."""
+"""The Protocol Buffers schema of ``Frame``, which carries relay's frames over gRPC.
+
+It is derived from the protocol's tables and needs no optional dependency. ``relay.wire.grpc_frames`` is the codec.
+"""
 
 from __future__ import annotations
 

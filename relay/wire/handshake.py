@@ -34,7 +34,7 @@ Body = TypeVar("Body")
 
 
 class Resume(msgspec.Struct, frozen=True):
-    """Asks for a session to go on: its id, its secret, and how many of its session frames have arrived here."""
+    """A request to resume a session: its ID, its secret, and the number of session frames the client received."""
 
     session: str
     secret: str
@@ -42,7 +42,7 @@ class Resume(msgspec.Struct, frozen=True):
 
 
 class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The first frame of a client."""
+    """The body of the handshake request, which is a client's first frame."""
 
     version: str = kinds.VERSION
     realm: str = ""
@@ -59,12 +59,12 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Login(Hello, frozen=True, omit_defaults=True):
-    """The hello of another protocol, written by its machine (``relay.dialects.base``): what that says for its client
-    and a client of relay's own protocol may not.
+    """The hello that a protocol adapter (``relay.dialects.base``) builds, with options that native clients cannot set.
 
-    ``go_on``: take up the session of the same user and device, if there is one, instead of replacing it.
-    ``silence_s``: after how long a silence the client is taken for lost (0: never, None: as others). ``key``: the
-    public key that the client has proved (``IPeer.key``).
+    Attributes:
+        go_on: Take over an existing session of the same user and device instead of replacing it.
+        key: The public key that the client authenticated with (``IPeer.key``).
+        silence_s: The idle timeout: 0 for none, or None for the default.
     """
 
     go_on: bool = False
@@ -73,7 +73,7 @@ class Login(Hello, frozen=True, omit_defaults=True):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What the server accepts, as the welcome says it."""
+    """The server's limits, as announced in the welcome frame."""
 
     frame_bytes_max: int = 0
     metadata_bytes_max: int = 0
@@ -83,7 +83,7 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The server's answer to hello."""
+    """The body of the server's handshake response."""
 
     session: str
     node: str = ""
@@ -106,7 +106,10 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last frame. ``reconnect``: whether to come back; ``reconnect_to``: an address to prefer."""
+    """The body of the close frame.
+
+    ``reconnect`` says whether the client should reconnect, and ``reconnect_to`` gives a preferred address.
+    """
 
     reason: int
     name: str = ""
@@ -117,29 +120,29 @@ class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of bind: a token, or (with the permission) a user's name, or neither to unbind."""
+    """The body of a bind request: a token, a user name (which requires permission), or neither to unbind."""
 
     token: str = ""
     user: str = ""
 
 
 class RefreshOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of refresh from a client."""
+    """The body of a client's token refresh request."""
 
     token: str
 
 
 class ErrorDetail(msgspec.Struct, frozen=True, omit_defaults=True):
-    """JSON body of an error that carries data."""
+    """The JSON body of an error that carries data."""
 
     message: str = ""
     data: Any = None
 
 
 def read(message: Message, type_: type[Body]) -> Body:
-    """The body of a message of the protocol's own kinds; an empty body is an empty object.
+    """Decode the body of a control message as ``type_``. An empty body counts as an empty object.
 
-    Raises ``BadBody`` with a sentence that names the wrong key.
+    Raises ``BadBody`` with a message that names the invalid key.
     """
     body = message.body
     try:
@@ -153,5 +156,5 @@ def read(message: Message, type_: type[Body]) -> Body:
 
 
 def write(kind: int, body: object, seq: int = 0, name: str = "") -> Message:
-    """A message of the protocol's own kinds with ``body`` as JSON."""
+    """Build a control message with ``body`` encoded as JSON."""
     return Message(kind, name, msgspec.json.encode(body), kinds.JSON, 0, seq)

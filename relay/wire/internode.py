@@ -1,4 +1,4 @@
-"""What the core and other nodes say to each other about a message, apart from the message itself."""
+"""Routing data that accompanies messages between nodes: targets, queue requests, delivery counts and presence."""
 
 from __future__ import annotations
 
@@ -32,45 +32,48 @@ ARRIVED: Final = 19
 DIRECT: Final = 24
 ROOM: Final = 40
 TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, DIRECT, ROOM))
-"""Their targets name the nodes, as bits."""
+"""Target types whose destination nodes are given explicitly, as a bitmask."""
 
 
 class Target(msgspec.Struct, array_like=True, frozen=True):
-    """To whom on another node a message goes.
+    """Identifies the recipients of a message on another node, or the action that the node should take.
 
-    =========  ====================================================================================================
-    what       whom
-    =========  ====================================================================================================
-    user       the sessions of the user ``name``, or with ``device`` that one
-    session    the session ``name``, if the sender (``user``, with the patterns ``may``) may push to its user
-    all        every session of the realm
-    kept       a channel with history: store the publication, then deliver it
-    watchers   ``joined`` or ``left``: who is told of the members of its channel
-    operate    a pull: carry out the operation ``name`` of ``relay.admin``, as ``remote_requests`` says. Told, for
-               earlier versions: no message, change sessions there with the request ``text``
-    procedure  a provider of the procedure ``name``
-    device     no message: ``device`` of the user ``name`` begins a session elsewhere. Close the one here; with ``text``
-               only say whether it is connected
-    chosen     those members of the channel ``name`` for whom ``audience`` is true
-    group      one member of the group ``name``
-    commands   the client of the session ``name`` has sent the message's body to another node; ``text`` proves it
-    older      no message: it has one elsewhere that began as ``text`` says (time and id). Close an older one here
-    take       a pull: hand over the session that the message names (``relay.core.sessions.migration``)
-    mark       no message: the session ``name`` moves from the node where ids begin with ``text`` to the one that asks:
-               say ``marked`` to both
-    marked     no message: what comes behind this from the speaker goes to the new place of the session ``name``
-    frame_of   the client of the session ``name``, which was here, has sent this: it is about a pull that still is
-    offer      no message: take the session ``name`` over, its node is about to stop; without a name only say whether
-               yours goes on
-    room       between the room ``name`` and the session ``text``; a pull: about rooms (``relay.core.rooms``)
-    direct     a pull: a step of a call between two clients, for the session ``text`` (``relay.nat.signaling``)
-    behind     no message: answer when the sessions have left that are about to (``migration.barrier``)
-    arrived    no message: answer when those have arrived that are about to
-    =========  ====================================================================================================
+    ``what`` is one of the following. Types marked * carry no message.
 
-    ``deadline_ms``: of a pull. ``node``: to which nodes, as bits; only the speaker needs it. ``audience``: of ``kept``,
-    too. ``watchers`` with a ``text``: the member has moved, who knows that is not told. ``way``: somebody follows the
-    message, and knows it by that on all nodes. ``move``: which move of the session is meant.
+        USER        The sessions of user ``name``, optionally only on ``device``.
+        SESSION     Session ``name``, if the sender (``user``, with the patterns ``may``) may push to its user.
+        ALL         Every session in the realm.
+        KEPT        A channel with history: store the publication, then deliver it.
+        WATCHERS    The presence watchers of the channel of a ``joined`` or ``left`` message. If ``text`` is set, the
+                    member has migrated, and watchers that already know it are skipped.
+        OPERATE     A call to run the ``relay.admin`` operation ``name`` (see ``remote_requests``). Earlier versions
+                    send it one-way, without a message, to change sessions according to the request ``text``.
+        PROCEDURE   A provider of procedure ``name``.
+        DEVICE *    ``device`` of user ``name`` is starting a session on another node: close the local one. If
+                    ``text`` is set, only report whether it is connected.
+        CHOSEN      The subscribers of channel ``name`` that match ``audience``.
+        GROUP       One member of the shared subscription ``name``.
+        COMMANDS    The client of session ``name`` sent the body to another node. ``text`` is its credential.
+        OLDER *     The device has a session on another node, whose start time and ID are in ``text``. Close the
+                    local session if it is older.
+        TAKE        A call to hand over the session named in the message (``relay.core.sessions.migration``).
+        MARK *      Session ``name`` is migrating from the node with ID prefix ``text`` to the requesting node. Send
+                    MARKED to both.
+        MARKED *    A barrier: the sender's later messages go to the new location of session ``name``.
+        FRAME_OF    A frame from the client of the migrated session ``name``, about a call still pending locally.
+        OFFER *     Take over session ``name``, because its node is about to stop. Without a name, only report
+                    whether the receiving node will keep running.
+        ROOM        Traffic between room ``name`` and session ``text``, or a call about rooms (``relay.core.rooms``).
+        DIRECT      A signaling step of a peer-to-peer call, for session ``text`` (``relay.nat.signaling``).
+        BEHIND *    Reply once pending outgoing migrations have finished (``migration.barrier``).
+        ARRIVED *   Reply once pending incoming migrations have finished.
+
+    Attributes:
+        deadline_ms: The deadline of a call.
+        node: A bitmask of destination nodes, used only by the sender.
+        audience: A subscriber filter, for CHOSEN and KEPT.
+        way: The ID under which all nodes trace the message, if it is traced.
+        move: Identifies one migration of the session.
     """
 
     what: int
@@ -87,19 +90,19 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
 
 
 ERRANDS: Final = "errands"
-"""What a node says that it knows when others can have it carry out operations."""
+"""Feature flag: the node runs forwarded admin operations."""
 PARTS: Final = "parts"
-"""Likewise when it takes pulls in parts."""
+"""Feature flag: the node accepts calls that are sent in parts."""
 CALLS: Final = "calls"
-"""Likewise when it takes the target ``direct``."""
+"""Feature flag: the node supports the target ``DIRECT``."""
 SESSIONS: Final = "sessions"
-"""Likewise when its groups of slots keep stored sessions."""
+"""Feature flag: the node's shard groups store persistent sessions."""
 LED: Final = "led"
-"""Likewise when histories in memory are on the leaders of groups."""
+"""Feature flag: in-memory histories are held by the leaders of Raft groups."""
 ORDER: Final = "order"
-"""Likewise when it knows the targets ``behind`` and ``arrived``, and names of moves."""
+"""Feature flag: the node supports the targets ``BEHIND`` and ``ARRIVED``, and migration IDs."""
 ROOMS: Final = "rooms"
-"""Likewise when it takes the target ``room``."""
+"""Feature flag: the node supports the target ``ROOM``."""
 
 
 NODE_BITS: Final = 53
@@ -107,23 +110,28 @@ WORKERS_MAX: Final = 64
 
 
 def process_of(node: int, worker: int) -> int:
-    """The number by which a worker of a cluster's node is known on links; that of worker 0 is the node's."""
+    """Return the process number that identifies a worker on links. For worker 0 it equals the node number."""
     return node | worker << NODE_BITS
 
 
 def node_of(process: int) -> int:
-    """The opposite."""
+    """Return the node number encoded in a process number."""
     return process & (1 << NODE_BITS) - 1
 
 
 def worker_of(process: int) -> int:
-    """Likewise."""
+    """Return the worker number encoded in a process number."""
     return process >> NODE_BITS
 
 
 class NodeInfo(NamedTuple):
-    """Another node: its number, the bit by which it is reached (0: it is not), and what its version knows.
-    ``unlisted``: it is being asked again for the members that are watched here."""
+    """Describes a peer node.
+
+    Attributes:
+        bit: The node's bit in routing bitmasks, or 0 if it is unreachable.
+        knows: The feature flags that its version supports.
+        unlisted: Whether its members of locally watched channels are being fetched again.
+    """
 
     node: int
     bit: int
@@ -132,8 +140,13 @@ class NodeInfo(NamedTuple):
 
 
 class MessageOrigin:
-    """The node, as a bit, whose message for many receivers is being carried out; 0: none. ``when_stored``: in a turn
-    that has changed stored sessions, calls a function when that is safe."""
+    """The context of the fan-out message that is currently being handled.
+
+    Attributes:
+        node: The bit of the node that sent it, or 0 if there is none.
+        when_stored: Set during a reactor iteration that changed persistent sessions. It schedules a function to
+            run once those changes are durable.
+    """
 
     __slots__ = ("node", "when_stored")
 
@@ -151,12 +164,16 @@ LEFT: Final = 5
 
 
 class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
-    """What goes with a message to the node that leads a queue, by its stored name.
+    """Accompanies a message to the node that leads a queue.
 
-    ``what``: the message is a frame of a session, or the session is away, is back, was cut, has ended, or has left the
-    queue that the message names. ``key``: of a put, for idempotency, remembered for ``key_s`` at least. ``held``: of a
-    consumer, the messages that it has since another node led the queue; ``away``: its session waits to be resumed;
-    ``anew``: it has no others, and its node passes none on before the answer.
+    Attributes:
+        what: ``FRAME`` for a session's frame. The other values report that the session disconnected, resumed,
+            was cut off, ended, or left the queue named in the message.
+        queue: The queue's stored name.
+        key: The idempotency key of an enqueue, remembered for at least ``key_s`` seconds.
+        held: The messages that a consumer still holds from a previous leader.
+        away: Whether the consumer's session is disconnected and waiting to be resumed.
+        anew: Whether ``held`` is complete. The consumer's node then forwards no messages until the reply.
     """
 
     what: int = FRAME
@@ -169,8 +186,14 @@ class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DeliveryTally(msgspec.Struct, frozen=True):
-    """What became of a message on the other nodes: sessions ``addressed`` and ``reached``; ``unsure``: nodes that were
-    lost before they said so, and may have delivered it. ``error``: it was refused there."""
+    """The outcome of delivering a message on other nodes.
+
+    Attributes:
+        addressed: The number of sessions that it was addressed to.
+        reached: The number of sessions that it reached.
+        unsure: The number of nodes that were lost before reporting, and may have delivered it.
+        error: The error with which a node rejected it, if any.
+    """
 
     addressed: int = 0
     reached: int = 0
@@ -179,16 +202,21 @@ class DeliveryTally(msgspec.Struct, frozen=True):
 
 
 Done = Callable[[DeliveryTally], object]
-"""Hears what became of a message."""
+"""A callback that receives the outcome of a remote delivery."""
 
 MEMBERS: Final = "members"
 PRESENCE: Final = "presence"
 
 
 class PresenceQuery(msgspec.Struct, array_like=True, frozen=True):
-    """Who is there. ``members``: of the channel ``name``, answered by ``Members`` with no list when ``limit`` is 0;
-    ``presence``: of the user ``name``, answered by ``UserPresence``. ``watch``: joined and left follow, so who was told
-    as joined and not as left has to be there, also on a node that cannot be asked now."""
+    """A presence query for another node.
+
+    Attributes:
+        what: ``MEMBERS`` lists channel ``name`` and returns ``Members``, without the list if ``limit`` is 0.
+            ``PRESENCE`` looks up user ``name`` and returns ``UserPresence``.
+        watch: Whether join and leave events will follow. The result must then include every member that was
+            reported as joined and not as left, even on a node that is currently unreachable.
+    """
 
     what: str
     realm: str

@@ -1,7 +1,7 @@
-"""The numbers of the protocol: kinds, flags, fields, codecs, filters and close reasons.
+"""Protocol constants: frame kinds, flags, fields, codecs, filters and close reasons.
 
-Source: ``docs/protocol.md``; the tables there and here are compared by a test. A number is never given twice and
-never changes its meaning. Plain integers, not enums: they are compared for every frame.
+A test compares these tables with those in ``docs/protocol.md``. Numbers are never reused and never change their
+meaning. They are plain integers rather than enums because they are compared for every frame.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ SUBPROTOCOL_BINARY: Final = "relay.v1.bin"
 SUBPROTOCOL_JSON: Final = "relay.v1.json"
 
 # --- kinds --------------------------------------------------------------------------------------------------------
-# Below SESSION_KIND_MIN: about the connection, not counted, never sent again after a resume.
+# Kinds below SESSION_KIND_MIN belong to the connection. They are not counted, and not resent after a resume.
 HELLO: Final = 1
 WELCOME: Final = 2
 PING: Final = 3
@@ -65,7 +65,7 @@ KINDS: Final[dict[int, str]] = {
 }  # fmt: skip
 KIND_NUMBERS: Final[dict[str, int]] = {name: number for number, name in KINDS.items()}
 
-# --- flags: bits 0-7 are ignored by who does not know them, bits 8-15 make it refuse the frame ---------------------
+# --- flags: a receiver ignores unknown bits 0-7, and rejects a frame with unknown bits 8-15 ------------------------
 MORE: Final = 0x0001
 UNORDERED: Final = 0x0002
 UNRELIABLE: Final = 0x0004
@@ -81,7 +81,7 @@ FLAGS: Final[dict[int, str]] = {
 FLAG_NUMBERS: Final[dict[str, int]] = {name: number for number, name in FLAGS.items()}
 CRITICAL_FLAGS: Final = 0xFF00
 
-# --- fields: 1-127 on the wire; bit 7 beside the number means "refuse the frame when unknown" ----------------------
+# --- fields: 1-127 on the wire; bit 7 marks a field as critical (reject the frame if it is unknown) ----------------
 CRITICAL_FIELD: Final = 0x80
 
 MESSAGE_ID: Final = 1
@@ -135,30 +135,31 @@ GROUP: Final = 48
 ERROR_NAME: Final = 49
 LABEL: Final = 50
 
-# Not on the wire: a decoder puts a sentence under this number when the frame must be refused with ``Unsupported``.
+# The following fields are internal and never sent. A decoder sets REFUSE to an error message if the frame must be
+# rejected with ``Unsupported``.
 REFUSE: Final = 0
-# Not on the wire either: whom of the subscribers a publication is for, as a function that takes a session. The machine
-# of a dialect whose clients may choose puts it there. What is read from a history later is for everybody.
+# A predicate on sessions that restricts a publication to some subscribers, set by dialects that support this. It does
+# not apply when the publication is read from history later.
 AUDIENCE: Final = 128
-# Nor this: what a dialect asks of the core beyond the protocol. In register and unregister: of the names that the
-# pattern stands for only those that begin so. In cancel: "skip" leaves the provider alone, "kill" waits for its answer.
-# In subscribe with a token: that allows this channel, as its machine has read there; the core verifies it. Without one,
-# and in unsubscribe: as in register, but the machine sorts out the events. In an error: the provider has not begun, and
-# another one should answer.
+# A dialect's extension to a request. Its meaning depends on the frame:
+# - register, unregister: match only those of the pattern's names that start with this prefix.
+# - cancel: "skip" does not notify the provider, and "kill" waits for its reply.
+# - subscribe with a token: the channel that the dialect read from the token. The core verifies it.
+# - subscribe without a token, unsubscribe: a prefix as in register, but the dialect filters the events.
+# - error: the provider has not started the call, so another provider should handle it.
 BEYOND: Final = 129
-# In register, likewise: take the procedure over from who provides it, if that is a client of a dialect, who is told.
+# In register: take the procedure over from its current provider if that is a dialect's client, and notify it.
 TAKE_OVER: Final = 130
-# In an event with the flag retained: the name or pattern of the subscription that asked for last values.
+# In a retained event: the name or pattern of the subscription that requested last values.
 ASKED_BY: Final = 131
-# In an event that comes live: it was published with the flag retained.
+# In a live event: it was published with the retained flag.
 KEPT: Final = 132
-# In an event with ttl_ms: when it is over, as Unix time in ms, for dialects that hold it back.
+# In an event with ttl_ms: the expiry as Unix time in ms, for dialects that buffer events.
 ENDS_AT: Final = 133
-# On any message that somebody follows: where its steps are noted (``relay.admin.monitoring.message_trace``); as text
-# its mark, by which
-# other nodes know it, and which is all that comes from there.
+# In a traced message: the recorder of its steps (``relay.admin.monitoring.message_trace``). As text it is the trace ID,
+# which is all that nodes exchange.
 FOLLOWED: Final = 134
-# In a message with ttl_ms, where it is delivered: until when it is worth sending, on the core's clock.
+# In a message with ttl_ms, on the delivering node: the deadline for sending it, on the core's clock.
 WORTH_UNTIL: Final = 135
 OFF_WIRE: Final = frozenset((REFUSE, AUDIENCE, BEYOND, TAKE_OVER, ASKED_BY, KEPT, ENDS_AT, FOLLOWED, WORTH_UNTIL))
 

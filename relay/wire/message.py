@@ -1,8 +1,7 @@
-"""One message of relay's protocol, in whatever form it came and in whatever form it leaves.
+"""The ``Message`` type, which every protocol adapter decodes to and encodes from.
 
-A ``Message`` is what every dialect decodes to and encodes from. The body is opaque bytes under a codec id; relay
-never looks inside a body that it only forwards. Immutable by agreement: a message that was handed to ``deliver`` is
-shared by all its receivers and by their resume buffers.
+The body is opaque bytes with a codec number; relay never inspects a body that it only forwards. Treat messages as
+immutable: once passed to ``deliver``, a message is shared by all its receivers and their resume buffers.
 """
 
 from __future__ import annotations
@@ -13,16 +12,16 @@ import msgspec
 
 from relay.wire.kinds import CONFLATION_KEY, FIELDS, KINDS, LATEST, SESSION_KIND_MIN, UNRELIABLE
 
-# Values by field type (relay.wire.kinds.FIELDS): uint -> int, text and outcome -> str, bytes -> bytes,
-# present -> True, map -> dict[str, str], filters -> tuple[int, ...]. Any, because the number decides which.
+# Maps field numbers to values. The field type (relay.wire.kinds.FIELDS) determines the Python type: uint -> int, text
+# and outcome -> str, bytes -> bytes, present -> True, map -> dict[str, str], filters -> tuple[int, ...].
 Fields = dict[int, Any]
 
 
 class Sender(msgspec.Struct, frozen=True, gc=False):
-    """Who a message is from, stamped by the server: shared by all messages of one session.
+    """The sender's identity, stamped by the server and shared by all messages of a session.
 
-    ``binary`` and ``json`` are the encoded ``from_…`` fields, made once (see ``relay.wire.binary.stamp`` and
-    ``relay.wire.text.stamp_json``), so that stamping a message is joining bytes.
+    ``binary`` and ``json`` cache the encoded ``from_…`` fields (see ``relay.wire.binary.stamp`` and
+    ``relay.wire.text.stamp_json``), so that stamping a message only concatenates bytes.
     """
 
     realm: str
@@ -34,9 +33,13 @@ class Sender(msgspec.Struct, frozen=True, gc=False):
 
 
 class Message(msgspec.Struct, gc=False):
-    """``kind``, ``flags``, ``codec``: numbers of ``relay.wire.kinds``. ``seq``: 0, or the number that pairs a request
-    with its answer. ``name``: channel, pattern, procedure or route. ``fields``: None when there are none.
-    ``sender``: set by the server only; a decoder on the client side leaves ``from_…`` in ``fields``.
+    """One protocol message, independent of its encoding. ``relay.wire.kinds`` defines kinds, flags and codecs.
+
+    Attributes:
+        name: The channel, pattern, procedure or route.
+        seq: The number that pairs a request with its reply, or 0.
+        fields: Optional fields by number, or None.
+        sender: Set only by the server. Client-side decoders leave the ``from_…`` values in ``fields``.
     """
 
     kind: int
@@ -49,11 +52,11 @@ class Message(msgspec.Struct, gc=False):
     sender: Sender | None = None
 
     def get(self, number: int, default: Any = None) -> Any:
-        """The field of that number, or ``default``."""
+        """Return field ``number``, or ``default`` if it is absent."""
         return default if self.fields is None else self.fields.get(number, default)
 
     def describe(self) -> str:
-        """A short line for logs and for people: kind, seq, name, field names, body size."""
+        """Return a one-line summary for logs: kind, seq, name, field names and body size."""
         parts = [KINDS.get(self.kind, f"kind {self.kind}")]
         if self.seq:
             parts.append(f"#{self.seq}")
@@ -66,9 +69,9 @@ class Message(msgspec.Struct, gc=False):
 
 
 def counted(message: Message, apart: int) -> Message:
-    """``message`` for the session's own way, where it counts: without the flags of those that are carried apart.
+    """Return ``message`` without the out-of-band flags ``apart``, so that it travels on the session's counted stream.
 
-    For what is sent again after a resume, and what answers a request for history: it has a place among the others.
+    Messages that are resent after a resume or returned from history need this to stay in order.
     """
     if not is_loose(message, apart):
         return message
@@ -76,21 +79,21 @@ def counted(message: Message, apart: int) -> Message:
 
 
 def place_of(message: Message) -> str:
-    """What a newer message must share with ``message`` to take its place: kind, name and conflation key.
+    """Return the key under which a newer message replaces ``message``: its kind, name and conflation key.
 
-    A name has no control character, so no two different messages have the same.
+    Names cannot contain control characters, so the key is unambiguous.
     """
     return f"{message.kind} {message.name}\n{message.get(CONFLATION_KEY, '')}"
 
 
 def latest_key(message: Message) -> str | None:
-    """Of loose messages with the same key only the newest counts; None: each counts."""
+    """Return the key under which only the newest out-of-band message is delivered, or None to deliver all."""
     return place_of(message) if message.flags & LATEST else None
 
 
 def is_loose(message: Message, apart: int = UNRELIABLE) -> bool:
-    """Whether a transport carries this one apart from the session's frames: it is not counted as one there.
+    """Return whether ``message`` travels out of band, and so is not counted as a session frame.
 
-    ``apart``: the flags of messages that it carries so; a transport that may lose frames those that are unreliable.
+    ``apart`` holds the flags that the transport sends out of band: ``UNRELIABLE`` for a lossy transport.
     """
     return bool(message.flags & apart) and not message.seq and message.kind >= SESSION_KIND_MIN

@@ -1,10 +1,10 @@
-"""Values under names, found by pattern: the other way round than ``relay.wire.names.PatternTable``.
+"""A table of values keyed by name and searched by pattern: the inverse of ``relay.wire.names.PatternTable``.
 
     pos.7  pos.8  home.hall.temp          pos.*        ─▶ pos.7  pos.8
                                           home.**      ─▶ home.hall.temp
 
-Names are kept by what stands before their last segment, and of that by at most ``DEPTH`` segments: what a look-up costs
-follows from the names that begin as the pattern does, and no name takes more than ``DEPTH`` nodes, however long it is.
+Names are indexed by up to ``DEPTH`` leading segments, excluding the last. The cost of a lookup therefore depends only
+on the names that share the pattern's prefix, and no name needs more than ``DEPTH`` nodes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class _Node(Generic[T]):
-    """The names right below some segments, or everything below ``DEPTH`` of them."""
+    """A trie node. It holds the names directly below its prefix or, at ``DEPTH``, all names below it."""
 
     __slots__ = ("below", "values")
 
@@ -30,7 +30,7 @@ class _Node(Generic[T]):
 
 
 class NameTable(Generic[T]):
-    """``len`` is the number of names."""
+    """Maps names to values, with lookup by wildcard pattern. ``len`` returns the number of names."""
 
     def __init__(self) -> None:
         self._all: dict[str, T] = {}
@@ -40,11 +40,11 @@ class NameTable(Generic[T]):
         return len(self._all)
 
     def get(self, name: str) -> T | None:
-        """The value under ``name``."""
+        """Return the value for ``name``, or None."""
         return self._all.get(name)
 
     def put(self, name: str, value: T) -> None:
-        """Put ``value`` under ``name`` (checked by the caller), in the place of another."""
+        """Set or replace the value for ``name``, which the caller must have validated."""
         self._all[name] = value
         node = self._root
         for segment in _way(name):
@@ -55,7 +55,7 @@ class NameTable(Generic[T]):
         node.values[name] = value
 
     def remove(self, name: str) -> T | None:
-        """Take the value from under ``name``; None when there was none."""
+        """Remove and return the value for ``name``, or None if there is none."""
         value = self._all.pop(name, None)
         if value is None:
             return None
@@ -70,7 +70,7 @@ class NameTable(Generic[T]):
         return value
 
     def find(self, pattern: str) -> list[T]:
-        """The values of all names that belong to ``pattern``, or of the one that it is."""
+        """Return the values of all names that match ``pattern``, which may be a plain name."""
         if not is_pattern(pattern):
             value = self._all.get(pattern)
             return [] if value is None else [value]
@@ -105,5 +105,5 @@ _WILD: Final = {"*": r"[^.]*", "**": r".*"}
 
 
 def _way(name: str) -> list[str]:
-    """The segments by which a name is found."""
+    """Return the segments under which ``name`` is indexed."""
     return name.split(".", DEPTH)[:-1]

@@ -1,18 +1,18 @@
-"""The grammar of names and patterns, and the table that finds the patterns a name belongs to.
+"""Validates and matches channel names and wildcard patterns.
 
-Source: ``docs/protocol.md`` section 4. A name is 1-255 bytes of UTF-8 without control characters, segments joined
-by ``.`` (a segment may be empty). In a pattern a segment ``*`` stands for exactly one segment and a last segment
-``**`` for one or more; a name has neither.
+See ``docs/protocol.md`` section 4. A name is 1-255 bytes of UTF-8 without control characters, made of segments
+(possibly empty) joined by ``.``. In a pattern, the segment ``*`` matches exactly one segment and a final ``**`` matches
+one or more. Names contain neither.
 
-Other protocols have other texts for the same thing. ``to_name`` and ``to_text`` are the one way between them::
+``to_name`` and ``to_text`` convert to and from the topic syntax of other protocols::
 
     text  news/a.b      MQTT     separator /  ─▶  name  news.a%2Eb  ─▶  separator :  news:a.b   Centrifuge
           100%/$x/*                                     100%25.$x.%2A               100%:$x:*
 
-Text to name: the separator becomes ``.``; in a segment ``%``, ``.``, ``*`` and control characters become ``%XX`` (the
-bytes of their UTF-8), and so does a ``$`` that begins the name. Name to text undoes exactly these. Text, name, text is
-exact. What a text cannot hold (its separator in a segment, a forbidden character) is written ``%XX`` there: such a name
-is seen by who subscribes to a pattern, and cannot be addressed in that protocol.
+``to_name`` replaces the separator with ``.``. It percent-encodes, as UTF-8, a leading ``$`` and any ``%``, ``.``, ``*``
+or control character within a segment. ``to_text`` reverses exactly these changes, so text survives a round trip.
+Characters that the other protocol cannot represent (its separator inside a segment, or a forbidden character) appear
+there as ``%XX``. Pattern subscribers see such names, but that protocol cannot address them.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from relay.errors import BadName, Denied
 
 NAME_BYTES_MAX: Final = 255
 GROUP_PREFIX: Final = "$group."
-"""``$group.NAME.PATTERN``: the members of a group, each of whose messages one of them gets."""
-# Results that a table remembers: so many names, and so many values in all.
+"""Marks a shared subscription, ``$group.NAME.PATTERN``, in which each message goes to one member."""
+# Limits of a table's match cache: the number of names, and the total number of values.
 CACHED_NAMES_MAX: Final = 4096
 CACHED_VALUES_MAX: Final = 65_536
 RESERVED: Final = "names that begin with $ are reserved for the server"
 
 T = TypeVar("T")
 
-# What needs no closer look: at most 252 bytes, no star, no control character, no half of a surrogate pair.
+# Matches names that are certainly valid: at most 252 bytes, and no star, control character or surrogate.
 _PLAIN_CHARACTERS: Final = NAME_BYTES_MAX // 4
 _plain = re.compile(f"[^\x00-\x1f\x7f-\x9f*\ud800-\udfff]{{1,{_PLAIN_CHARACTERS}}}").fullmatch
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
@@ -57,7 +57,7 @@ def _check(text: str, name_bytes_max: int) -> None:
 
 
 def check_name(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
-    """Raises ``BadName`` unless ``text`` is a name (and no pattern)."""
+    """Raise ``BadName`` unless ``text`` is a valid name without wildcards."""
     if name_bytes_max == NAME_BYTES_MAX and _plain(text):
         return
     _check(text, name_bytes_max)
@@ -66,20 +66,20 @@ def check_name(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
 
 
 def check_pattern(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
-    """Raises ``BadName`` unless ``text`` is a name or a pattern."""
+    """Raise ``BadName`` unless ``text`` is a valid name or pattern."""
     _check(text, name_bytes_max)
     if "*" in text and _DEEP_INSIDE.search(text):
         raise BadName(f"in {text!r} the segment ** is not the last")
 
 
 def refuse_own(name: str) -> None:
-    """Raises ``Denied`` for a name that begins with ``$``: clients use those only where they mean something."""
+    """Raise ``Denied`` if ``name`` starts with ``$``, the prefix reserved for the server."""
     if name.startswith("$"):
         raise Denied(RESERVED)
 
 
 def group_parts(name: str) -> tuple[str, str]:
-    """Group and pattern of a name that begins with ``GROUP_PREFIX``. Raises ``BadName`` or ``Denied``."""
+    """Split a name that starts with ``GROUP_PREFIX`` into group and pattern. Raises ``BadName`` or ``Denied``."""
     group, _, pattern = name.removeprefix(GROUP_PREFIX).partition(".")
     if not group or not pattern or group in ("*", "**"):
         raise BadName(f"{name}: {GROUP_PREFIX}NAME.PATTERN expected")
@@ -89,12 +89,12 @@ def group_parts(name: str) -> tuple[str, str]:
 
 
 def is_pattern(text: str) -> bool:
-    """Whether ``text`` (which ``check_pattern`` lets through) has a wildcard, or else is a plain name."""
+    """Return whether ``text``, which must pass ``check_pattern``, contains a wildcard."""
     return "*" in text and _WILD.search(text) is not None
 
 
 def matches(pattern: str, name: str) -> bool:
-    """Whether ``name`` belongs to ``pattern``; a pattern without wildcards is matched by itself only."""
+    """Return whether ``name`` matches ``pattern``. A pattern without wildcards matches only itself."""
     wanted, given = pattern.split("."), name.split(".")
     if wanted[-1] == "**":
         del wanted[-1]
@@ -110,19 +110,22 @@ _NO_WILDCARDS: Final[Mapping[str, str]] = {}
 
 
 def to_segment(text: str) -> str:
-    """``text`` as one literal segment of a name, but not as its first; no two texts have the same one."""
+    """Escape ``text`` reversibly as one literal segment. A leading ``$`` is not escaped, so it must not come first."""
     return _ESCAPED.sub(_written, text)
 
 
 def to_name(text: str, separator: str = ".", wildcards: Mapping[str, str] = _NO_WILDCARDS) -> str:
-    """The name that ``text`` is in a protocol that parts segments by ``separator``. For a pattern, ``wildcards`` gives
-    ``*`` or ``**`` for the segments that mean it. What comes of it may be too long: see ``check_name``."""
+    """Convert another protocol's topic, whose segments are split by ``separator``, to a name or pattern.
+
+    ``wildcards`` maps that protocol's wildcard segments to ``*`` or ``**``. The result may be too long, so validate it
+    with ``check_name``.
+    """
     name = ".".join([wildcards.get(each) or to_segment(each) for each in text.split(separator)])
     return f"%24{name[1:]}" if name.startswith("$") else name
 
 
 def to_text(name: str, separator: str = ".", forbidden: str = "") -> str:
-    """``name`` in a protocol that parts segments by ``separator`` and has no ``forbidden`` characters in them."""
+    """Convert ``name`` to a topic for a protocol that uses ``separator`` and disallows the ``forbidden`` characters."""
     never = separator + forbidden
 
     def rewritten(found: re.Match[str]) -> str:
@@ -142,16 +145,20 @@ def _written(found: re.Match[str]) -> str:
 
 @lru_cache(maxsize=64)
 def _different(never: str) -> re.Pattern[str]:
-    """What in a segment of a name is written in another way where ``never`` does not occur."""
+    """Return a regex that matches escape sequences and the characters in ``never``."""
     return re.compile(f"{_ESCAPE}|[{re.escape(never)}]")
 
 
 class _Node(Generic[T]):
-    """The patterns that begin with the same segments: those that end here, those that go on, those with ``**``.
+    """A trie node for the patterns that share a prefix.
 
-    ``segments`` lead here from the node above, which finds the first of them in ``following``; ``depth`` counts
-    those from the root. The literal ones among the rest are compared at once: ``pick`` takes their places out of a
-    name's segments, and what it takes must be ``wanted``; None when there are none.
+    Attributes:
+        segments: The edge from the parent, whose ``following`` is keyed by the first segment.
+        depth: The number of segments from the root.
+        ending: Values of patterns that end here.
+        deep: Values of patterns that end here with ``**``.
+        pick: Extracts from a name the segments at the edge's remaining literal positions, so that they can be
+            compared with ``wanted`` in one step. None if there are no such positions.
     """
 
     __slots__ = ("deep", "depth", "ending", "following", "pick", "segments", "wanted")
@@ -164,7 +171,7 @@ class _Node(Generic[T]):
         self.led_by(segments)
 
     def led_by(self, segments: list[str]) -> None:
-        """Be reached through ``segments`` from now on."""
+        """Set the edge from the parent to ``segments``."""
         self.segments = segments
         self.pick: Callable[[list[str]], object] | None = None
         self.wanted: object = None
@@ -180,14 +187,15 @@ class _Node(Generic[T]):
 
 
 class PatternTable(Generic[T]):
-    """Values (hashable) under patterns, found by name.
+    """Stores hashable values under patterns, and finds those whose pattern matches a name.
 
-    A trie by segments in which a node has values, or at least two ways on, or is the root: at most two nodes for a
-    pattern, however long it is. What ``match`` costs depends on the patterns that agree with the name's beginning,
-    not on the number of others; a node is visited at most once, so it never exceeds two steps for each pattern of
-    the table. (A trie with a node for every segment would be walked to the end of the name below each of 2^n
-    beginnings made of ``a`` and ``*``.) Results are remembered until the table changes, those of ``names_max`` names.
-    ``len`` is the number of pairs of pattern and value.
+    This is a compressed trie: every node except the root has values or at least two children, so a pattern of any
+    length adds at most two nodes. The cost of ``match`` depends only on the patterns that match a prefix of the name.
+    Each node is visited at most once, which bounds it at two steps per pattern. (An uncompressed trie would be walked
+    to the end of the name below each of the 2^n prefixes made of ``a`` and ``*``.)
+
+    Results for up to ``names_max`` names are cached until the table changes. ``len`` returns the number of (pattern,
+    value) pairs.
     """
 
     def __init__(self, names_max: int = CACHED_NAMES_MAX) -> None:
@@ -201,7 +209,7 @@ class PatternTable(Generic[T]):
         return self._size
 
     def add(self, pattern: str, value: T) -> bool:
-        """Puts ``value`` under ``pattern`` (checked by the caller); False when it was there already."""
+        """Add ``value`` under the already validated ``pattern``. Return False if it was already present."""
         segments = pattern.split(".")
         deep = segments[-1] == "**"
         if deep:
@@ -226,7 +234,7 @@ class PatternTable(Generic[T]):
         return True
 
     def remove(self, pattern: str, value: T) -> bool:
-        """Takes ``value`` from under ``pattern``; False when it was not there."""
+        """Remove ``value`` from ``pattern``. Return False if it was not present."""
         segments = pattern.split(".")
         deep = segments[-1] == "**"
         if deep:
@@ -248,7 +256,7 @@ class PatternTable(Generic[T]):
         return True
 
     def _prune(self, path: list[_Node[T]]) -> None:
-        """Drop the last node of ``path`` when it leads nowhere, and join what then is an unbranched way."""
+        """Remove the last node of ``path`` if it is empty, and merge a valueless node with its only child."""
         node = path.pop()
         if path and not (node.ending or node.deep or node.following):
             del path[-1].following[node.segments[0]]
@@ -259,7 +267,7 @@ class PatternTable(Generic[T]):
             path[-1].following[node.segments[0]] = only
 
     def match(self, name: str) -> list[T]:
-        """The values of all patterns that ``name`` belongs to (a value once per pattern). Not to be changed."""
+        """Return the values of all patterns that match ``name``, once per pattern. Do not modify the list."""
         found = self._cache.get(name)
         if found is None:
             found = self._find(name) if self._size else []
@@ -286,7 +294,7 @@ class PatternTable(Generic[T]):
             following = node.following
             if following:
                 segment = segments[depth]
-                # What was put in last is visited first: literals go before stars.
+                # The stack is LIFO, so literals are visited before wildcards.
                 star = following.get("*")
                 if star is not None and star.depth <= size and (not star.pick or star.pick(segments) == star.wanted):
                     nodes.append(star)
@@ -303,13 +311,13 @@ class PatternTable(Generic[T]):
 
 
 def _common(way: list[str], segments: list[str], start: int) -> int:
-    """How many segments ``way`` shares with ``segments`` from ``start`` on."""
+    """Return the length of the common prefix of an edge and ``segments[start:]``."""
     length = min(len(way), len(segments) - start)
     return next((place for place in range(length) if way[place] != segments[start + place]), length)
 
 
 def _split(node: _Node[T], length: int) -> _Node[T]:
-    """A node above ``node`` that takes the first ``length`` segments of its way."""
+    """Split the edge to ``node`` after ``length`` segments, and return the new parent."""
     upper: _Node[T] = _Node(node.segments[:length], node.depth - len(node.segments) + length)
     node.led_by(node.segments[length:])
     upper.following[node.segments[0]] = node

@@ -1,10 +1,10 @@
-"""Messages of Protocol Buffers, described once: as the text of a ``.proto`` file, and as classes that read and write.
+"""Describes Protocol Buffers schemas in Python, and generates ``.proto`` text and message classes from them.
 
-    File ─▶ text(file)         what people and code generators read
-         └▶ Classes(file)      google.protobuf's classes, and descriptors for reflection (extra ``grpc``)
+    File ─▶ text(file)                 for readers and code generators
+         └▶ GeneratedClasses(file)     google.protobuf classes and reflection descriptors (extra ``grpc``)
 
-Source: https://protobuf.dev/reference/protobuf/proto3-spec. Fields have the presence that their label says: without one
-the zero value is the same as none.
+Source: https://protobuf.dev/reference/protobuf/proto3-spec. A field without a label has implicit presence: its zero
+value is the same as its absence.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 Label = Literal["", "optional", "repeated", "map"]
-"""``map``: from texts to the field's type."""
+"""A field's label. ``map`` means a map from strings to the field's type."""
 
 SCALARS: Final = {"double": 1, "int64": 3, "uint64": 4, "bool": 8, "string": 9, "bytes": 12, "uint32": 13, "int32": 5}
 """The numbers of ``FieldDescriptorProto.Type``."""
@@ -27,7 +27,7 @@ ENTRY: Final = "Entry"
 
 
 class Field(msgspec.Struct, frozen=True):
-    """``type``: one of ``SCALARS``, or the name of a message or enumeration."""
+    """A message field. ``type`` is one of ``SCALARS``, or the name of a message or enum."""
 
     number: int
     name: str
@@ -37,7 +37,7 @@ class Field(msgspec.Struct, frozen=True):
 
 
 class Enumeration(msgspec.Struct, frozen=True):
-    """Named numbers inside of a message; the first is 0."""
+    """An enum nested in a message. Its first value must be 0."""
 
     name: str
     values: dict[str, int]
@@ -45,7 +45,7 @@ class Enumeration(msgspec.Struct, frozen=True):
 
 
 class MessageDefinition(msgspec.Struct, frozen=True):
-    """A message."""
+    """The schema of one message type."""
 
     name: str
     fields: tuple[Field, ...] = ()
@@ -54,7 +54,7 @@ class MessageDefinition(msgspec.Struct, frozen=True):
 
 
 class Method(msgspec.Struct, frozen=True):
-    """What can be called; ``asks``, ``answers``: a stream of requests, of replies."""
+    """An RPC method. ``asks`` enables client streaming and ``answers`` enables server streaming."""
 
     name: str
     request: str
@@ -65,7 +65,7 @@ class Method(msgspec.Struct, frozen=True):
 
 
 class Service(msgspec.Struct, frozen=True):
-    """Its methods are at ``/PACKAGE.NAME/METHOD``."""
+    """A gRPC service, whose methods are served at ``/PACKAGE.NAME/METHOD``."""
 
     name: str
     methods: tuple[Method, ...]
@@ -83,12 +83,12 @@ class File(msgspec.Struct, frozen=True):
 
     @property
     def service_name(self) -> str:
-        """Its full name."""
+        """The fully qualified name of the service."""
         assert self.service is not None
         return f"{self.package}.{self.service.name}"
 
     def path(self, method: str) -> str:
-        """Where ``method`` is called."""
+        """Return the HTTP path of ``method``."""
         return f"/{self.service_name}/{method}"
 
 
@@ -96,7 +96,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 def text(file: File) -> str:
-    """``file`` as it is written for ``protoc``."""
+    """Render ``file`` as ``.proto`` source."""
     return "\n".join(_lines(file)) + "\n"
 
 
@@ -125,7 +125,7 @@ def _service(service: Service, package: str) -> Iterator[str]:
     yield f"service {service.name} {{"
     for method in service.methods:
         yield from _comment(method.about, "  ")
-        # With their package: a method may have the name of a message.
+        # Qualify the types, because a method may have the same name as a message.
         asked, answered = (f".{package}.{each}" for each in (method.request, method.reply))
         stream = ("stream " * method.asks, "stream " * method.answers)
         yield f"  rpc {method.name}({stream[0]}{asked}) returns ({stream[1]}{answered});"
@@ -133,7 +133,7 @@ def _service(service: Service, package: str) -> Iterator[str]:
 
 
 def declaration(field: Field) -> str:
-    """The line of ``field``, without what is said about it."""
+    """Render the declaration of ``field``, without its comment."""
     kind = f"map<string, {field.type}>" if field.label == "map" else f"{field.label} {field.type}".lstrip()
     return f"{kind} {field.name} = {field.number}"
 
@@ -147,7 +147,7 @@ def _comment(about: str, indent: str) -> Iterator[str]:
 
 
 class GeneratedClasses:
-    """The classes of some files' messages, by their name without the package, and what reflection tells of them."""
+    """The message classes generated for some files, indexed by unqualified name, and their reflection data."""
 
     def __init__(self, *files: File) -> None:
         from google.protobuf import descriptor_pool, message_factory
@@ -155,7 +155,7 @@ class GeneratedClasses:
         self._pool = descriptor_pool.DescriptorPool()
         self._found: dict[str, Any] = {}
         self.written: dict[str, bytes] = {}
-        """The descriptor of each file, by its name and by the full name of all that is declared in it."""
+        """Each file's serialized descriptor, keyed by the file name and by every full name that the file declares."""
         for file in files:
             data = descriptor(file).SerializeToString()
             self._pool.AddSerializedFile(data)
@@ -173,7 +173,7 @@ class GeneratedClasses:
 
 
 def descriptor(file: File) -> Any:
-    """What ``protoc`` makes of ``file``, less the comments."""
+    """Build the ``FileDescriptorProto`` that ``protoc`` would produce for ``file``, without comments."""
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
     made = FileDescriptorProto(name=file.name, package=file.package, syntax="proto3")
@@ -187,7 +187,7 @@ def descriptor(file: File) -> Any:
         scope = f".{file.package}.{shape.name}"
         for field in shape.fields:
             _add(into, field, file.package, scope, field.type in enumerations)
-        # As protoc has them: behind all others.
+        # Like protoc, put the synthetic oneofs of optional fields last.
         for field in shape.fields:
             if field.label == "optional":
                 into.field[shape.fields.index(field)].oneof_index = len(into.oneof_decl)
@@ -207,7 +207,7 @@ def descriptor(file: File) -> Any:
 
 
 def _add(into: Any, field: Field, package: str, scope: str, named: bool) -> None:
-    """One field of a message; a map is a list of entries, whose type stands inside of the message."""
+    """Add a field to a message descriptor. A map becomes a repeated field of a nested entry type."""
     repeated = field.label in ("repeated", "map")
     options: dict[str, Any] = {"number": field.number, "label": 3 if repeated else 1}
     kind: dict[str, Any] = {"type": SCALARS.get(field.type, MESSAGE_TYPE)}

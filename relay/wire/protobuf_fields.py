@@ -1,6 +1,6 @@
-"""The fields of a message of Protocol Buffers as they are written, for the few small messages of dialects.
+"""A minimal Protocol Buffers codec for the few small messages that protocol adapters need.
 
-Source: https://protobuf.dev/programming-guides/encoding. The library is an extra, and dialects work without extras.
+It lets them work without the optional protobuf library. Source: https://protobuf.dev/programming-guides/encoding.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ ALL_BITS: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class Malformed(RemoteProtocolError):
-    """No message of Protocol Buffers, or not the one that was expected."""
+    """The data is not valid Protocol Buffers, or not the expected message."""
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number there, and where it ends. Raises ``Malformed``."""
+    """Return the varint at offset ``at`` and the offset after it. Raises ``Malformed``."""
     value = 0
     for place, byte in enumerate(data[at : at + VARINT_BYTES_MAX]):
         value |= (byte & 0x7F) << 7 * place
@@ -32,7 +32,7 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Numbers and values, in their order. Raises ``Malformed``."""
+    """Yield each field's number and value, in order. Raises ``Malformed``."""
     at = 0
     while at < len(data):
         key, at = read_varint(data, at)
@@ -54,7 +54,7 @@ def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
 
 
 class FlatMessage:
-    """A message without lists; a field that is absent is zero or empty. All of it raises ``Malformed``."""
+    """A parsed message without repeated fields. Absent fields are zero or empty. Methods may raise ``Malformed``."""
 
     __slots__ = ("_fields",)
 
@@ -62,14 +62,14 @@ class FlatMessage:
         self._fields = dict(read_fields(data))
 
     def number(self, field: int) -> int:
-        """A signed number."""
+        """Return a field as a signed integer."""
         value = self._fields.get(field, 0)
         if not isinstance(value, int):
             raise Malformed(f"field {field}: a number expected")
         return value - 2**64 if value >= 2**63 else value
 
     def data(self, field: int) -> bytes:
-        """Bytes, or a text as it is written."""
+        """Return a bytes or string field, undecoded."""
         value = self._fields.get(field, b"")
         if isinstance(value, int):
             raise Malformed(f"field {field}: bytes expected")
@@ -77,7 +77,7 @@ class FlatMessage:
 
 
 def varint(value: int) -> bytes:
-    """A number from 0 on."""
+    """Encode a non-negative integer as a varint."""
     found = bytearray()
     while value > 0x7F:
         found.append(value & 0x7F | 0x80)
@@ -87,12 +87,12 @@ def varint(value: int) -> bytes:
 
 
 def sized(data: bytes) -> bytes:
-    """``data`` behind its length."""
+    """Prefix ``data`` with its length."""
     return varint(len(data)) + data
 
 
 def flat(*fields: tuple[int, int | bytes]) -> bytes:
-    """A message with these numbers and values; those that are zero or empty are left out."""
+    """Encode (number, value) pairs as a message, omitting zero and empty values."""
     return b"".join(
         varint(field << 3) + varint(value & ALL_BITS) if isinstance(value, int)
         else varint(field << 3 | LENGTH) + sized(value)

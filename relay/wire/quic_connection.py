@@ -1,21 +1,19 @@
-"""aioquic's ``QuicConnection``, with bounded windows, prompt acknowledgements and a pacer for coarse timers.
+"""A subclass of aioquic's ``QuicConnection`` with bounded windows, prompt acknowledgements and coarse pacing.
 
-aioquic is without I/O: datagrams and the time go in, datagrams and a deadline come out. Changed here:
+aioquic does no I/O: it consumes datagrams and the time, and produces datagrams and a deadline. The changes are:
 
-==================  ==============================================================================================
-receive windows     a fixed distance ahead of what was handed over, and not at all while paused. aioquic doubles a
-                    window whenever half of it is used: who has sent a gigabyte may then leave a gap of a gigabyte
-                    in a buffer. Unidirectional streams carry one frame each: theirs is never raised.
-client certificates asked for where ``verify_mode`` of a server's configuration is set. Verifying is the caller's.
-streams             one bidirectional (the session), ``streams_max`` unidirectional at a time.
-acknowledgements    at once for two packets and more that came together (RFC 9000, 13.2.2), as for what is answered
-                    in the same turn; aioquic waits a millisecond.
-logging             none.
-pacing              in steps of ``PACER_GRAIN_S``: timers of event loops are no finer, and waiting for less spins.
-==================  ==============================================================================================
+    Receive windows      They stay a fixed distance ahead of delivered data and do not advance while paused. aioquic
+                         doubles a window whenever half is used, so a peer that has sent a gigabyte could leave a
+                         gigabyte gap in a buffer. Unidirectional streams carry one frame, so theirs never advance.
+    Client certificates  Requested if the server's configuration sets ``verify_mode``. The caller verifies them.
+    Streams              One bidirectional stream (the session) and ``streams_max`` concurrent unidirectional ones.
+    Acknowledgements     Sent at once when two or more packets arrive together (RFC 9000, 13.2.2) or a reply goes out
+                         in the same reactor iteration. aioquic waits a millisecond.
+    Logging              Disabled.
+    Pacing               In steps of ``PACER_GRAIN_S``. Event loop timers are no finer, so shorter waits would spin.
 
-This is the one module that uses what aioquic does not promise: its version is bounded in pyproject.toml, and the tests
-of this module fail when a name is not there any more.
+This is the only module that uses aioquic's private API. pyproject.toml bounds the version, and this module's tests fail
+if a name disappears.
 """
 
 from __future__ import annotations
@@ -48,19 +46,20 @@ CONNECTION_ID_BYTES: Final = 8
 SESSION_STREAM: Final = 0
 """The client's first bidirectional stream."""
 WINDOW_BYTES: Final = 1_048_576
-"""Of the session's stream, and of all streams together twice as much: 20 MB/s at a round trip of 50 ms."""
+"""The session stream's window, enough for 20 MB/s at a 50 ms round trip. The connection's window is twice this."""
 PACER_GRAIN_S: Final = 0.001
 DATAGRAM_OVERHEAD_BYTES: Final = 64
-"""Of a packet around the payload of a DATAGRAM frame, at most: header, tag, type and length of the frame, an ACK."""
+"""The maximum packet overhead around a DATAGRAM payload: header, tag, frame type and length, and an ACK."""
 
 _SILENT: Final = logging.Logger("quic")
-"""aioquic warns of each peer that breaks the protocol: anybody could fill a log with that. The reason is told by
-``BoundedConnection.outcome``."""
+"""aioquic logs a warning for every protocol violation, which would let any peer flood the log.
+``BoundedConnection.outcome`` reports the reason instead.
+"""
 _SILENT.disabled = True
 
 
 class _Pacer(QuicPacketPacer):
-    """Lets the bucket go into debt by one grain, and then waits until the debt is paid."""
+    """A pacer that lets the token bucket go negative by ``PACER_GRAIN_S``, then waits until it is back at zero."""
 
     def next_send_time(self, now: float) -> float:
         if self.packet_time is not None:
@@ -76,21 +75,26 @@ class _Pacer(QuicPacketPacer):
 
 
 class _Ids(list[QuicConnectionId]):
-    """Those that aioquic has made up for a connection, each ``named`` when it is put in."""
+    """A list of connection IDs that rewrites each ID with ``named`` as aioquic adds it."""
 
     def __init__(self, named: Callable[[bytes], bytes], first: QuicConnectionId) -> None:
         super().__init__((first,))
         self._named = named
 
     def append(self, each: QuicConnectionId) -> None:
-        """One more."""
+        """Rewrite and append a connection ID."""
         each.cid = self._named(each.cid)
         super().append(each)
 
 
 class BoundedConnection(QuicConnection):
-    """See the module. ``streams_max``, ``stream_bytes_max``: of the peer's unidirectional streams. ``named``: makes ids
-    of the connection out of random ones."""
+    """A QUIC connection that limits how much a peer can make it buffer.
+
+    Args:
+        streams_max: The maximum number of concurrent unidirectional streams from the peer.
+        stream_bytes_max: The maximum size of each such stream.
+        named: Converts aioquic's random connection IDs to the IDs to use.
+    """
 
     def __init__(
         self,
@@ -106,7 +110,7 @@ class BoundedConnection(QuicConnection):
             first.cid = self.host_cid = self._local_initial_source_connection_id = named(first.cid)
             self._host_cids = _Ids(named, first)
         self.paused = False
-        """No window is raised: the peer soon stops."""
+        """While True, receive windows do not advance, so the peer soon stops sending."""
         self._half_streams = max(1, streams_max // 2)
         bidi, uni = self._local_max_streams_bidi, self._local_max_streams_uni
         bidi.value = bidi.sent = 0 if configuration.is_client else 1
@@ -116,16 +120,16 @@ class BoundedConnection(QuicConnection):
         self._logger.logger = _SILENT
         self._loss._pacer = _Pacer(max_datagram_size=configuration.max_datagram_size)
 
-    # --- what is to be known --------------------------------------------------------------------------------------
+    # --- state ------------------------------------------------------------------------------------------------------
 
     @property
     def over(self) -> bool:
-        """Closing, or closed."""
+        """Whether the connection is closing or closed."""
         return self._close_event is not None or self._state in END_STATES
 
     @property
     def outcome(self) -> tuple[str, bool]:
-        """Why it is over, and whether that is as it should be."""
+        """The close reason, and whether the close was clean."""
         event = self._close_event
         if event is None:
             return "closed", True
@@ -133,32 +137,32 @@ class BoundedConnection(QuicConnection):
 
     @property
     def started(self) -> bool:
-        """There is an address to send to."""
+        """Whether the peer's address is known."""
         return bool(self._network_paths)
 
     @property
     def begun(self) -> bool:
-        """A packet of the peer could be opened."""
+        """Whether a packet from the peer has been decrypted."""
         return self._state is not QuicConnectionState.FIRSTFLIGHT
 
     @property
     def in_session(self) -> bool:
-        """The session's stream is there."""
+        """Whether the session stream is open."""
         return SESSION_STREAM in self._streams
 
     @property
     def confirmed(self) -> bool:
-        """The handshake is complete: nothing that comes can be a replay."""
+        """Whether the handshake is complete, after which incoming data cannot be a replay."""
         return self._handshake_complete
 
     @property
     def proven(self) -> bool:
-        """The peer has shown that it receives at its address."""
+        """Whether the peer's address has been validated."""
         return bool(self._network_paths) and self._network_paths[0].is_validated
 
     @property
     def datagram_bytes_max(self) -> int:
-        """The largest payload of a DATAGRAM frame that the peer takes and a packet holds; 0: the peer takes none."""
+        """The largest DATAGRAM payload that the peer accepts and that fits in a packet, or 0 if unsupported."""
         taken = self._remote_max_datagram_frame_size or 0
         return max(0, min(taken, self._max_datagram_size) - DATAGRAM_OVERHEAD_BYTES)
 
@@ -169,33 +173,33 @@ class BoundedConnection(QuicConnection):
 
     @property
     def stream_bytes_max(self) -> int:
-        """What the peer takes on one unidirectional stream."""
+        """The number of bytes that the peer accepts on one unidirectional stream."""
         return self._remote_max_stream_data_uni
 
     def may_open(self) -> bool:
-        """Whether the peer takes one more unidirectional stream now."""
+        """Return whether the peer's limit allows another unidirectional stream."""
         return self._local_next_stream_id_uni // 4 < self._remote_max_streams_uni
 
     def queued_bytes(self) -> int:
-        """Bytes of streams that are not acknowledged, or not even sent."""
+        """Return the number of stream bytes that are unsent or unacknowledged."""
         return sum([len(stream.sender._buffer) for stream in self._streams.values()])
 
     def slim(self) -> None:
-        """Of a server, once the handshake is complete: let go of 48 KB that only TLS messages to the client need."""
+        """Free 48 KB of buffers for outgoing TLS messages. Call this on a server after the handshake."""
         self._crypto_buffers = {epoch: Buffer(capacity=0) for epoch in self._crypto_buffers}
 
     def acknowledge_now(self) -> None:
-        """What has to be acknowledged is, with the next datagrams that are made."""
+        """Send pending acknowledgements with the next datagrams."""
         space = self._spaces.get(Epoch.ONE_RTT)
         if space is not None and space.ack_at is not None:
             space.ack_at = 0.0
 
     @property
     def shown(self) -> tuple[Any, list[Any]]:
-        """The certificate that the peer has the key of, or None, and those it sent with it. Nobody vouches for them."""
+        """The peer's certificate (or None) and chain. The peer holds the key, but the chain is not verified."""
         return self.tls._peer_certificate, self.tls._peer_certificate_chain
 
-    # --- aioquic's ------------------------------------------------------------------------------------------------
+    # --- aioquic overrides ------------------------------------------------------------------------------------------
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
@@ -221,7 +225,7 @@ class BoundedConnection(QuicConnection):
             stream.max_stream_data_local_sent = stream.max_stream_data_local
 
     def _write_connection_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace) -> None:
-        # Of all streams together: never the narrower one, for each has a window of its own and their number is bounded.
+        # The connection window need never be the limit: streams have their own, and their number is bounded.
         data, uni = self._local_max_data, self._local_max_streams_uni
         wanted = data.used + 2 * WINDOW_BYTES
         if wanted - data.value >= WINDOW_BYTES:
@@ -240,6 +244,8 @@ class BoundedConnection(QuicConnection):
 
 
 def release(connection: BoundedConnection) -> None:
-    """Of one that is over and that nobody calls any more: aioquic's parts know each other in circles, and a node has
-    its collector look for those so seldom that they would stay, 150 KB each."""
+    """Break the reference cycles of a closed connection, which must not be used afterwards.
+
+    A node runs the garbage collector so rarely that closed connections would accumulate, at 150 KB each.
+    """
     vars(connection).clear()

@@ -1,14 +1,15 @@
-"""One QUIC connection of relay, as both sides have it: a session's stream, and messages apart from it. No I/O.
+"""Maps relay's protocol onto one QUIC connection, for both client and server. Does no I/O.
 
-    stream 0          the session: relay's stream protocol, in either form, as over TCP
-    unidirectional    one frame of the binary form, without its length, then the end of the stream: ``independent``
-    DATAGRAM          number (2 bytes), key (2), a frame: ``unreliable``. With a key other than 0 the number tells an
-                      older one of the same key (the flag ``latest``), which is passed over
+    stream 0          The session: relay's stream protocol, binary or JSON, as over TCP.
+    unidirectional    One ``independent`` binary frame per stream, without a length prefix.
+    DATAGRAM          Number (2 bytes), key (2) and one ``unreliable`` frame. A non-zero key means the ``latest``
+                      flag: a frame with an older number than another of the same key is dropped.
 
-What travels apart is in no resume count, whichever way it takes in the end: an unreliable frame that no packet holds
-goes on a stream of its own, and what may not open one, or is larger than the peer takes there, goes on the session's.
+Out-of-band frames are never counted for resume, even if they fall back to another route. An unreliable frame that does
+not fit in a packet gets its own stream. If no stream can be opened or the frame exceeds the peer's limit, it uses the
+session stream.
 
-Source: ``docs/quic.md``. ``now`` is a fine clock in seconds that never runs backwards.
+See ``docs/quic.md``.
 """
 
 from __future__ import annotations
@@ -27,42 +28,45 @@ from relay.wire.message import Message, is_loose
 from relay.wire.quic_connection import SESSION_STREAM, BoundedConnection
 
 APART: Final = kinds.UNRELIABLE | kinds.INDEPENDENT
-"""Flags of messages that travel apart from the session's stream."""
+"""Flags of messages that travel out of band, outside the session stream."""
 DATAGRAM_HEAD: Final = Struct(">HH")
 DATAGRAMS_WAITING_MAX: Final = 256
-"""Unreliable frames that wait for the congestion window; beyond it the oldest is dropped."""
+"""The number of unreliable frames that may wait for the congestion window before the oldest is dropped."""
 KEYS_MAX: Final = 1024
-"""Keys of ``latest`` whose newest number is remembered; the longest known is forgotten for a new one."""
+"""The number of ``latest`` keys to track. The oldest key is evicted first."""
 FLAGS_AT: Final = 2
-"""Where the flags of a frame stand, two bytes."""
+"""The offset of a frame's two flag bytes."""
 NO_ERROR: Final = 0
 PROTOCOL_ERROR: Final = 1
-"""Codes with which the application closes."""
+"""Application error codes for closing a connection."""
 
 _HALF_U16: Final = 0x8000
 
 
 class Sink(Protocol):
-    """Who takes what comes."""
+    """Receives the data and events of a ``QuicLink``."""
 
     def received(self, data: bytes) -> None:
-        """Bytes of the session's stream."""
+        """Handle bytes from the session stream."""
 
     def apart(self, message: Message) -> None:
-        """A message that came apart from it."""
+        """Handle an out-of-band message."""
 
     def confirmed(self, resumed: bool, early: bool) -> None:
-        """The handshake is complete; ``early``: data before that were taken."""
+        """Handle completion of the handshake. ``early`` is True if 0-RTT data was accepted."""
 
     def ended(self, reason: str, clean: bool) -> None:
-        """The connection, or the session's stream, is over."""
+        """Handle the end of the connection or of the session stream."""
 
     def named(self, connection_id: bytes, yes: bool) -> None:
-        """The peer may use (or uses no longer) this id of ours."""
+        """Handle a local connection ID being issued (``yes``) or retired."""
 
 
 class QuicLink:
-    """See the module. ``dropped``: unreliable and independent frames that were not sent."""
+    """Sends and receives a session's stream and out-of-band messages over a QUIC connection.
+
+    ``dropped`` counts the unreliable and independent frames that were not sent.
+    """
 
     __slots__ = ("_early", "_keys", "_number", "_sink", "connection", "dropped")
 
@@ -77,11 +81,11 @@ class QuicLink:
     # --- in ---------------------------------------------------------------------------------------------------------
 
     def take(self) -> None:
-        """Hand over what has come."""
+        """Dispatch the connection's pending events to the sink."""
         connection, sink = self.connection, self._sink
         while (event := connection.next_event()) is not None:
             kind = type(event)
-            # Fast path: almost all are these.
+            # Fast path: almost all events are of these two types.
             if kind is events.StreamDataReceived:
                 self._stream_data(event)
             elif kind is events.DatagramFrameReceived:
@@ -89,7 +93,7 @@ class QuicLink:
             else:
                 _OTHERS.get(kind, _ignored)(sink, event)
         if connection.over:
-            # aioquic tells it only when the closing period has passed.
+            # aioquic reports the close only after the closing period.
             sink.ended(*connection.outcome)
 
     def _stream_data(self, event: Any) -> None:
@@ -102,7 +106,7 @@ class QuicLink:
             return
         frame = self._early.pop(stream, b"") + event.data
         if not event.end_stream:
-            self._early[stream] = frame  # as long as the window of a stream at most
+            self._early[stream] = frame  # bounded by the stream's window
         elif frame:
             self._apart(frame)
 
@@ -144,7 +148,7 @@ class QuicLink:
             self.connection.send_stream_data(SESSION_STREAM, data)
 
     def send_apart(self, frame: bytes, key: str | None) -> None:
-        """Send a frame, given with its length, apart. Of unreliable ones with the same ``key`` the newest counts."""
+        """Send a length-prefixed frame out of band. Of unreliable frames with one ``key``, the newest wins."""
         connection = self.connection
         if connection.over:
             self.dropped += 1
@@ -166,23 +170,25 @@ class QuicLink:
             connection.send_stream_data(SESSION_STREAM, frame)
 
     def finish(self) -> None:
-        """Nothing more comes on the session's stream; one that the peer has not even begun needs no end."""
+        """End the session stream, if the peer has opened it."""
         if not self.connection.over and self.connection.in_session:
             self.connection.send_stream_data(SESSION_STREAM, b"", end_stream=True)
 
     def close(self, code: int = NO_ERROR, reason: str = "") -> None:
-        """Close at once, with the next datagrams."""
+        """Close the connection with the next datagrams."""
         self.connection.close(error_code=code, reason_phrase=reason)
 
     def fail(self, reason: str) -> None:
-        """The peer broke the protocol."""
+        """Close the connection because the peer violated the protocol."""
         self.close(PROTOCOL_ERROR, reason)
         self._sink.ended(reason, False)
 
 
 def first_frame_bytes(data: bytes) -> int:
-    """How many bytes the first frame or line of a session's stream has, its preface included; 0: not yet known, or of
-    another protocol, which has nothing that may come early."""
+    """Return the size of the first frame or line of a session stream, including the preface.
+
+    Return 0 if it is not known yet, or for other protocols, which may not send early data.
+    """
     if data[:1] == kinds.PREFACE[:1]:
         start = len(kinds.PREFACE)
         if len(data) < start + LENGTH_BYTES:
@@ -192,7 +198,7 @@ def first_frame_bytes(data: bytes) -> int:
 
 
 def _ignored(sink: Sink, event: Any) -> None:
-    """PingAcknowledged and the like."""
+    """Ignore an event, such as PingAcknowledged."""
 
 
 def _reset(sink: Sink, event: Any) -> None:

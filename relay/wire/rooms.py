@@ -1,13 +1,13 @@
-"""What clients and rooms say to each other, as JSON, and state as what has changed. Source: ``docs/rooms.md``.
+"""The JSON messages between clients and game rooms, and the state deltas that they carry. See ``docs/rooms.md``.
 
-    client ── pull $room.join ─▶ Seat        ── push $room.input ─▶  may be lost: said again until a picture confirms it
-           ◀─ push $room.state: Picture      may be lost: each builds on one that the client has confirmed
-           ◀─ push $room.event, $room.left   ── pull $room.ask, $room.leave, $room.list
+    client ── call $room.join ─▶ Seat        ── push $room.input ─▶  lossy: repeated until an update confirms it
+           ◀─ push $room.state: StateUpdate  lossy: each is based on a state that the client has confirmed
+           ◀─ push $room.event, $room.left   ── call $room.ask, $room.leave, $room.list
 
-Changes are an object that is laid over the old state: where both have an object, key by key; anything else replaces
-what was there, lists as a whole. ``gone`` has the paths of keys that are no more, so null is a value like others.
+A delta is an object that is merged into the old state. Objects are merged key by key; any other value, including a
+list, replaces the old one. ``gone`` lists the paths of deleted keys, so null is an ordinary value.
 
-Where a frame has to fit into a datagram, a larger picture or event goes as several pushes ``$room.piece``.
+Where frames must fit in a datagram, a larger update or event is split into several ``$room.piece`` pushes.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ LEFT: Final = "$room.left"
 PIECE: Final = "$room.piece"
 
 PIECE_HEAD: Final = Struct(">I?HH")
-"""CRC-32 of the whole body, whether it is a picture or an event, the piece's place, and how many there are."""
+"""A piece's header: CRC-32 of the whole body, whether it is a state update, the piece's index, and the piece count."""
 UNFINISHED_MAX: Final = 8
-"""Bodies of which a client keeps pieces."""
+"""The number of incomplete bodies for which a client buffers pieces."""
 
 UNCONFIRMED_MAX: Final = 64
-"""Pictures that a room remembers for a client; who confirms none of them gets the whole state again."""
+"""The number of snapshots that a room remembers per client. A client that confirms none gets the full state again."""
 
 State = dict[str, Any]
 Name = Annotated[str, Meta(max_length=255)]
@@ -46,8 +46,14 @@ Properties = dict[str, str | int | float | bool | None]
 
 
 class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """``room``: a name, or a class's pattern for any room with these ``properties``. ``join``, ``create``: whether one
-    that exists will do, and a new one. ``key``: of a seat that is held."""
+    """A request to join a room.
+
+    Attributes:
+        room: A room name, or a room class's pattern to match any room with these ``properties``.
+        join: Whether an existing room is acceptable.
+        create: Whether a new room may be created.
+        key: The key of a reserved seat.
+    """
 
     room: Name
     join: bool = True
@@ -61,7 +67,7 @@ class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
 
 
 class Seat(msgspec.Struct, frozen=True):
-    """A place in a room. ``key`` takes it up in another session; ``code`` lets others into a private room."""
+    """A member's seat in a room. ``key`` reclaims it from another session; ``code`` admits others to a private room."""
 
     room: str
     member: str
@@ -73,7 +79,7 @@ class Seat(msgspec.Struct, frozen=True):
 
 
 class RoomListing(msgspec.Struct, frozen=True):
-    """A room that is not private."""
+    """A public room, as returned by ``$room.list``."""
 
     room: str
     players: int
@@ -84,7 +90,7 @@ class RoomListing(msgspec.Struct, frozen=True):
 
 
 class Input(msgspec.Struct, omit_defaults=True):
-    """``tick``: of the newest picture that the client has. ``seq`` counts its inputs; 0: this has none."""
+    """A client's input. ``tick`` is the newest state it has. ``seq`` numbers the inputs, and is 0 if there is none."""
 
     room: Name
     tick: Number = 0
@@ -93,8 +99,10 @@ class Input(msgspec.Struct, omit_defaults=True):
 
 
 class StateUpdate(msgspec.Struct, omit_defaults=True):
-    """The state at ``tick``: whole, or with ``base`` what has changed since that tick. ``time``: the room's, in
-    seconds; ``input``: the ``seq`` of the member's last input that the room has taken."""
+    """The room's state at ``tick``: complete or, if ``base`` is set, a delta from that tick.
+
+    ``time`` is the room's clock in seconds. ``input`` is the ``seq`` of the member's last processed input.
+    """
 
     room: str
     member: str
@@ -107,7 +115,7 @@ class StateUpdate(msgspec.Struct, omit_defaults=True):
 
 
 class RoomEvent(msgspec.Struct):
-    """An event; or, as ``$room.left``, with the reason as its ``name``."""
+    """An event from a room. In ``$room.left``, ``name`` is the reason for leaving."""
 
     room: str
     member: str
@@ -116,7 +124,7 @@ class RoomEvent(msgspec.Struct):
 
 
 def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:
-    """What makes ``new`` of ``old``; paths are added to ``gone``. Values count as the same when they are equal."""
+    """Return the delta from ``old`` to ``new``, comparing by equality. Paths of deleted keys are added to ``gone``."""
     found = {}
     added = 0
     for key, value in new.items():
@@ -135,7 +143,7 @@ def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str
 
 
 def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> State:
-    """The opposite. ``old`` stays as it is, and shares with the result what has not changed."""
+    """Apply a delta and return the new state. ``old`` is not modified, and shares unchanged values with the result."""
     new = dict(old)
     for key, value in found.items():
         before = old.get(key)
@@ -150,21 +158,21 @@ def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> Sta
 
 
 def pieces(body: bytes, picture: bool, size: int) -> Iterator[bytes]:
-    """The bodies of ``$room.piece`` for ``body``, each with ``size`` bytes of it."""
+    """Split ``body`` into ``$room.piece`` bodies with up to ``size`` bytes of data each."""
     known, count = zlib.crc32(body), -(-len(body) // size)
     for place in range(count):
         yield PIECE_HEAD.pack(known, picture, place, count) + body[place * size : (place + 1) * size]
 
 
 class Reassembler:
-    """Puts them together, in any order; those of a body that is sent twice make up for one another."""
+    """Reassembles ``$room.piece`` pushes in any order. Pieces from repeated sends of one body are combined."""
 
     def __init__(self) -> None:
         self._pictures: dict[tuple[int, int], dict[int, bytes]] = {}
         self._events: dict[tuple[int, int], dict[int, bytes]] = {}
 
     def add(self, piece: bytes) -> tuple[str, bytes] | None:
-        """Name and body of the push that ``piece`` completes."""
+        """Add a piece. Return the name and body of the push if it is now complete, and otherwise None."""
         known, picture, place, count = PIECE_HEAD.unpack_from(piece)
         unfinished = self._pictures if picture else self._events
         found = unfinished.setdefault((known, count), {})

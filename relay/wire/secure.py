@@ -1,6 +1,6 @@
-"""The handshake of the secure channel: authenticated keys for connections that have no TLS.
+"""The handshake of the secure channel, which establishes authenticated keys for connections without TLS.
 
-Source: ``docs/secure.md``, which has the bytes. Two messages and a last one; then records (``secure_records``)::
+``docs/secure.md`` specifies the format. Three messages are followed by records (``secure_records``)::
 
     client                                                server
       hello  version, suites, ephemeral ───────────────▶
@@ -8,14 +8,14 @@ Source: ``docs/secure.md``, which has the bytes. Two messages and a last one; th
       finish {nothing | identity, signature} ──────────▶
              ◀═══════════════ records ═════════════════▶
 
-``{…}`` is sealed. Everything that was said before goes into each signature and each key: who changes a byte, takes a
-suite out of the list or plays an old message again ends with keys that fit nobody's.
+``{…}`` is encrypted and authenticated. Every signature and key depends on the whole transcript, so modifying a byte,
+removing a suite or replaying a message results in keys that do not match.
 
-- ephemeral keys are X25519 (RFC 7748), identities Ed25519 (RFC 8032), keys derived by HKDF-SHA256 (RFC 5869);
-- the server is known by its identity: pinned, or taken at first use and compared ever after (``Trust``);
-- a client may prove an identity of its own; the signature covers the server's, so it is good for this server only.
+- Ephemeral keys are X25519 (RFC 7748) and identities Ed25519 (RFC 8032). Keys come from HKDF-SHA256 (RFC 5869).
+- The server's identity is pinned, or trusted on first use (``Trust``).
+- A client may authenticate too. Its signature covers the server's identity, so it is valid for that server only.
 
-No randomness here: ephemeral keys come in as 32 random bytes, each good for one handshake.
+This module generates no randomness: the caller supplies 32 fresh random bytes for each handshake.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from relay.errors import RemoteProtocolError, Unauthenticated
 
 PREFACE: Final = b"\xd2RLS"
-"""The first bytes of a stream that goes on with the handshake."""
+"""The first bytes of a stream, which the handshake follows."""
 VERSION: Final = 1
 AES_256_GCM: Final = 1
 CHACHA20_POLY1305: Final = 2
@@ -48,7 +48,7 @@ SUITES: Final[dict[int, type[AESGCM] | type[ChaCha20Poly1305]]] = {
 }
 """Suites by number, the preferred one first."""
 MESSAGE_BYTES_MAX: Final = 1024
-"""A longer handshake message is refused: what the future adds has to fit."""
+"""The maximum size of a handshake message, including any future extensions."""
 
 KEY_BYTES: Final = 32
 IV_BYTES: Final = 12
@@ -57,21 +57,21 @@ SIGNATURE_BYTES: Final = 64
 PROOF_BYTES: Final = KEY_BYTES + SIGNATURE_BYTES
 SERVER_HELLO_BYTES: Final = 2 + KEY_BYTES + PROOF_BYTES + TAG_BYTES
 _ONCE: Final = bytes(IV_BYTES)
-"""Nonce of a key that seals one message."""
+"""The nonce for keys that encrypt only one message."""
 _SERVER_PROOF: Final = b"relay secure channel 1: server\0"
 _CLIENT_PROOF: Final = b"relay secure channel 1: client\0"
 
 Suite = AESGCM | ChaCha20Poly1305
 Trust = Callable[[bytes], bool]
-"""Whether the server with this identity (32 bytes, an Ed25519 public key) is the one that was meant."""
+"""A callback that returns whether a server identity (a 32-byte Ed25519 public key) is the expected one."""
 
 
 class WrongIdentity(Unauthenticated):
-    """The other side proved an identity that is not the one expected: perhaps somebody is in between."""
+    """The peer authenticated with an unexpected identity, which may indicate a man-in-the-middle attack."""
 
 
 class ChannelKeys(msgspec.Struct, frozen=True):
-    """What both sides have after the handshake. ``peer``: the other side's identity, b'' for an anonymous client."""
+    """The result of a handshake. ``peer`` is the other side's identity, or b'' for an anonymous client."""
 
     suite: int
     sending: bytes
@@ -80,34 +80,34 @@ class ChannelKeys(msgspec.Struct, frozen=True):
 
 
 def fingerprint(identity: bytes) -> str:
-    """An identity as people compare it: ``SHA256:`` and 43 letters, as OpenSSH writes keys."""
+    """Return an identity's fingerprint in OpenSSH's format: ``SHA256:`` and 43 characters."""
     return "SHA256:" + base64.b64encode(hashlib.sha256(identity).digest()).decode().rstrip("=")
 
 
 def public_identity(private: bytes) -> bytes:
-    """The identity (public key) of a private key of 32 bytes."""
+    """Return the identity (public key) for a 32-byte private key."""
     return Ed25519PrivateKey.from_private_bytes(private).public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
 
 def private_identity(key: Ed25519PrivateKey) -> bytes:
-    """The 32 bytes of a private key, as the functions here take it."""
+    """Return the raw 32 bytes of a private key, as this module's functions expect them."""
     return key.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
 
 
 def expand(secret: bytes, label: bytes, length: int) -> bytes:
-    """HKDF-Expand with SHA-256 (RFC 5869 section 2.3); ``secret`` is uniformly random already."""
+    """Derive a key with HKDF-Expand and SHA-256 (RFC 5869 section 2.3). ``secret`` must be uniformly random."""
     return HKDFExpand(SHA256(), length, b"relay secure channel 1: " + label).derive(secret)
 
 
 def ephemeral_public(private: bytes) -> bytes:
-    """The public part (32 bytes) of an ephemeral key: X25519."""
+    """Return the 32-byte X25519 public key for an ephemeral private key."""
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
 
 def agree(private: bytes, public: bytes, salt: bytes) -> bytes:
-    """The secret that two ephemeral keys give: HKDF-Extract (RFC 5869 section 2.2) of what X25519 gives, with ``salt``.
+    """Derive the shared secret: X25519, then HKDF-Extract (RFC 5869 section 2.2) with ``salt``.
 
-    Raises ``RemoteProtocolError`` for a point of low order: the secret would be the same for everybody.
+    Raises ``RemoteProtocolError`` for a low-order point, which would make the secret predictable.
     """
     try:
         shared = X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(public))
@@ -117,7 +117,7 @@ def agree(private: bytes, public: bytes, salt: bytes) -> bytes:
 
 
 class _Schedule:
-    """The transcript's hash and the keys that follow from it and the shared secret."""
+    """The key schedule: tracks the transcript hash, and derives keys from it and the shared secret."""
 
     __slots__ = ("secret", "suite", "transcript")
 
@@ -127,13 +127,13 @@ class _Schedule:
         self.secret = agree(private, public, self.transcript)
 
     def seal(self, label: bytes, plain: bytes) -> bytes:
-        """``plain`` under a key of its own, bound to all that was said; it is part of the transcript then."""
+        """Encrypt ``plain`` with a single-use key bound to the transcript, and add the result to the transcript."""
         sealed = self._cipher(label).encrypt(_ONCE, plain, self.transcript)
         self._said(sealed)
         return sealed
 
     def open(self, label: bytes, sealed: bytes) -> bytes:
-        """The opposite. Raises ``RemoteProtocolError``."""
+        """Decrypt a handshake message and add it to the transcript. Raises ``RemoteProtocolError``."""
         try:
             plain = self._cipher(label).decrypt(_ONCE, sealed, self.transcript)
         except InvalidTag:
@@ -148,7 +148,7 @@ class _Schedule:
         self.transcript = hashlib.sha256(self.transcript + sealed).digest()
 
     def records(self, label: bytes) -> bytes:
-        """The first secret of one direction's records."""
+        """Derive the initial record secret for one direction."""
         return expand(self.secret, label + self.transcript, KEY_BYTES)
 
 
@@ -158,7 +158,7 @@ def _prove(private: bytes, context: bytes, transcript: bytes) -> bytes:
 
 
 def _proved(proof: bytes, context: bytes, transcript: bytes) -> bytes:
-    """The identity that ``proof`` proves. Raises ``RemoteProtocolError``."""
+    """Verify an identity and its signature, and return the identity. Raises ``RemoteProtocolError``."""
     identity, signature = proof[:KEY_BYTES], proof[KEY_BYTES:]
     try:
         Ed25519PublicKey.from_public_bytes(identity).verify(signature, context + transcript)
@@ -168,10 +168,12 @@ def _proved(proof: bytes, context: bytes, transcript: bytes) -> bytes:
 
 
 class ClientHandshake:
-    """The client's side: ``hello`` goes out, the answer goes into ``receive``, which gives the last message.
+    """The client side of the handshake. Send ``hello``, then pass the reply to ``receive``, which sets ``keys``.
 
-    ``ephemeral``: 32 fresh random bytes. ``trust`` judges the server's identity. ``private``: the client's own
-    identity, b'' for none. ``keys`` is there after ``receive``.
+    Args:
+        ephemeral: 32 fresh random bytes.
+        trust: Decides whether to accept the server's identity.
+        private: The client's private identity key, or b'' to stay anonymous.
     """
 
     __slots__ = ("_ephemeral", "_private", "_suites", "_trust", "hello", "keys")
@@ -187,7 +189,10 @@ class ClientHandshake:
         self.keys: ChannelKeys | None = None
 
     def receive(self, answer: bytes) -> bytes:
-        """The message that ends the handshake. Raises ``RemoteProtocolError`` or ``WrongIdentity``."""
+        """Process the server's reply and return the final message.
+
+        Raises ``RemoteProtocolError`` or ``WrongIdentity``.
+        """
         if len(answer) != SERVER_HELLO_BYTES:
             raise RemoteProtocolError(f"secure channel: an answer of {len(answer)} bytes")
         version, suite = answer[0], answer[1]
@@ -206,10 +211,12 @@ class ClientHandshake:
 
 
 class ServerHandshake:
-    """The server's side: the hello goes into ``receive``, which gives the answer; the last message into ``finish``.
+    """The server side of the handshake. Pass the client's hello to ``receive`` and its final message to ``finish``.
 
-    ``private``: the server's identity, 32 bytes. ``ephemeral``: 32 fresh random bytes. ``suites``: what it takes, the
-    preferred one first.
+    Args:
+        private: The server's 32-byte private identity key.
+        ephemeral: 32 fresh random bytes.
+        suites: The accepted cipher suites, in order of preference.
     """
 
     __slots__ = ("_ephemeral", "_private", "_schedule", "_suites")
@@ -221,7 +228,7 @@ class ServerHandshake:
         self._schedule: _Schedule | None = None
 
     def receive(self, hello: bytes) -> bytes:
-        """The answer to a client's hello. Raises ``RemoteProtocolError``."""
+        """Return the reply to a client's hello. Raises ``RemoteProtocolError``."""
         if not 2 <= len(hello) <= MESSAGE_BYTES_MAX or hello[0] < VERSION:
             raise RemoteProtocolError("secure channel: no hello of a version that is spoken here")
         key_at = 2 + hello[1]
@@ -236,7 +243,7 @@ class ServerHandshake:
         return clear + schedule.seal(b"server proof", _prove(self._private, _SERVER_PROOF, schedule.transcript))
 
     def finish(self, message: bytes) -> ChannelKeys:
-        """The keys, once the client has shown that it has them too. Raises ``RemoteProtocolError``."""
+        """Verify the client's final message and return the keys. Raises ``RemoteProtocolError``."""
         schedule = self._schedule
         assert schedule is not None
         said = schedule.transcript

@@ -1,14 +1,14 @@
-"""Records of the secure channel: what passes after the handshake, sealed, in order on streams, one by one as datagrams.
+"""The record layer of the secure channel, which encrypts streams and datagrams after the handshake.
 
-Source: ``docs/secure.md``. Each direction has a secret; key and IV of its records follow from it, and the next secret
-does too (rekeying), so that a key that is stolen opens nothing that was sent before it was made::
+See ``docs/secure.md``. Each direction has a secret, from which its key, its IV and the next secret are derived. Thanks
+to rekeying, a stolen key cannot decrypt records sent under earlier keys::
 
-    stream     length u16 | sealed                        top bit of length: a control record (1 rekey, 2 end)
-    datagram   epoch u8 · number u56 | sealed             epoch: how often the key was changed, modulo 256
+    stream     length u16 | ciphertext                  top bit of length: a control record (1 rekey, 2 end)
+    datagram   epoch u8 · number u56 | ciphertext       epoch: the number of key changes, modulo 256
 
-The nonce is the IV, its last eight bytes combined with the number of the record (RFC 8446 section 5.3); what stands
-before ``sealed`` is authenticated with it. On a stream numbers are not sent: a record that is lost, doubled or out of
-its place does not open. Among datagrams each number opens once, within a window.
+The nonce is the IV with its last eight bytes XORed with the record number (RFC 8446 section 5.3). The header is
+authenticated as associated data. Streams do not transmit record numbers, so a lost, duplicated or reordered record
+fails to decrypt. For datagrams, a replay window accepts each number once.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from relay.errors import RemoteProtocolError
 from relay.wire.secure import IV_BYTES, KEY_BYTES, SUITES, TAG_BYTES, Suite, expand
 
 RECORD_BYTES_MAX: Final = 16_384
-"""Plain bytes in one record of a stream: what a receiver has to hold before it may believe any of it."""
+"""The maximum plaintext size of a stream record. A receiver must buffer a whole record to authenticate it."""
 LENGTH_BYTES: Final = 2
 DATAGRAM_HEAD_BYTES: Final = 8
 OVERHEAD_BYTES: Final = DATAGRAM_HEAD_BYTES + TAG_BYTES
-"""By how much a datagram grows."""
+"""The bytes that encryption adds to a datagram."""
 REKEY_RECORDS: Final = 2**32
-"""So many records under one key at most: AES-GCM's bound with room to spare."""
+"""The maximum number of records per key, well within the AES-GCM limit."""
 REKEY_S: Final = 3600.0
-"""So long a key is used at most; whoever has a clock calls ``rekey``."""
+"""The maximum lifetime of a key. The I/O layer enforces it by calling ``rekey``."""
 REPLAY_WINDOW: Final = 1024
-"""Numbers behind the newest that may still come; UDP over long paths reorders by some hundreds."""
+"""How far behind the newest number a datagram is still accepted. Long paths reorder UDP by a few hundred packets."""
 
 _CONTROL: Final = 0x8000
 _REKEY: Final = b"\x01"
@@ -41,7 +41,7 @@ _NUMBER_BITS: Final = 56
 
 
 class _Keys:
-    """Key and IV of one direction at one time."""
+    """The key and IV for one direction and epoch."""
 
     __slots__ = ("cipher", "iv", "secret", "suite")
 
@@ -52,12 +52,12 @@ class _Keys:
         self.iv = int.from_bytes(expand(secret, b"iv", IV_BYTES))
 
     def next(self) -> _Keys:
-        """The keys after these."""
+        """Derive the keys of the next epoch."""
         return _Keys(self.suite, expand(self.secret, b"next", KEY_BYTES))
 
 
 class StreamSealer:
-    """One direction of a stream, at its sender. ``records_max``: after so many the key is changed."""
+    """Encrypts one direction of a stream, changing the key after ``records_max`` records."""
 
     __slots__ = ("_keys", "_number", "records_max")
 
@@ -67,37 +67,37 @@ class StreamSealer:
         self.records_max = records_max
 
     def seal(self, data: bytes) -> bytes:
-        """The records for ``data``, of any length."""
+        """Encrypt ``data`` of any length into one or more records."""
         number = self._number
-        # Fast path: one record under the same key. Written out, as two calls would cost a tenth of it.
+        # Fast path: one record without rekeying. Inlined, because two calls would add 10%.
         if len(data) <= RECORD_BYTES_MAX and number < self.records_max - 1:
             self._number = number + 1
             keys = self._keys
             head = (len(data) + TAG_BYTES).to_bytes(LENGTH_BYTES)
             return head + keys.cipher.encrypt((keys.iv ^ number).to_bytes(IV_BYTES), data, head)
-        view = memoryview(data)  # the cipher reads from there: what is large is copied once, when it is joined
+        view = memoryview(data)  # avoids copying large data before the final join
         pieces: list[bytes] = []
         for at in range(0, len(data) or 1, RECORD_BYTES_MAX):
-            # The last number is the rekeying record's own.
+            # The last number is reserved for the rekey record.
             if self._number >= self.records_max - 1:
                 pieces.append(self.rekey())
             pieces += self._sealed(view[at : at + RECORD_BYTES_MAX], 0)
         return b"".join(pieces)
 
     def rekey(self) -> bytes:
-        """The record that announces other keys, which are used from the next one on."""
+        """Switch to the next keys, and return the control record that announces the change."""
         head, sealed = self._sealed(_REKEY, _CONTROL)
         self._keys = self._keys.next()
         self._number = 0
         return head + sealed
 
     def end(self) -> bytes:
-        """The last record: without it the receiver knows that something was cut off."""
+        """Return the final record, whose absence lets the receiver detect truncation."""
         rekeyed = self.rekey() if self._number >= self.records_max - 1 else b""
         return rekeyed + b"".join(self._sealed(_END, _CONTROL))
 
     def _sealed(self, data: bytes | memoryview, control: int) -> tuple[bytes, bytes]:
-        """A record, in two pieces."""
+        """Encrypt one record, and return its header and ciphertext."""
         keys = self._keys
         head = (len(data) + TAG_BYTES | control).to_bytes(LENGTH_BYTES)
         nonce = (keys.iv ^ self._number).to_bytes(IV_BYTES)
@@ -106,7 +106,7 @@ class StreamSealer:
 
 
 class StreamOpener:
-    """One direction of a stream, at its receiver. ``ended``: the other side has said that nothing follows."""
+    """Decrypts one direction of a stream. ``ended`` is set when the final record arrives."""
 
     __slots__ = ("_held", "_keys", "_number", "ended")
 
@@ -117,8 +117,10 @@ class StreamOpener:
         self.ended = False
 
     def receive(self, data: bytes) -> Iterator[bytes]:
-        """What the records that ``data`` completes hold, in order. Raises ``RemoteProtocolError`` behind the last good
-        one; nothing may be received then. Holds back at most one record."""
+        """Yield the plaintext of each record that ``data`` completes, buffering at most one incomplete record.
+
+        Raises ``RemoteProtocolError`` at the first invalid record, after which it must not be called again.
+        """
         held = self._held + data if self._held else data
         at, end = 0, len(held)
         while end - at >= LENGTH_BYTES:
@@ -155,7 +157,7 @@ class StreamOpener:
 
 
 class DatagramSealer:
-    """One direction of datagrams, at their sender."""
+    """Encrypts datagrams in one direction."""
 
     __slots__ = ("_epoch", "_keys", "_number", "records_max")
 
@@ -166,7 +168,7 @@ class DatagramSealer:
         self.records_max = records_max
 
     def seal(self, data: bytes, context: bytes = b"") -> bytes:
-        """One datagram. ``context``: bytes that go in clear beside it and may not be changed either."""
+        """Encrypt one datagram. ``context`` is associated data, which is authenticated but not encrypted."""
         if self._number >= self.records_max:
             self.rekey()
         keys, number = self._keys, self._number
@@ -175,14 +177,14 @@ class DatagramSealer:
         return head + keys.cipher.encrypt((keys.iv ^ number).to_bytes(IV_BYTES), data, head + context)
 
     def rekey(self) -> None:
-        """Use other keys from the next datagram on; the receiver sees it from the epoch."""
+        """Switch to the next keys. The receiver detects the change from the epoch."""
         self._keys = self._keys.next()
         self._epoch = (self._epoch + 1) % 256
         self._number = 0
 
 
 class _Window:
-    """The keys of one epoch, and which of its numbers have come: bit n of ``seen`` is number ``newest - n``."""
+    """The keys and replay window of one epoch. Bit n of ``seen`` represents record ``newest - n``."""
 
     __slots__ = ("keys", "newest", "seen")
 
@@ -192,15 +194,15 @@ class _Window:
         self.seen = 0
 
     def fresh(self, number: int) -> bool:
-        """Whether it has not come yet and is not too old to tell."""
+        """Return whether ``number`` is neither a duplicate nor older than the window."""
         behind = self.newest - number
         return behind < 0 or (behind < REPLAY_WINDOW and not self.seen >> behind & 1)
 
     def mark(self, number: int) -> None:
-        """It has come."""
+        """Record ``number`` as received."""
         ahead = number - self.newest
         if ahead > 0:
-            # A jump over the whole window leaves nothing of it; the shift must not grow with the jump.
+            # A jump past the whole window resets it, which keeps the shift bounded.
             self.seen = (self.seen << ahead | 1) & (1 << REPLAY_WINDOW) - 1 if ahead < REPLAY_WINDOW else 1
             self.newest = number
         else:
@@ -208,9 +210,9 @@ class _Window:
 
 
 class DatagramOpener:
-    """One direction of datagrams, at their receiver: this epoch, the one before, and the next once it authenticates.
+    """Decrypts datagrams of the previous, current and next epoch. The first valid one of the next epoch starts it.
 
-    ``refused``: datagrams that were forged, doubled or too old.
+    ``refused`` counts forged, duplicate and outdated datagrams.
     """
 
     __slots__ = ("_before", "_epoch", "_next", "_now", "refused")
@@ -223,7 +225,7 @@ class DatagramOpener:
         self.refused = 0
 
     def open(self, datagram: bytes, context: bytes = b"") -> bytes | None:
-        """What is in it; None for one to be ignored. Never raises: anybody can send a datagram."""
+        """Return the plaintext, or None if the datagram is invalid. Never raises, since anyone can send one."""
         head = datagram[:DATAGRAM_HEAD_BYTES]
         word = int.from_bytes(head)
         number = word & (1 << _NUMBER_BITS) - 1
@@ -245,7 +247,7 @@ class DatagramOpener:
         return plain
 
     def _window(self, epoch: int) -> _Window | None:
-        # Fast path: the epoch of the last one.
+        # Fast path: the current epoch.
         if epoch == self._epoch:
             return self._now
         if epoch == (self._epoch + 1) % 256:

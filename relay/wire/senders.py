@@ -1,4 +1,4 @@
-"""Who a session's messages are from, with the ``from_…`` fields written once in both forms of relay's protocol."""
+"""Builds a session's ``Sender``, with the ``from_…`` fields pre-encoded as both binary and JSON."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from relay.wire.message import Sender
 
 
 def sender_of(realm: str, user: str, session: str, device: str) -> Sender:
-    """The sender that all messages of a session share."""
+    """Return the ``Sender`` that all messages of a session share."""
     bare = Sender(realm, user, session, device)
     return Sender(realm, user, session, device, binary.stamp(bare), text.stamp_json(bare))

@@ -1,4 +1,4 @@
-"""What a node and two clients say to agree on a call. Source: ``docs/nat.md``, "Signaling"."""
+"""The signaling messages that set up a peer-to-peer call between two clients. See ``docs/nat.md``, "Signaling"."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ import msgspec
 from msgspec import Meta
 
 PUNCH: Final = "punch"
-"""The way of clients in Python. A client that names none is a browser."""
+"""The transport of Python clients: UDP hole punching. A client that lists no transport is a browser."""
 
 Ways = Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=8)]
 
 
 class CallInvite(msgspec.Struct, omit_defaults=True):
-    """What each side is told of a call and of the other side. ``stun``: servers that tell a client its outside address.
-    ``ways``: by which the other side can be reached. ``address``: its own as the node sees it, where ports may be
-    guessed. ``turn``: whether ``$turn.credentials`` has any."""
+    """Describes a call and the remote party to each participant.
+
+    Attributes:
+        stun: STUN servers, from which a client can learn its public address.
+        ways: The transports that the remote party supports.
+        address: The recipient's own address as the node sees it, if port prediction is allowed.
+        turn: Whether ``$turn.credentials`` is available.
+    """
 
     call: str
     session: str
@@ -30,13 +35,13 @@ class CallInvite(msgspec.Struct, omit_defaults=True):
 
 
 class CallAccepted(msgspec.Struct, omit_defaults=True):
-    """The answer to a ring."""
+    """The reply that accepts a call invitation."""
 
     ways: Ways = ()
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """The answer of ``$turn.credentials``: an ``RTCIceServer`` but that ``urls`` have no host, which is the node's."""
+    """The reply to ``$turn.credentials``. It is an ``RTCIceServer`` whose ``urls`` omit the host, which is the node."""
 
     urls: tuple[str, ...]
     username: str

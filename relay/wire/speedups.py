@@ -1,7 +1,7 @@
-"""Plain frames of the binary form and of WebSocket by compiled code, where there is some; everything works without it.
+"""Loads the optional C implementations of binary and WebSocket framing. Everything also works without them.
 
-The functions are those of ``relay/wire/_plain.c``, which says what they do, or None: it was not compiled (no C compiler
-when relay was installed), it belongs to another version of relay, or ``RELAY_PURE`` is set in the environment.
+``relay/wire/_plain.c`` documents the functions. Each is None if the extension was not built (there was no C compiler at
+installation), belongs to another version of relay, or is disabled by the ``RELAY_PURE`` environment variable.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any, Final
 from relay.wire.message import Fields, Message
 
 VERSION: Final = 3
-"""What is compiled must be of this one: a build that was left over from an older source is not used."""
+"""The required extension version. A stale build from older source is ignored."""
 
-# What ``frame`` writes before a frame: its length, nothing, or the head of a WebSocket server's binary message.
+# Framing modes for ``frame``: a length prefix, no prefix, or the header of an unmasked binary WebSocket message.
 ON_STREAM: Final = 0
 ALONE: Final = 1
 IN_WEBSOCKET: Final = 2
@@ -26,13 +26,13 @@ Frame = Callable[[int, int, int, int, str, bytes, bytes | None, Fields | None, i
 
 
 def compiled(name: str, version: int) -> Any:
-    """The compiled module ``name``, if it is there, of that version, and wanted; else None."""
+    """Import the extension module ``name``. Return None if it is missing, disabled or of another version."""
     if os.environ.get("RELAY_PURE"):
         return None
     try:
         module = importlib.import_module(name)
     except ImportError:
-        return None  # not an error: the pure twin is there
+        return None  # the pure Python implementation is used instead
     return module if version == module.VERSION else None
 
 

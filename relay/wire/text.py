@@ -1,12 +1,11 @@
-"""The JSON form of the protocol: one object per message.
+"""Encodes and decodes the JSON form of relay's protocol, which has one object per message.
 
-Source: ``docs/protocol.md`` section 2, "JSON form". Every message has one counterpart in the binary form. An inline
-``body`` is carried as the bytes it came as.
+See ``docs/protocol.md`` section 2, "JSON form". Every message has one equivalent in the binary form. An inline ``body``
+keeps its original bytes.
 
-msgspec reads the objects. It takes the last of two equal keys and skips what it is not asked for without looking at
-its UTF-8; both are looked after here: text that is not ASCII is decoded once, and colons are counted. Each pair of
-the outermost object has one colon plus those inside its value, so when the colons of all pairs that were read add up
-to the colons of the text, no pair was skipped or overwritten.
+msgspec accepts duplicate keys, and skips unknown ones without validating their UTF-8. To compensate, non-ASCII input is
+decoded once, and colons are counted. Each top-level pair accounts for one colon plus those in its value, so if the
+pairs that were read account for every colon, none was skipped or overwritten.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from relay.wire.message import Fields, Message, Sender
 
 UINT_MAX: Final = 2**64 - 1
 SEQ_MAX: Final = 2**32 - 1
-# Of one entry of a map: what the binary form has room for.
+# The limits of one map entry in the binary form.
 KEY_BYTES_MAX: Final = 255
 VALUE_BYTES_MAX: Final = 65_535
-# msgspec follows nested objects as deep as Python's recursion limit and the caller's stack let it. A body goes inline
-# only when so many more levels would do, lest a receiver with a deeper stack take it for a broken object.
+# msgspec's nesting limit depends on Python's recursion limit and the current stack depth. A body is inlined only if it
+# parses with this many levels to spare, so that a receiver with a deeper stack can still read it.
 DEPTH_SPARE: Final = 300
 _FROM: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
@@ -140,7 +139,6 @@ def _write_filters(value: tuple[int, ...]) -> bytes:
     return _to_json([kinds.FILTER_NAMES.get(each, each) for each in bytes(value)])
 
 
-# Any: the type of a field's value follows from its number.
 _BY_TYPE: Final[dict[str, tuple[Callable[[Raw], Any], Callable[[Any], bytes]]]] = {
     "uint": (_read_uint, _write_uint),
     "text": (_text, _write_text),
@@ -160,23 +158,23 @@ _KINDS: Final = {number: b'{"kind":"%b"' % name.encode() for number, name in kin
 
 
 def stamp_json(sender: Sender) -> bytes:
-    """The ``from_…`` keys of ``sender`` as a piece of an object, for ``Sender.json``."""
+    """Encode the ``from_…`` keys of ``sender`` as an object fragment, for ``Sender.json``."""
     values = ((kinds.FROM_USER, sender.user), (kinds.FROM_SESSION, sender.session), (kinds.FROM_DEVICE, sender.device))
     return b"".join([_WRITERS[number][0] + _to_json(text) for number, text in values if text])
 
 
 def encode_json(message: Message) -> bytes:
-    """``message`` as one JSON object; ``BadName`` or ``BadBody`` when it cannot be written."""
+    """Encode ``message`` as a JSON object. Raises ``BadName`` or ``BadBody``."""
     return _encode(message, b"")
 
 
 def encode_line(message: Message) -> bytes:
-    """``message`` as one line, its end included; raises as ``encode_json``."""
+    """Encode ``message`` as one newline-terminated line of JSON. Raises ``BadName`` or ``BadBody``."""
     return _encode(message, b"\n")
 
 
 def _encode(message: Message, line_end: bytes) -> bytes:
-    """The object, and ``line_end``; when that is not empty there is no other line end in the result."""
+    """Encode ``message`` followed by ``line_end``. If that is not empty, the result has no other newline."""
     kind = message.kind
     head = _KINDS.get(kind) or b'{"kind":%d' % kind
     if message.seq:
@@ -204,7 +202,7 @@ def _encode(message: Message, line_end: bytes) -> bytes:
         try:
             return b'%b,"text":%b}%b' % (head, _to_json(body.decode()), line_end)
         except UnicodeDecodeError:
-            pass  # what is not text goes as base64
+            pass  # invalid UTF-8 is sent as base64
     if codec != kinds.RAW:
         head += b',"codec":' + _to_json(kinds.CODECS.get(codec, codec))
     return b'%b,"data":"%b"}%b' % (head, b64encode(body), line_end)
@@ -225,7 +223,7 @@ def _fields_json(fields: Fields, stamped: bool) -> bytes:
     number = REFUSE
     try:
         for number, value in fields.items():
-            # What a client wrote into from_... never leaves beside the server's stamp.
+            # The server's stamp replaces any from_... fields that the client set.
             if number in OFF_WIRE or (stamped and number in _FROM):
                 continue
             key, write = _WRITERS[number]
@@ -239,7 +237,7 @@ def _fields_json(fields: Fields, stamped: bool) -> bytes:
 
 
 def _inline(body: bytes, line_end: bytes) -> bytes:
-    """``body`` as it stands in an object; empty when it is not JSON, or nested too deep for the receiver."""
+    """Return ``body`` ready for embedding, or b"" if it is not JSON or is nested too deeply for the receiver."""
     try:
         if not body.isascii():
             body.decode()
@@ -257,7 +255,7 @@ def _inline(body: bytes, line_end: bytes) -> bytes:
 
 
 class _Head(msgspec.Struct, gc=False):
-    """The keys of header and body; those of fields are skipped."""
+    """The header and body keys of a message. Field keys are skipped."""
 
     kind: int | str
     seq: int = 0
@@ -274,10 +272,10 @@ _NESTED: Final = ("body", *(name for name, type_ in FIELDS.values() if type_ == 
 
 
 def decode_json(data: bytes) -> Message:
-    """The object in ``data`` (white space around it is allowed); raises ``RemoteProtocolError``.
+    """Decode one JSON object, ignoring surrounding whitespace. Raises ``RemoteProtocolError`` if it is malformed.
 
-    What this side must refuse (a critical key, or a kind, flag, codec or filter whose name it does not know) is a
-    sentence in the field REFUSE.
+    An unknown critical key, or an unknown kind, flag, codec or filter name, puts an error message in the ``REFUSE``
+    field.
     """
     try:
         if not data.isascii():
@@ -307,11 +305,11 @@ def decode_json(data: bytes) -> Message:
 
 
 def _decode_pairs(data: bytes, head: _Head) -> Message:
-    """The complete path: looks at every key."""
+    """Decode a message by examining every key (the slow path)."""
     pairs = _pairs(data)
     colons = data.count(b":") - len(pairs)
     if colons:
-        # Body and maps are where colons are; the other values are looked at only when those do not explain them all.
+        # Extra colons are usually in the body and maps. Check other values only if some remain.
         for key in _NESTED:
             if key in pairs:
                 colons -= bytes(pairs[key]).count(b":")
@@ -334,7 +332,7 @@ def _decode_pairs(data: bytes, head: _Head) -> Message:
     if type(fields.get(kinds.FILTERS)) is str:
         fields.setdefault(REFUSE, fields.pop(kinds.FILTERS))
     if len(data) > FIELD_SECTION_BYTES_MAX:
-        # Only now can the fields be too long for the binary form, which is always shorter.
+        # The binary form is always shorter, so smaller input cannot exceed its limit.
         _check_section(fields)
     kind = _number(head.kind, kinds.KIND_NUMBERS, 0xFF, "kind", fields)
     flags = 0
@@ -350,7 +348,7 @@ def _decode_pairs(data: bytes, head: _Head) -> Message:
 
 
 def _check_section(fields: Fields) -> None:
-    """Refuses fields that have no counterpart in the binary form."""
+    """Reject fields that the binary form cannot represent."""
     try:
         size = len(write_fields(fields))
     except BadBody as error:
@@ -360,7 +358,7 @@ def _check_section(fields: Fields) -> None:
 
 
 def _body(pairs: dict[str, Raw], head: _Head, fields: Fields) -> tuple[bytes, int]:
-    """Body and codec, of which at most one of three keys speaks."""
+    """Return the body and codec from ``body``, ``text`` or ``data``, of which at most one may be present."""
     if ("body" in pairs) + ("text" in pairs) + ("data" in pairs) > 1:
         raise RemoteProtocolError("body, text and data exclude one another")
     named = kinds.RAW
@@ -378,7 +376,7 @@ def _body(pairs: dict[str, Raw], head: _Head, fields: Fields) -> tuple[bytes, in
 
 
 def _number(word: int | str, names: dict[str, int], largest: int, what: str, fields: Fields) -> int:
-    """The number that ``word`` is or names; a name that is not known makes the frame refused."""
+    """Resolve a name or number to a number. An unknown name sets the ``REFUSE`` field and returns 0."""
     if isinstance(word, str):
         number = names.get(word)
         if number is None:
@@ -393,7 +391,7 @@ def _number(word: int | str, names: dict[str, int], largest: int, what: str, fie
 
 
 def _check_once(data: bytes) -> None:
-    """Refuses an object in which a key stands twice; objects inside it are the body's affair."""
+    """Reject an object with duplicate top-level keys. Nested objects are not checked."""
     outermost: list[tuple[str, Any]] = []
 
     def keep(pairs: list[tuple[str, Any]]) -> None:
@@ -405,10 +403,10 @@ def _check_once(data: bytes) -> None:
 
 
 class LineDecoder:
-    """A stream of lines, in any chunks, as messages.
+    """Incrementally decodes newline-delimited JSON into messages, ignoring empty lines.
 
-    ``frame_bytes_max`` bounds a line (without its end) and may be raised while it runs. ``failed`` is set once, then
-    ``receive`` must not be called again. Empty lines are ignored.
+    ``frame_bytes_max`` limits a line, excluding its newline, and may be raised at any time. Once ``failed`` is set,
+    ``receive`` must not be called again.
     """
 
     __slots__ = ("_held", "failed", "frame_bytes_max")
@@ -419,7 +417,7 @@ class LineDecoder:
         self._held = bytearray()  # the beginning of a line
 
     def receive(self, data: bytes) -> list[Message]:
-        """The messages that ``data`` completes, in order; see ``relay.wire.contracts.Dialect``."""
+        """Return the messages that ``data`` completes, in order. See ``relay.wire.contracts.Dialect``."""
         lines = data.split(b"\n")
         if self._held:
             self._held += lines[0]

@@ -1,10 +1,10 @@
-"""The trace that a message belongs to: ``traceparent`` and ``tracestate`` as the W3C's Trace Context has them.
+"""Parses and propagates the W3C Trace Context fields ``traceparent`` and ``tracestate``.
 
     00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01
     │  trace_id                         span_id          flags: 01 sampled
     version
 
-What cannot be read is as if it were not there, and a ``tracestate`` counts only beside a ``traceparent``.
+Invalid values are treated as absent, and a ``tracestate`` without a ``traceparent`` is ignored.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from relay.wire import kinds
 from relay.wire.message import Fields
 
 TRACE_ID: Final = slice(3, 35)
-"""Where it stands in a ``traceparent``; likewise the span's."""
+"""The position of the trace ID in a ``traceparent``."""
 SPAN_ID: Final = slice(36, 52)
 SAMPLED: Final = 0x01
 INVALID_VERSION: Final = "ff"
 STATE_MEMBERS_MAX: Final = 32
 STATE_LETTERS_MAX: Final = 512
-"""So many are passed on at least by everybody; what is longer loses its last members."""
+"""The length that every implementation must propagate. Longer values lose their last members."""
 
 _PARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.DOTALL)
 _MEMBER: Final = re.compile(
@@ -34,7 +34,7 @@ _MEMBER: Final = re.compile(
 
 
 class TraceParent(msgspec.Struct, frozen=True, gc=False):
-    """Whose part something is: ids in hexadecimal digits."""
+    """A parsed ``traceparent``. The IDs are hexadecimal strings."""
 
     trace_id: str
     span_id: str
@@ -42,12 +42,12 @@ class TraceParent(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def sampled(self) -> bool:
-        """Whether who began the trace records it."""
+        """Whether the originator is recording this trace."""
         return bool(self.flags & SAMPLED)
 
 
 def read_parent(text: str) -> TraceParent | None:
-    """A ``traceparent``; None when it is none."""
+    """Parse a ``traceparent``. Return None if it is invalid."""
     found = _PARENT.fullmatch(text)
     if found is None:
         return None
@@ -60,12 +60,12 @@ def read_parent(text: str) -> TraceParent | None:
 
 
 def write_parent(trace_id: int, span_id: int, flags: int = SAMPLED) -> str:
-    """A ``traceparent`` of version 00."""
+    """Format a version 00 ``traceparent``."""
     return f"00-{trace_id:032x}-{span_id:016x}-{flags:02x}"
 
 
 def read_state(text: str) -> str:
-    """A ``tracestate`` as it may be passed on; '' when it is none."""
+    """Normalize and truncate a ``tracestate`` for propagation. Return '' if it is invalid."""
     members = [each.strip(" \t") for each in text.split(",")]
     members = [each for each in members if each]
     keys = {each.partition("=")[0] for each in members}
@@ -79,7 +79,7 @@ def read_state(text: str) -> str:
 
 
 def fields_of(parent: str, state: str) -> Fields:
-    """Both as fields of a message; without a good ``traceparent`` none."""
+    """Convert both values to message fields. The result is empty if ``parent`` is invalid."""
     if read_parent(parent) is None:
         return {}
     known = read_state(state) if state else ""
@@ -87,13 +87,12 @@ def fields_of(parent: str, state: str) -> Fields:
 
 
 def fields_of_headers(parent: bytes, state: bytes) -> Fields:
-    """The same for headers of an HTTP request."""
+    """Convert the ``traceparent`` and ``tracestate`` headers of an HTTP request to message fields."""
     return fields_of(parent.decode("latin-1"), state.decode("latin-1"))
 
 
 def continued(fields: Fields | None, cause: Fields | None) -> Fields | None:
-    """``fields`` of a message that follows from another, with ``cause``: a part of the same trace, unless it says that
-    it is one of another."""
+    """Return ``fields`` with the trace context of ``cause`` added, unless they already have their own."""
     if not cause or kinds.TRACEPARENT not in cause or (fields and kinds.TRACEPARENT in fields):
         return fields
     trace: Fields = {number: cause[number] for number in (kinds.TRACEPARENT, kinds.TRACESTATE) if number in cause}

@@ -1,17 +1,17 @@
-"""One connection over datagrams, either side, without I/O: what is acknowledged, sent again, put in order, or dropped.
+"""The reliability layer of relay over UDP: acknowledgements, retransmission, ordering and congestion control.
 
-Source: ``docs/udp.md``. Content of a packet::
+Client and server both use it, and it does no I/O. See ``docs/udp.md``. A packet contains::
 
     number u32 | ack u32 | acks u64 | kind u8 | place u32 | frame
 
-    send ──▶ waiting ──(window)──▶ transmit ──▶ under way ── acknowledged ──▶ gone
+    send ──▶ waiting ──(window)──▶ transmit ──▶ in flight ── acknowledged ──▶ done
                                       ▲             │ lost: three later ones acknowledged, or time-out
                                       └─────────────┘
-    receive ─▶ reliable: in order, each once · unreliable: as it comes · latest: the newest of its stream
+    receive ─▶ reliable: in order, once each · unreliable: on arrival · latest: only the newest of its stream
 
-The caller gives datagrams and the time, and takes what ``transmit`` makes; ``next_timer`` says when it has to be asked
-again though nothing came. ``now`` is monotonic, in seconds. Lists grow by what the peer sends up to ``WINDOW_MAX``, and
-by what is sent here up to what the caller allows (``waiting_bytes``).
+The caller supplies datagrams and the time (``now``, monotonic seconds), sends the output of ``transmit``, and calls
+``timer`` when ``next_timer`` is due. ``WINDOW_MAX`` bounds the receive buffer. The caller must bound the send queue by
+checking ``waiting_bytes``.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ ACKS_BITS: Final = 64
 WINDOW_FIRST: Final = 32
 WINDOW_MIN: Final = 4
 WINDOW_MAX: Final = 1024
-"""Packets under way, and frames held out of order; a peer that sends more is not listened to."""
+"""The maximum number of packets in flight, and of frames buffered out of order. Frames beyond it are ignored."""
 REORDER: Final = 3
-"""A packet is lost when one so many numbers later has arrived (RFC 9002 section 6.1.1) …"""
+"""The packet reordering threshold for loss detection (RFC 9002 section 6.1.1)."""
 LATE: Final = 9 / 8
-"""… or when any later one has, and this many round trips have passed (section 6.1.2): for few packets a second."""
+"""The time threshold for loss detection, in round trips (RFC 9002 section 6.1.2). It matters at low packet rates."""
 LATE_S_MIN: Final = 0.001
 RTO_S_MIN: Final = 0.05
 RTO_S_FIRST: Final = 0.25
@@ -51,25 +51,25 @@ RTO_S_MAX: Final = 4.0
 ACK_DELAY_S: Final = 0.02
 ACK_EVERY: Final = 2
 ACK_BITS_USED: Final = 32
-"""Packets that one acknowledgement speaks for at most, half of what it has room for: some come out of order."""
+"""The most packets that one acknowledgement covers. Half the bitmap is left spare for reordering."""
 EARLY_BYTES_MAX: Final = 262_144
-"""Bytes held out of order: what is beyond is not acknowledged, and comes again."""
+"""The limit on bytes buffered out of order. Further packets are not acknowledged, so the peer resends them."""
 STREAMS_MAX: Final = 1024
-"""Streams of ``latest`` whose newest is remembered; the longest known is forgotten for a new one."""
+"""The number of ``latest`` streams to track. The oldest stream is evicted first."""
 TOKEN_BYTES: Final = 8
 TRIES_MIN: Final = 3
-"""A frame is not given up before it was sent so often: who was busy meanwhile has not read what came."""
+"""The minimum number of transmissions before giving up, since a busy process may not have read the replies yet."""
 FRAME_PATIENCE: Final = 6
-"""So many times longer one frame may wait while the other side is heard."""
+"""While the peer is responsive, a frame may stay unacknowledged for this multiple of the silence timeout."""
 TIMER_SLACK_S: Final = 0.0005
-"""A timer that is due within this is due: clocks differ in their last digits."""
+"""Timers within this margin count as due, to allow for clock rounding."""
 
 _HALF_U16: Final = 0x8000
 _ACKS_MASK: Final = (1 << ACKS_BITS + 1) - 1
 
 
 class RoundTrip:
-    """Smoothed round-trip time and the time-out that follows from it (RFC 6298)."""
+    """Estimates the smoothed round-trip time and the retransmission timeout (RFC 6298)."""
 
     __slots__ = ("latest_s", "rto_s", "smoothed_s", "variation_s")
 
@@ -80,7 +80,7 @@ class RoundTrip:
         self.rto_s = RTO_S_FIRST
 
     def sample(self, measured_s: float) -> None:
-        """A packet sent once was acknowledged after ``measured_s``."""
+        """Update the estimate with one measured round trip."""
         self.latest_s = measured_s
         if not self.smoothed_s:
             self.smoothed_s = measured_s
@@ -88,23 +88,25 @@ class RoundTrip:
         else:
             self.variation_s += (abs(self.smoothed_s - measured_s) - self.variation_s) / 4
             self.smoothed_s += (measured_s - self.smoothed_s) / 8
-        # The other side may keep an acknowledgement back for ACK_DELAY_S.
+        # The peer may delay an acknowledgement by ACK_DELAY_S.
         self.rto_s = min(max(self.smoothed_s + 4 * self.variation_s + ACK_DELAY_S, RTO_S_MIN), RTO_S_MAX)
 
     @property
     def late_s(self) -> float:
-        """When a later packet has been acknowledged, one that was sent so long ago is lost."""
+        """The age at which a packet counts as lost once a later one has been acknowledged."""
         return max(LATE * max(self.latest_s, self.smoothed_s), LATE_S_MIN)
 
     def backed_off(self) -> None:
-        """Nothing came in time."""
+        """Double the retransmission timeout after it has expired."""
         self.rto_s = min(self.rto_s * 2, RTO_S_MAX)
 
 
 class ReceiveState:
-    """What one side has received: the acknowledgement to be sent, the order of reliable frames, the newest of streams.
+    """The receiving half of a link: tracks acknowledgements, reorders reliable frames and filters ``latest`` frames.
 
-    ``acks``: bit n is number ``newest - n``, so the newest's own is bit 0. ``early``: frames before their turn.
+    Attributes:
+        acks: A bitmap of received packets, in which bit n represents packet ``newest - n``.
+        early: Frames that arrived out of order.
     """
 
     __slots__ = ("acks", "early", "early_bytes", "newest", "next_place", "streams")
@@ -118,24 +120,24 @@ class ReceiveState:
         self.streams: dict[int, int] = {}
 
     def fresh(self, number: int) -> bool:
-        """Whether the packet has not come yet, and is not so late that nobody can tell."""
+        """Return whether packet ``number`` is neither a duplicate nor older than the bitmap."""
         ahead = number - self.newest
         return ahead > 0 or (-ahead <= ACKS_BITS and not self.acks >> -ahead & 1)
 
     def mark(self, number: int) -> None:
-        """It has come, and will be acknowledged."""
+        """Record packet ``number`` as received, so that it will be acknowledged."""
         ahead = number - self.newest
         if ahead > 0:
-            # A jump over everything leaves nothing of it; the shift must not grow with the jump.
+            # A jump past the whole bitmap resets it, which keeps the shift bounded.
             self.acks = (self.acks << ahead | 1) & _ACKS_MASK if ahead <= ACKS_BITS else 1
             self.newest = number
         else:
             self.acks |= 1 << -ahead
 
     def in_order(self, place: int, frame: bytes) -> list[bytes] | None:
-        """The reliable frames that can be handed over now; None: it is too far ahead to be held."""
+        """Add a reliable frame and return those that are now deliverable, or None if it cannot be buffered."""
         wanted = self.next_place
-        # Fast path: the next one, with nothing held behind it.
+        # Fast path: the next frame in order, with nothing buffered.
         if place == wanted and not self.early:
             self.next_place = place + 1
             return [frame]
@@ -155,7 +157,7 @@ class ReceiveState:
         return ready
 
     def is_latest(self, place: int) -> bool:
-        """Whether a frame of ``latest`` is newer than all of its stream before."""
+        """Record a ``latest`` frame, and return whether it is the newest of its stream."""
         stream, count = place >> 16, place & 0xFFFF
         newest = self.streams.get(stream)
         if newest is not None and not 0 < (count - newest) & 0xFFFF < _HALF_U16:
@@ -167,7 +169,12 @@ class ReceiveState:
 
 
 class UdpLink:
-    """See the module. ``content_bytes_max``: the largest content of one packet; ``window_max``: packets under way."""
+    """One end of a connection that carries reliable and unreliable frames over UDP.
+
+    Args:
+        content_bytes_max: The maximum payload size of a packet.
+        window_max: The maximum number of packets in flight.
+    """
 
     __slots__ = (
         "_earlier", "_halved_at", "_heard", "_late_at", "_latest_sent", "_number", "_owed", "_owed_at", "_place",
@@ -181,25 +188,25 @@ class UdpLink:
         self.window = float(min(WINDOW_FIRST, window_max))
         self.round_trip = RoundTrip()
         self.ended = False
-        """The other side has said ``end``, or the numbers are used up."""
+        """Whether the peer has ended the connection or the packet numbers are exhausted."""
         self.proved = b""
-        """The token that came back last."""
+        """The most recent challenge token that the peer echoed."""
         self.heard_at = 0.0
-        """When something came last; 0: nothing has."""
+        """When the last packet arrived, or 0 if none has."""
         self.lost_packets = 0
         self.sent_again = 0
-        # Sending. ``under_way`` by packet number, ascending.
+        # Send state. ``under_way`` holds the frames in flight, in ascending order of packet number.
         self.waiting: deque[InflightFrame] = deque()
         self.waiting_bytes = 0
         self.under_way: dict[int, InflightFrame] = {}
         self._number = 0
         self._place = 0
-        self._small: deque[tuple[int, int, bytes]] = deque()  # kind, place, frame of what is sent once
+        self._small: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
         self._latest_sent = 0
         self._earlier = RetransmitHistory()
-        self._halved_at = 0  # packets up to this number were lost together
+        self._halved_at = 0  # losses up to this packet number count as one congestion event
         self._heard = 0  # the highest number acknowledged
-        self._late_at: float | None = None  # when the oldest before that one will be lost
+        self._late_at: float | None = None  # when the oldest earlier packet will count as lost
         # Receiving.
         self.received = ReceiveState()
         self._owed = 0
@@ -209,39 +216,39 @@ class UdpLink:
 
     @property
     def frame_bytes_max(self) -> int:
-        """The largest frame that fits."""
+        """The size of the largest frame that fits in a packet."""
         return self.content_bytes_max - CONTENT_BYTES
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, frame: bytes) -> None:
-        """A frame that has to arrive. Raises ``FrameTooLarge``."""
+        """Queue a frame for reliable delivery. Raises ``FrameTooLarge``."""
         self._check(frame)
         self._place += 1
         self.waiting.append(InflightFrame(self._place, frame))
         self.waiting_bytes += len(frame)
 
     def send_once(self, frame: bytes) -> None:
-        """A frame that may be lost. Raises ``FrameTooLarge``."""
+        """Queue a frame for unreliable delivery. Raises ``FrameTooLarge``."""
         self._check(frame)
         self._small.append((UNRELIABLE, 0, frame))
 
     def send_latest(self, frame: bytes, stream: int) -> None:
-        """A frame that may be lost and replaces those before it of ``stream`` (16 bits). Raises ``FrameTooLarge``."""
+        """Queue an unreliable frame that supersedes earlier ones of ``stream`` (16 bits). Raises ``FrameTooLarge``."""
         self._check(frame)
         self._latest_sent = (self._latest_sent + 1) & 0xFFFF
         self._small.append((LATEST, stream << 16 | self._latest_sent, frame))
 
     def acknowledge_now(self, now: float) -> None:
-        """Say something with the next ``transmit``, though nothing came that asks for it."""
+        """Make the next ``transmit`` send an acknowledgement even if none is due."""
         self._owe(now, True)
 
     def challenge(self, token: bytes, answer: bool = False) -> None:
-        """Ask a new address to send ``token`` (8 bytes) back; ``answer``: send it back."""
+        """Queue an address validation challenge with an 8-byte ``token`` or, if ``answer`` is set, its response."""
         self._small.append((RESPONSE if answer else CHALLENGE, 0, token))
 
     def end(self) -> bytes:
-        """The content that ends the connection, sent at once and once."""
+        """Return the payload that ends the connection. Send it immediately; it is not retransmitted."""
         return self._content(END, 0, b"")
 
     def _check(self, frame: bytes) -> None:
@@ -249,7 +256,7 @@ class UdpLink:
             raise FrameTooLarge(f"a frame of {len(frame)} bytes; over UDP {self.frame_bytes_max} fit")
 
     def transmit(self, now: float) -> list[bytes]:
-        """The contents to be sent now, one a datagram: what the window lets out, and acknowledgements that are due."""
+        """Return the datagram payloads to send now: frames that the window allows, and due acknowledgements."""
         out, self._prepared = self._prepared, []
         small = self._small
         while small:
@@ -281,19 +288,21 @@ class UdpLink:
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def receive(self, content: bytes, now: float) -> list[tuple[bytes, bool]]:
-        """The frames that ``content`` brings, each with whether it was reliable; those of a challenge, response or end
-        are not frames. Raises ``RemoteProtocolError`` for what is no content: nothing has changed then."""
+        """Process a packet's payload and return the deliverable frames as (frame, reliable) pairs.
+
+        Raises ``RemoteProtocolError``, without changing any state, if the payload is invalid.
+        """
         number, kind, place = self.acknowledged(content, now)
         received = self.received
         if not received.fresh(number):
-            # Said again, in case the acknowledgement was lost.
+            # Acknowledge again, in case the first acknowledgement was lost.
             self._owe(now, True)
             return []
         frame = content[CONTENT_BYTES:]
         if kind == RELIABLE:
             in_order = received.in_order(place, frame)
             if in_order is None:
-                return []  # to be sent again later: not acknowledged
+                return []  # not acknowledged, so the peer will resend it
             received.mark(number)
             self._owe(now, not in_order or len(in_order) > 1)
             return [(each, True) for each in in_order]
@@ -309,8 +318,10 @@ class UdpLink:
         return []
 
     def acknowledged(self, content: bytes, now: float) -> tuple[int, int, int]:
-        """Take what ``content`` acknowledges alone, as if the rest had been lost; its number, kind and place. Raises
-        ``RemoteProtocolError`` for what is no content."""
+        """Process only the acknowledgements in ``content``, and return its number, kind and place.
+
+        Raises ``RemoteProtocolError`` if the payload is invalid.
+        """
         if len(content) < CONTENT_BYTES:
             raise RemoteProtocolError("a packet that is cut off")
         number, ack, acks, kind, place = CONTENT.unpack_from(content)
@@ -336,7 +347,7 @@ class UdpLink:
         if newest is not None and newest.earlier:
             self._earlier.was_lost(newest)
         if acks:
-            # The newest numbers are in the low bits; none is older than the first that is under way.
+            # The low bits are the newest packets. Stop at the oldest packet in flight.
             for behind in range(min(acks.bit_length(), ack - next(iter(under_way), ack))):
                 if acks >> behind & 1:
                     sent = under_way.pop(ack - 1 - behind, None)
@@ -346,18 +357,18 @@ class UdpLink:
                         if sent.earlier:
                             self._earlier.was_lost(sent)
         if newest is not None:
-            # A frame that is sent again has a number of its own: each number measures (no Karn ambiguity).
+            # Retransmissions get new packet numbers, so every sample is valid (no Karn ambiguity).
             self.round_trip.sample(max(now - newest.at, 0.0))
             grown = self.window + (count / self.window if self._halved_at else count)
             self.window = min(grown, float(self.window_max))
         if self._earlier.by_number:
-            # With round trips over the time-out nothing else would ever acknowledge these frames.
+            # If the round trip exceeds the timeout, only acks of earlier packets ever confirm these frames.
             for late, at in self._earlier.arrived(ack, acks << 1 | 1):
                 self.round_trip.sample(max(now - at, 0.0))
                 if under_way.pop(late.number, None) is None:
                     self.waiting.remove(late)
                     self.waiting_bytes -= len(late.frame)
-                # It was no loss: the window is what it was.
+                # The retransmission was spurious, so restore the window.
                 self.window = max(self.window, self._earlier.window)
         if ack > self._heard:
             self._heard = ack
@@ -368,7 +379,7 @@ class UdpLink:
         heard, late_s = self._heard, self.round_trip.late_s
         self._late_at = None
         lost = []
-        # By number, and so by time.
+        # Packet number order is also send time order.
         for number, sent in self.under_way.items():
             if number > heard - REORDER and (number > heard or sent.at + late_s > now + TIMER_SLACK_S):
                 if number < heard:
@@ -379,7 +390,7 @@ class UdpLink:
             self._again(lost)
 
     def _again(self, numbers: list[int]) -> None:
-        """These are lost: they go first, in their order."""
+        """Mark packets as lost, and put their frames at the front of the send queue in order."""
         if numbers[-1] > self._halved_at:
             self._earlier.window = max(self.window, self._earlier.window)
             self.window = max(self.window / 2, float(WINDOW_MIN))
@@ -395,7 +406,7 @@ class UdpLink:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def next_timer(self) -> float | None:
-        """When ``timer`` is due; None: not before something is sent or comes."""
+        """Return when ``timer`` is next due, or None if no timer is needed."""
         at: float | None = None
         if self.under_way:
             at = next(iter(self.under_way.values())).at + self.round_trip.rto_s
@@ -406,26 +417,29 @@ class UdpLink:
         return at
 
     def timer(self, now: float) -> None:
-        """Do what is due; ``transmit`` is to be asked afterwards."""
+        """Detect lost packets and handle timeouts. Call ``transmit`` afterwards."""
         under_way = self.under_way
         if under_way and self._late_at is not None and now >= self._late_at - TIMER_SLACK_S:
             self._find_lost(now)
         if under_way and now >= next(iter(under_way.values())).at + self.round_trip.rto_s - TIMER_SLACK_S:
-            # Everything that is as old; the rest gets its chance by what is acknowledged now.
+            # Resend only the packets that have timed out; newer ones may still be acknowledged.
             limit = now - self.round_trip.rto_s + TIMER_SLACK_S
             self._again([number for number, sent in under_way.items() if sent.at <= limit])
             self.window = float(WINDOW_MIN)
             self.round_trip.backed_off()
 
     def oldest_s(self, now: float) -> float:
-        """For how long the oldest frame that is not acknowledged has been tried; 0 when there is none."""
+        """Return the time since the oldest unacknowledged frame was first sent, or 0 if there is none."""
         oldest = _oldest(self)
         return 0.0 if oldest is None else now - oldest.first_at
 
 
 def is_lost(link: UdpLink, now: float, silence_s: float) -> bool:
-    """Whether the other side is taken to be gone: it was silent for ``silence_s`` though it has frames to acknowledge,
-    or is heard and has not taken one of them for ``FRAME_PATIENCE`` times as long."""
+    """Return whether the peer should be considered gone.
+
+    That is the case if frames are unacknowledged and it has been silent for ``silence_s``, or if it is responsive but
+    has left a frame unacknowledged for ``FRAME_PATIENCE`` times as long.
+    """
     oldest = _oldest(link)
     if oldest is None or oldest.tries < TRIES_MIN:
         return False
@@ -434,8 +448,8 @@ def is_lost(link: UdpLink, now: float, silence_s: float) -> bool:
 
 
 def _oldest(link: UdpLink) -> InflightFrame | None:
-    """Of the frames that were sent and not acknowledged, the one that was sent first."""
-    # Those that wait to be sent again stand before all others.
+    """Return the unacknowledged frame that was sent first."""
+    # Frames awaiting retransmission are at the front of the queue.
     again = link.waiting[0] if link.waiting and link.waiting[0].tries else None
     sent = min(link.under_way.values(), key=_first_at, default=None)
     return min(again, sent, key=_first_at) if again is not None and sent is not None else again or sent

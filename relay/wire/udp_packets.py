@@ -1,6 +1,6 @@
-"""The datagrams of relay over UDP: their bytes, and the cookie that stands for state not kept.
+"""The datagram formats of relay over UDP, and the stateless cookies that validate a client's address.
 
-Source: ``docs/udp.md``.
+See ``docs/udp.md``.
 
     01 hello   version u8 · nonce 8 · cookie 24 · n u16 · secure n · zeros
     02 retry   nonce 8 · cookie 24
@@ -28,25 +28,25 @@ VERSION: Final = 1
 NONCE_BYTES: Final = 8
 CONNECTION_BYTES: Final = 8
 HEAD_BYTES: Final = 1 + CONNECTION_BYTES
-"""What stands in clear before a packet's content."""
+"""The size of the unencrypted header before a packet's content."""
 HELLO_BYTES_MIN: Final = 256
-"""A shorter hello is ignored, so that no answer is longer than what it answers."""
+"""Shorter hellos are ignored, so that no reply is larger than its request (no amplification)."""
 MTU_BYTES_DEFAULT: Final = 1200
-"""Passes every path that carries QUIC (RFC 9000 section 14)."""
+"""Fits every path that can carry QUIC (RFC 9000 section 14)."""
 MTU_BYTES_MAX: Final = 65_507
 
 SEAL_BYTES: Final = 24
-"""By how much the secure channel makes a packet longer (``relay.wire.secure_records.OVERHEAD_BYTES``)."""
+"""The bytes that the secure channel adds to a packet (``relay.wire.secure_records.OVERHEAD_BYTES``)."""
 
 COOKIE_MAC_BYTES: Final = 16
 COOKIE_BYTES: Final = COOKIE_MAC_BYTES + 8
 COOKIE_S: Final = 10.0
-"""How long a cookie is good: the round trip of a hello, repeated a few times."""
+"""The lifetime of a cookie, enough for a few retransmissions of the hello."""
 NO_COOKIE: Final = bytes(COOKIE_BYTES)
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """A client's first datagram. ``secure``: its hello in the secure channel, b'' without."""
+    """A client's first datagram. ``secure`` is its secure channel hello, or b'' if it uses none."""
 
     nonce: bytes
     cookie: bytes = NO_COOKIE
@@ -54,7 +54,7 @@ class Hello(msgspec.Struct, frozen=True):
 
 
 class Accept(msgspec.Struct, frozen=True):
-    """The server's answer: there is a connection now."""
+    """The server's reply that establishes a connection."""
 
     nonce: bytes
     connection: bytes
@@ -62,13 +62,13 @@ class Accept(msgspec.Struct, frozen=True):
 
 
 def encode_hello(hello: Hello, mtu_bytes: int = MTU_BYTES_DEFAULT) -> bytes:
-    """Padded to the MTU: a path that does not carry it is noticed at once."""
+    """Encode a hello, padded to the MTU so that a path with a smaller MTU is detected immediately."""
     head = bytes((HELLO, VERSION)) + hello.nonce + hello.cookie + len(hello.secure).to_bytes(2) + hello.secure
     return head.ljust(max(mtu_bytes, HELLO_BYTES_MIN), b"\0")
 
 
 def decode_hello(data: bytes) -> Hello:
-    """Raises ``RemoteProtocolError`` for what is no hello of this version, or too short to be answered."""
+    """Decode a hello. Raises ``RemoteProtocolError`` if it is invalid, too short or of an unsupported version."""
     at = 2 + NONCE_BYTES
     length_at = at + COOKIE_BYTES
     if len(data) < HELLO_BYTES_MIN or data[0] != HELLO or data[1] < VERSION:
@@ -81,24 +81,24 @@ def decode_hello(data: bytes) -> Hello:
 
 
 def encode_retry(nonce: bytes, cookie: bytes) -> bytes:
-    """The answer to a hello without a good cookie."""
+    """Encode the reply to a hello that has no valid cookie."""
     return bytes((RETRY,)) + nonce + cookie
 
 
 def decode_retry(data: bytes) -> tuple[bytes, bytes]:
-    """Nonce and cookie. Raises ``RemoteProtocolError``."""
+    """Decode a retry into its nonce and cookie. Raises ``RemoteProtocolError``."""
     if len(data) != 1 + NONCE_BYTES + COOKIE_BYTES:
         raise RemoteProtocolError("no retry")
     return data[1 : 1 + NONCE_BYTES], data[1 + NONCE_BYTES :]
 
 
 def encode_accept(accept: Accept) -> bytes:
-    """The answer to a hello with a good cookie."""
+    """Encode the reply to a hello that has a valid cookie."""
     return bytes((ACCEPT,)) + accept.nonce + accept.connection + len(accept.secure).to_bytes(2) + accept.secure
 
 
 def decode_accept(data: bytes) -> Accept:
-    """Raises ``RemoteProtocolError``."""
+    """Decode an accept datagram. Raises ``RemoteProtocolError``."""
     at = 1 + NONCE_BYTES
     length_at = at + CONNECTION_BYTES
     secure_at = length_at + 2
@@ -109,9 +109,10 @@ def decode_accept(data: bytes) -> Accept:
 
 
 class Cookies:
-    """Proof that an address was reached, kept by that address. ``secret``: 32 random bytes of this process.
+    """Issues and verifies cookies, which show that a client can receive at its address without any server state.
 
-    ``address`` is whatever bytes name the sender; ``now`` is monotonic, in seconds.
+    ``secret`` is 32 random bytes per process. ``address`` is any byte string that identifies the sender, and ``now`` is
+    monotonic time in seconds.
     """
 
     __slots__ = ("_secret",)
@@ -120,12 +121,12 @@ class Cookies:
         self._secret = secret
 
     def make(self, address: bytes, nonce: bytes, now: float) -> bytes:
-        """A cookie for who sent ``nonce`` from ``address``."""
+        """Return a cookie for the client that sent ``nonce`` from ``address``."""
         at = int(now * 1000).to_bytes(8)
         return self._mac(address, nonce, at) + at
 
     def good(self, cookie: bytes, address: bytes, nonce: bytes, now: float) -> bool:
-        """Whether it was made for them, not longer than ``COOKIE_S`` ago."""
+        """Return whether ``cookie`` was issued for this address and nonce within the last ``COOKIE_S`` seconds."""
         mac, at = cookie[:COOKIE_MAC_BYTES], cookie[COOKIE_MAC_BYTES:]
         age_s = now - int.from_bytes(at) / 1000
         return -1 <= age_s <= COOKIE_S and hmac.compare_digest(mac, self._mac(address, nonce, at))

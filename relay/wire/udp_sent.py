@@ -1,16 +1,22 @@
-"""Reliable frames of ``relay.wire.udp_link`` that are under way, and the packets that carried them before."""
+"""Tracks the in-flight reliable frames of ``relay.wire.udp_link`` and their earlier transmissions."""
 
 from __future__ import annotations
 
 from typing import Final
 
 EARLIER_MAX: Final = 8
-"""Packets of one frame that are remembered beside the last, as they may only be late."""
+"""The number of earlier transmissions to remember per frame, since they may be delayed rather than lost."""
 
 
 class InflightFrame:
-    """A reliable frame under way. ``number``: of the packet that carried it last; ``at``, ``first_at``: when it was
-    sent last and first, 0 before that. ``earlier``: when its packets before that were sent, by number."""
+    """A reliable frame that has not been acknowledged.
+
+    Attributes:
+        number: The packet that carried it most recently.
+        at: When it was last sent, or 0.
+        first_at: When it was first sent, or 0.
+        earlier: The send times of its earlier packets, by packet number.
+    """
 
     __slots__ = ("at", "earlier", "first_at", "frame", "number", "place", "tries")
 
@@ -25,8 +31,10 @@ class InflightFrame:
 
 
 class RetransmitHistory:
-    """Frames that were sent again, by the numbers of their packets before: those may only be late. ``window``: what the
-    link's was before; 0 once a packet was lost for certain."""
+    """Indexes retransmitted frames by their earlier packet numbers, to detect spurious retransmissions.
+
+    ``window`` is the congestion window to restore in that case, or 0 once a loss has been confirmed.
+    """
 
     __slots__ = ("by_number", "window")
 
@@ -35,7 +43,7 @@ class RetransmitHistory:
         self.window = 0.0
 
     def add(self, sent: InflightFrame) -> None:
-        """It is sent once more."""
+        """Record the last transmission of a frame that is about to be resent."""
         numbers = sent.earlier = sent.earlier or {}
         if len(numbers) >= EARLIER_MAX:
             oldest = next(iter(numbers))
@@ -44,20 +52,20 @@ class RetransmitHistory:
         self.by_number[sent.number] = sent
 
     def forget(self, sent: InflightFrame) -> None:
-        """It is acknowledged."""
+        """Remove an acknowledged frame."""
         for number in sent.earlier or ():
             del self.by_number[number]
         sent.earlier = None
 
     def was_lost(self, sent: InflightFrame) -> None:
-        """It is acknowledged, by its last packet alone: the window is rightly smaller."""
+        """Remove a frame for which only the last packet was acknowledged. The loss was real, so the window stays."""
         self.forget(sent)
         self.window = 0.0
 
     def arrived(self, ack: int, acks: int) -> list[tuple[InflightFrame, float]]:
-        """Those of which an earlier packet is acknowledged, with the time when that one was sent.
+        """Remove and return the frames whose earlier packet is now acknowledged, each with that packet's send time.
 
-        Bit n of ``acks`` is ``ack - n``.
+        Bit n of ``acks`` represents packet ``ack - n``.
         """
         found = []
         while acks:

@@ -1,7 +1,6 @@
-"""The opening handshake of a WebSocket server (RFC 6455 section 4.2) for the request that nearly every client sends.
+"""A fast path for the server side of the WebSocket opening handshake (RFC 6455 section 4.2).
 
-``read`` understands one narrow form and nothing beside it; a request in any other form is left to a whole
-implementation, which may refuse it or not::
+``read`` accepts only the request that nearly every client sends. All others are left to the full implementation::
 
     GET /path[?query] HTTP/1.1
     Host: name[:port]                              once
@@ -14,8 +13,8 @@ implementation, which may refuse it or not::
     Sec-WebSocket-Extensions: what browsers offer  at most once
     any others, in visible ASCII, spaces and tabs  at most once each
 
-What it reads is what any implementation reads: no folded lines, no bytes over 126, no name that is there twice. The
-plain twin is Autobahn's handshake; a property test compares both.
+The accepted subset is unambiguous: it has no folded lines, bytes above 126 or repeated headers. A property test
+compares this module with Autobahn's handshake.
 """
 
 from __future__ import annotations
@@ -43,9 +42,13 @@ _EXTENSIONS: Final = frozenset(("permessage-deflate", "permessage-deflate; clien
 
 @attrs.define(slots=True)
 class Request:
-    """A request to open a WebSocket. ``origin`` is '' without one; ``deflate``: the client offers to compress.
+    """A WebSocket upgrade request.
 
-    ``headers``: all of them, names in lower case. ``query``: its parts as they are written.
+    Attributes:
+        origin: The Origin header, or ''.
+        deflate: Whether the client offers compression.
+        headers: All headers, with lower-case names.
+        query: The query string's parameters, undecoded.
     """
 
     path: str
@@ -59,7 +62,7 @@ class Request:
 
 
 def read(head: bytes) -> Request | None:
-    """The request in ``head``, which ends with the first empty line; None when it has not the form above."""
+    """Parse request headers that end with an empty line. Return None if the fast path does not support them."""
     match = _HEAD.fullmatch(head)
     if match is None:
         return None
@@ -91,12 +94,12 @@ def read(head: bytes) -> Request | None:
 
 
 def without_star_origin(head: bytes) -> bytes:
-    """``head`` less the field ``Origin: *``. No browser sends that, so it says as much as no Origin."""
+    """Remove an ``Origin: *`` header. No browser sends it, so it is equivalent to no Origin."""
     return _STAR_ORIGIN.sub(b"", head)
 
 
 def response(request: Request, protocol: str) -> bytes:
-    """The answer that opens the WebSocket with the subprotocol ``protocol`` ('': none) and no extension."""
+    """Build the 101 response, with the subprotocol ``protocol`` ('' for none) and no extensions."""
     accept = b64encode(sha1(request.key.encode() + KEY_SUFFIX, usedforsecurity=False).digest())
     spoken = b"Sec-WebSocket-Protocol: %s\r\n" % protocol.encode() if protocol else b""
     return (
@@ -106,7 +109,7 @@ def response(request: Request, protocol: str) -> bytes:
 
 
 def is_key(text: str) -> bool:
-    """Whether ``text`` can be a Sec-WebSocket-Key."""
+    """Return whether ``text`` is a valid Sec-WebSocket-Key."""
     return _KEY.fullmatch(text) is not None
 
 

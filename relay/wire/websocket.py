@@ -1,10 +1,10 @@
-"""WebSocket after the handshake: frames in, events out, for a server or a client, without extensions.
+"""WebSocket framing for servers and clients, without extensions or I/O.
 
-Source: RFC 6455 sections 5 (framing), 7.4 (close codes) and 8.1 (UTF-8). An event is a pair ``(opcode, payload)``: a
-whole TEXT or BINARY message, PING, PONG, or CLOSE (``close_of`` reads its payload). Text is known to be UTF-8 when it
-comes out, and is refused at its first wrong byte. What breaks the rules ends the machine with a close code::
+See RFC 6455 sections 5 (framing), 7.4 (close codes) and 8.1 (UTF-8). The parser produces ``(opcode, payload)`` events:
+a complete TEXT or BINARY message, PING, PONG or CLOSE (decode its payload with ``close_of``). Text is validated as
+UTF-8 and rejected at the first invalid byte. A violation stops the parser with a close code::
 
-    1002  a rule of framing    1007  text that is not UTF-8    1009  a message over message_bytes_max
+    1002  framing error    1007  invalid UTF-8    1009  message larger than message_bytes_max
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ NO_STATUS: Final = 1005
 PROTOCOL_ERROR: Final = 1002
 INVALID_PAYLOAD: Final = 1007
 MESSAGE_TOO_BIG: Final = 1009
-# Codes that may stand in a close frame (RFC 6455 section 7.4 and IANA's registry; 1014 is a gateway's, and Autobahn
-# refuses it as well). 3000-4999: anyone's.
+# The codes that are valid in a close frame (RFC 6455 section 7.4 and the IANA registry), apart from the application
+# range 3000-4999. 1014 is for gateways, and Autobahn rejects it too.
 CLOSE_CODES: Final = frozenset((1000, 1001, 1002, 1003, 1007, 1008, 1009, 1010, 1011, 1012, 1013))
 
 CONTROL_BYTES_MAX: Final = 125
@@ -60,12 +60,12 @@ def _header(opcode: int, size: int, mask_bit: int) -> bytes:
 
 
 def server_head(opcode: int, size: int) -> bytes:
-    """What stands before a payload of ``size`` bytes in a whole, unmasked frame."""
+    """Return the header of a final, unmasked frame with a payload of ``size`` bytes."""
     return _SHORT.pack(0x80 | opcode, size) if size < 126 else _header(opcode, size, 0)
 
 
 def server_frame(opcode: int, payload: bytes) -> bytes:
-    """One whole, unmasked frame."""
+    """Build a final, unmasked frame."""
     size = len(payload)
     if size < 126:
         return _SHORT.pack(0x80 | opcode, size) + payload
@@ -73,24 +73,24 @@ def server_frame(opcode: int, payload: bytes) -> bytes:
 
 
 def client_frame(opcode: int, payload: bytes, mask: bytes) -> bytes:
-    """One whole frame masked with the four bytes ``mask`` (which have to be unpredictable: RFC 6455 section 5.3)."""
+    """Build a final, masked frame. The four ``mask`` bytes must be unpredictable (RFC 6455 section 5.3)."""
     return _header(opcode, len(payload), 0x80) + mask + apply_mask(payload, mask)
 
 
 def apply_mask(payload: bytes, mask: bytes) -> bytes:
-    """``payload`` masked or unmasked with the four bytes ``mask`` (RFC 6455 section 5.3)."""
+    """Mask or unmask ``payload`` with the four-byte ``mask`` (RFC 6455 section 5.3)."""
     if compiled_mask is not None and (masked := compiled_mask(payload, mask)) is not None:
         return masked
     size = len(payload)
     if size < _BY_TABLE_BYTES_MIN:
-        # As one large integer: the mask times 0x…00000001_00000001 is the mask over and over.
+        # XOR as one large integer. Multiplying by 0x…00000001_00000001 repeats the mask.
         surplus = -size & 3
         if surplus:
             key = int.from_bytes(mask) * _REPEATS[(size >> 2) + 1] >> (surplus << 3)
         else:
             key = int.from_bytes(mask) * _REPEATS[size >> 2]
         return (int.from_bytes(payload) ^ key).to_bytes(size)
-    # Every fourth byte meets the same byte of the mask: four look-ups by table, each at the speed of C.
+    # Every fourth byte uses the same mask byte, so four calls to translate() do the work in C.
     plain = bytearray(size)
     for place in range(4):
         plain[place::4] = payload[place::4].translate(_XOR_TABLES[mask[place]])
@@ -98,12 +98,12 @@ def apply_mask(payload: bytes, mask: bytes) -> bytes:
 
 
 def close_payload(code: int, reason: str = "") -> bytes:
-    """The payload of a close frame; the reason is cut to what fits (123 bytes)."""
+    """Build the payload of a close frame, truncating the reason to 123 bytes."""
     return _U16.pack(code) + reason.encode()[: CONTROL_BYTES_MAX - 2].decode(errors="ignore").encode()
 
 
 def close_of(payload: bytes) -> tuple[int, str]:
-    """Code and reason in the payload of a CLOSE event; 1005 when it is empty."""
+    """Return the code and reason of a CLOSE payload. The code is 1005 if the payload is empty."""
     if not payload:
         return NO_STATUS, ""
     return int.from_bytes(payload[:2]), payload[2:].decode()
@@ -113,10 +113,10 @@ def close_of(payload: bytes) -> tuple[int, str]:
 
 
 class WebSocketMachine:
-    """One direction of one connection: what the peer sends.
+    """Incrementally parses the WebSocket frames that a peer sends.
 
-    ``server``: whether this side is the server (frames must be masked, else they must not be). ``failed`` is set
-    once, with ``close_code`` to send; then, and after a CLOSE event, ``receive`` must not be called again.
+    If ``server`` is True the frames must be masked; otherwise they must not be. On a violation, ``failed`` is set and
+    ``close_code`` holds the code to send. Do not call ``receive`` after a failure or a CLOSE event.
     """
 
     __slots__ = (
@@ -130,15 +130,15 @@ class WebSocketMachine:
         self.close_code = 0
         self._server = server
         self._held = b""  # an incomplete frame header or control frame: less than 140 bytes
-        self._message: bytes | bytearray = b""  # what has come of a message that is not whole
+        self._message: bytes | bytearray = b""  # the incomplete message received so far
         self._type = 0  # TEXT or BINARY inside a message, else 0
-        self._tail = b""  # the beginning of a character at the end of what has come of a TEXT message
-        self._left = 0  # bytes still to come of a data frame whose header was read
-        self._mask = b""  # its mask, turned to where the next byte stands; empty: not masked
+        self._tail = b""  # an incomplete UTF-8 sequence at the end of a partial TEXT message
+        self._left = 0  # payload bytes remaining in the current data frame
+        self._mask = b""  # its mask, rotated to the next byte; empty if unmasked
         self._fin = False  # whether it is the last of its message
 
     def receive(self, data: bytes) -> list[Event]:
-        """The events that ``data`` completes, in order."""
+        """Return the events that ``data`` completes, in order."""
         events: list[Event] = []
         if self._held:
             data = self._held + data
@@ -156,7 +156,7 @@ class WebSocketMachine:
         return events
 
     def owed(self) -> int:
-        """How many bytes have to come before the next message may begin; -1 where that is not known yet."""
+        """Return the number of bytes remaining before the next message can start, or -1 if it is not yet known."""
         if self._left:
             return self._left if self._fin else -1
         return -1 if self._held or self._type else 0
@@ -167,7 +167,7 @@ class WebSocketMachine:
         self._message = b""
 
     def _frames(self, data: bytes, at: int, events: list[Event]) -> None:
-        """Reads frames from ``at`` on, as far as they go."""
+        """Parse as many frames as possible from ``data[at:]``."""
         size = len(data)
         mask_bit = 0x80 if self._server else 0
         short_max = min(CONTROL_BYTES_MAX, self.message_bytes_max)
@@ -176,7 +176,7 @@ class WebSocketMachine:
                 at = compiled_messages(data, at, self.message_bytes_max, events)
                 if at == size:
                     return
-            # Fast path: a short data frame that is a whole message and is here in full.
+            # Fast path: a short, unfragmented data frame that has arrived in full.
             first = data[at]
             if (first == 0x82 or first == 0x81) and at + 6 <= size and not self._type:
                 length = data[at + 1] - mask_bit
@@ -200,9 +200,9 @@ class WebSocketMachine:
             at = following
 
     def _frame(self, data: bytes, at: int, events: list[Event]) -> int:
-        """Reads one frame of any sort at ``at``, or the beginning of a data frame.
+        """Parse one frame of any type at offset ``at``, or the start of a data frame.
 
-        Returns where it ends, or ``at`` when more is needed first.
+        Return the offset after the consumed bytes, which is ``at`` if more data is needed.
         """
         size = len(data)
         if size - at < 2:
@@ -258,7 +258,7 @@ class WebSocketMachine:
             raise RemoteProtocolError("a continuation of nothing, or a message inside another")
 
     def _long_length(self, data: bytes, at: int, form: int) -> int:
-        """The length at ``at`` in two bytes (``form`` 126) or eight (127)."""
+        """Read an extended payload length of two bytes (``form`` 126) or eight (127)."""
         length: int
         if form == 126:
             (length,) = _U16.unpack_from(data, at)
@@ -278,7 +278,7 @@ class WebSocketMachine:
             payload[2:].decode()
 
     def _payload(self, data: bytes, at: int, events: list[Event]) -> int:
-        """Takes what ``data`` has, from ``at`` on, of the data frame that is being read; returns where it ends."""
+        """Consume payload bytes of the current data frame from ``data[at:]``, and return the offset after them."""
         piece = data[at : at + self._left]
         size = len(piece)
         at += size
@@ -303,10 +303,10 @@ class WebSocketMachine:
 
 
 def _check_utf8(data: bytes, whole: bool) -> bytes:
-    """Raises ``UnicodeDecodeError`` at the first wrong byte; returns the beginning of a character at the end."""
+    """Validate UTF-8 and return any incomplete trailing sequence. Raises ``UnicodeDecodeError``."""
     _, size = codecs.utf_8_decode(data, "strict", whole)
     tail = data[size:]
     if tail[:1] == b"\xed" and tail[1:] >= b"\xa0":
-        # Half a surrogate pair: Python waits for its third byte, but no byte would make it right.
+        # The start of a surrogate. Python waits for the third byte, but no byte could make it valid.
         raise UnicodeDecodeError("utf-8", data, size, len(data), "a surrogate")
     return tail

@@ -1,1 +1,4 @@
-"""KCP: reliable streams over datagrams, with error correction, encryption and multiplexing; no I/O, clock or chance."""
+"""KCP: reliable streams over datagrams, with error correction, encryption and multiplexing.
+
+This package does no I/O. Callers supply the time and random bytes.
+"""

@@ -1,20 +1,19 @@
-"""What makes a payload a datagram and back: the encryption of kcp-go, without its chance (nonces are arguments).
+"""Datagram encryption compatible with kcp-go. Callers supply the random nonces.
 
-==============  ======================================================  ===============================================
-name            datagram                                                note
-==============  ======================================================  ===============================================
-aes-256-gcm     nonce 12 | ciphertext | tag 16                          authenticated; relay's own clients use it
-aes-128-gcm     the same with the first 16 bytes of the key             authenticated
-aes, aes-256    nonce 16 | crc32 4 | payload, all of it in CFB          the four below protect from nobody who can
-aes-128/-192    the same with the first 16 or 24 bytes of the key       change datagrams: a CRC is no authentication.
-salsa20         the same, XOR with its stream from byte 8 on            For peers that have nothing else.
-xor             the same, XOR with a fixed table                        hides nothing from anybody who looks twice
-none            the same in clear
-null            payload
-==============  ======================================================  ===============================================
+    aes-256-gcm     nonce 12 | ciphertext | tag 16. Authenticated; relay's own clients use it.
+    aes-128-gcm     As above, with the first 16 bytes of the key.
+    aes, aes-256    nonce 16 | crc32 4 | payload, all encrypted in CFB mode.
+    aes-128/-192    As above, with the first 16 or 24 bytes of the key.
+    salsa20         The same layout, XORed with the key stream from byte 8 on.
+    xor             The same layout, XORed with a fixed table. Trivial to break.
+    none            The same layout, unencrypted.
+    null            The bare payload.
 
-None of them keeps an old datagram from being sent again; KCP's numbers make it harmless to the stream. CRC and nonces
-are little-endian and random. Source: xtaci/kcp-go ``crypt.go`` and ``sess.go``; keys: xtaci/kcptun ``client/main.go``.
+Only the GCM ciphers protect against tampering, because a CRC is not authentication. The others exist for peers that
+support nothing else. No cipher prevents replay, but KCP's sequence numbers make it harmless to the stream. The CRC is
+little-endian.
+
+Sources: xtaci/kcp-go ``crypt.go`` and ``sess.go``; for keys, xtaci/kcptun ``client/main.go``.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ GCM_TAG_BYTES: Final = 16
 KEY_BYTES: Final = 32
 
 INITIAL_VECTOR: Final = bytes.fromhex("a7734f9c12ac1b01a415f2c1fc78e66b")
-"""Fixed in kcp-go; the random nonce in front does what a vector is for."""
+"""Fixed in kcp-go, where the random nonce at the start of the plaintext serves as the IV."""
 XOR_SALT: Final = b"sH3CIVoF#rWLtJo6"
 XOR_ROUNDS: Final = 32
 PASSWORD_SALT: Final = b"kcp-go"
@@ -58,27 +57,27 @@ KEYLESS: Final = ("none", "null")
 
 
 class DatagramCipher(Protocol):
-    """``overhead``: bytes that it adds. ``nonce_bytes``: chance that ``seal`` needs, from a source of randomness."""
+    """Encrypts and decrypts datagrams. It adds ``overhead`` bytes, and ``seal`` needs ``nonce_bytes`` random bytes."""
 
     overhead: int
     nonce_bytes: int
     authenticated: bool
 
     def seal(self, payload: bytes, nonce: bytes) -> bytes:
-        """The datagram."""
+        """Encrypt ``payload`` into a datagram."""
 
     def open(self, datagram: bytes) -> bytes | None:
-        """The payload; None for what was not made with this key, or was damaged."""
+        """Return the payload, or None if the datagram is corrupt or uses another key."""
 
 
 @functools.lru_cache(maxsize=KEYS_KNOWN_MAX)
 def key_of_password(password: str) -> bytes:
-    """The 32 bytes that kcptun makes of a pass phrase (PBKDF2 with HMAC-SHA1), remembered: they take 4.5 ms."""
+    """Derive a 32-byte key from a passphrase as kcptun does (PBKDF2-HMAC-SHA1). Cached, because it takes 4.5 ms."""
     return hashlib.pbkdf2_hmac("sha1", password.encode(), PASSWORD_SALT, PASSWORD_ROUNDS, KEY_BYTES)
 
 
 def key_of(secret: str) -> bytes:
-    """A key of 32 bytes: ``hex:`` and its 64 digits, or else a pass phrase. Raises ``ConfigError``."""
+    """Return the 32-byte key for ``hex:`` followed by 64 digits, or for a passphrase. Raises ``ConfigError``."""
     if not secret.startswith("hex:"):
         return key_of_password(secret)
     try:
@@ -91,7 +90,7 @@ def key_of(secret: str) -> bytes:
 
 
 def cipher_of(name: str, key: bytes) -> DatagramCipher:
-    """The cipher of that name with a key of 32 bytes (ignored by ``none`` and ``null``). Raises ``ConfigError``."""
+    """Create the cipher ``name`` with a 32-byte key, which ``none`` and ``null`` ignore. Raises ``ConfigError``."""
     if name == "null":
         return Null()
     if name == "none":
@@ -111,18 +110,18 @@ def cipher_of(name: str, key: bytes) -> DatagramCipher:
 
 
 class Null:
-    """No header, no check, in clear."""
+    """Passes payloads through with no header, checksum or encryption."""
 
     overhead = 0
     nonce_bytes = 0
     authenticated = False
 
     def seal(self, payload: bytes, nonce: bytes) -> bytes:
-        """As it is."""
+        """Return ``payload`` unchanged."""
         return payload
 
     def open(self, datagram: bytes) -> bytes | None:
-        """As it is."""
+        """Return ``datagram`` unchanged."""
         return datagram
 
 
@@ -137,7 +136,7 @@ class Gcm:
         self._aead = AESGCM(key)
 
     def seal(self, payload: bytes, nonce: bytes) -> bytes:
-        """Encrypt; a nonce must not come twice, so it is random: the key serves for 2^32 datagrams (SP 800-38D)."""
+        """Encrypt ``payload``. Nonces must not repeat; random ones allow 2^32 datagrams per key (SP 800-38D)."""
         return nonce + self._aead.encrypt(nonce, payload, None)
 
     def open(self, datagram: bytes) -> bytes | None:
@@ -151,14 +150,14 @@ class Gcm:
 
 
 class CrcCipher:
-    """The header with a CRC, in clear. Subclasses encrypt all of it."""
+    """Adds a nonce and CRC header without encryption. Subclasses encrypt the whole datagram."""
 
     overhead = HEADER_BYTES
     nonce_bytes = NONCE_BYTES
     authenticated = False
 
     def seal(self, payload: bytes, nonce: bytes) -> bytes:
-        """Encrypt."""
+        """Add the header and encrypt."""
         return self.encrypted(nonce + zlib.crc32(payload).to_bytes(4, "little") + payload)
 
     def open(self, datagram: bytes) -> bytes | None:
@@ -172,27 +171,27 @@ class CrcCipher:
         return payload
 
     def encrypted(self, plain: bytes) -> bytes:
-        """``plain`` on the wire."""
+        """Encrypt a datagram. The base class returns it unchanged."""
         return plain
 
     def decrypted(self, wire: bytes) -> bytes:
-        """The opposite."""
+        """Decrypt a datagram. The base class returns it unchanged."""
         return wire
 
 
 class AesCfb(CrcCipher):
-    """AES in full-block CFB with a fixed vector."""
+    """AES in full-block CFB mode with a fixed IV."""
 
     def __init__(self, key: bytes) -> None:
         self._cipher: Any = Cipher(algorithms.AES(key), CFB(INITIAL_VECTOR))
 
     def encrypted(self, plain: bytes) -> bytes:
-        """In CFB."""
+        """Encrypt with AES-CFB."""
         context = self._cipher.encryptor()
         return bytes(context.update(plain) + context.finalize())
 
     def decrypted(self, wire: bytes) -> bytes:
-        """In CFB."""
+        """Decrypt with AES-CFB."""
         context = self._cipher.decryptor()
         return bytes(context.update(wire) + context.finalize())
 
@@ -209,22 +208,22 @@ class Salsa(CrcCipher):
         return nonce + _xored(rest, self._salsa.stream(nonce, len(rest)))
 
     def decrypted(self, wire: bytes) -> bytes:
-        """The same."""
+        """Decrypt, which is the same operation as encrypting."""
         return self.encrypted(wire)
 
 
 class Xor(CrcCipher):
-    """XOR with a table made of the key."""
+    """XORs datagrams with a table derived from the key."""
 
     def __init__(self, key: bytes) -> None:
         self._table = hashlib.pbkdf2_hmac("sha1", key, XOR_SALT, XOR_ROUNDS, DATAGRAM_BYTES_MAX)
 
     def encrypted(self, plain: bytes) -> bytes:
-        """XOR; a datagram is no longer than the table."""
+        """XOR with the table, which is as long as the largest datagram."""
         return _xored(plain, self._table[: len(plain)])
 
     def decrypted(self, wire: bytes) -> bytes:
-        """The same."""
+        """Decrypt, which is the same operation as encrypting."""
         return self.encrypted(wire)
 
 

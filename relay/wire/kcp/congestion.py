@@ -1,14 +1,7 @@
-"""What the network lets through: the round-trip time with its time-out, the congestion window, and the token bucket.
+"""Congestion control for KCP: round-trip estimation, the congestion window and pacing.
 
-=================  ==============================================================  =====================================
-``RoundTrip``      smoothed time and its variation, and the time-out from them     Jacobson; bounds of ``ikcp.c``
-``Congestion``     segments that may be in flight, when ``nc`` is 0                slow start and avoidance by what was
-                                                                                   acknowledged (RFC 3465)
-``Pacer``           bytes that may leave now, when there is a cap                   token bucket
-=================  ==============================================================  =====================================
-
-Losses of one window count once (NewReno, RFC 6582). A time-out that an old time stamp proves needless gives the window
-back (Eifel, RFC 3522): on a busy machine a pause of 100 ms would cost it all.
+Losses within one window count once (NewReno, RFC 6582). If an echoed timestamp shows that a timeout was spurious, the
+window is restored (Eifel, RFC 3522); otherwise a 100 ms pause on a busy host would collapse it.
 """
 
 from __future__ import annotations
@@ -23,14 +16,17 @@ RTO_MS_MIN_NODELAY: Final = 30
 RTO_MS_MAX: Final = 60_000
 THRESHOLD_MIN: Final = 2
 WINDOW_START: Final = 10
-"""RFC 6928. ``ikcp.c`` begins with 1, and with the threshold of a path that has just lost something."""
+"""From RFC 6928. ``ikcp.c`` starts at 1, with the threshold that it would use after a loss."""
 BURST_BYTES_MIN: Final = 16_384
-"""Of the token bucket: a message of some size leaves at once."""
+"""The minimum token bucket size, so that a medium-sized message is sent without delay."""
 BURST_MS: Final = 10
 
 
 class RoundTrip:
-    """``rto_ms`` is the time-out. ``nodelay`` lowers its least value, ``interval_ms`` is the least margin in it."""
+    """Estimates the retransmission timeout ``rto_ms`` with Jacobson's algorithm and the bounds of ``ikcp.c``.
+
+    ``nodelay`` lowers the minimum timeout. ``interval_ms`` is the minimum margin above the round-trip time.
+    """
 
     __slots__ = ("_interval_ms", "_least_ms", "_rtt_ms", "_variation_ms", "rto_ms")
 
@@ -42,14 +38,14 @@ class RoundTrip:
         self._variation_ms = 0
 
     def measured(self, rtt_ms: int) -> None:
-        """Take one sample."""
+        """Update the estimate with one sample."""
         if not self._rtt_ms:
             self._rtt_ms = max(1, rtt_ms)
             self._variation_ms = rtt_ms >> 1
         else:
             delta = rtt_ms - self._rtt_ms
             self._rtt_ms = max(1, self._rtt_ms + (delta >> 3))
-            # Slower when a sample is below the usual range: it is no sign of more variation.
+            # Adapt more slowly to a sample below the usual range, which does not indicate more variance.
             shift = 5 if rtt_ms < self._rtt_ms - self._variation_ms else 2
             self._variation_ms += (abs(delta) - self._variation_ms) >> shift
         rto_ms = self._rtt_ms + max(self._interval_ms, 4 * self._variation_ms)
@@ -57,7 +53,12 @@ class RoundTrip:
 
 
 class Congestion:
-    """``window`` in segments. ``recover``: losses below this number are already paid for."""
+    """Slow start and congestion avoidance based on acknowledged data (RFC 3465), used when ``nc`` is off.
+
+    Attributes:
+        window: The number of segments that may be in flight.
+        recover: Losses below this sequence number have already reduced the window.
+    """
 
     __slots__ = ("_before", "_bytes", "_mss", "_threshold", "recover", "window")
 
@@ -70,7 +71,7 @@ class Congestion:
         self._before: tuple[int, int, int] | None = None  # window, threshold and bytes before a time-out
 
     def grow(self, count: int, peer_window: int) -> None:
-        """``count`` segments were acknowledged."""
+        """Grow the window after ``count`` segments were acknowledged."""
         if self.window >= peer_window:
             return
         mss = self._mss
@@ -85,13 +86,13 @@ class Congestion:
             self._set(peer_window)
 
     def passed_over(self, in_flight: int, resend: int, next_sn: int) -> None:
-        """Acks went past a segment: it is lost, others arrive."""
+        """Reduce the window after a fast retransmit."""
         self.recover = next_sn
         self._threshold = max(in_flight // 2, THRESHOLD_MIN)
         self._set(self._threshold + resend)
 
     def timed_out(self, window: int, next_sn: int) -> None:
-        """Nothing was heard of a segment, with ``window`` in use."""
+        """Collapse the window after a retransmission timeout. ``window`` is the effective window at the time."""
         self.recover = next_sn
         if self._before is None or self.window > 1:
             self._before = self.window, self._threshold, self._bytes
@@ -99,7 +100,7 @@ class Congestion:
         self._set(1)
 
     def judge(self, needless: bool) -> None:
-        """The first ack of something sent again: whether it was of the first transmission after all."""
+        """Handle the first ack of a retransmitted segment. Restore the window if the retransmission was needless."""
         if self._before is not None:
             if needless:
                 self.window, self._threshold, self._bytes = self._before
@@ -111,7 +112,7 @@ class Congestion:
 
 
 class Pacer:
-    """A token bucket of ``rate`` bytes a second. ``budget``: bytes that may leave; less than 0 after a burst."""
+    """A token bucket of ``rate`` bytes per second. ``budget`` is the bytes available, and is negative after a burst."""
 
     __slots__ = ("_at", "_burst", "_rate", "budget")
 
@@ -123,14 +124,14 @@ class Pacer:
         self.budget = self._burst
 
     def refilled(self, now: int) -> int:
-        """The budget at ``now``."""
+        """Refill the bucket up to ``now`` and return the budget."""
         if self._at >= 0:
             self.budget = min(self._burst, self.budget + (now - self._at) * self._rate // 1000)
         self._at = now
         return self.budget
 
     def again_at(self, now: int, budget: int) -> int:
-        """When there is something in the bucket again, from ``budget`` on."""
+        """Return the time at which ``budget`` will be positive again."""
         return now + 1 + -budget * 1000 // self._rate
 
 

@@ -1,4 +1,4 @@
-"""Error correction by kcp-go's FEC packets: groups of k data packets, followed by m of parity.
+"""Forward error correction (FEC) in kcp-go's format: groups of k data packets followed by m parity packets.
 
 ::
 
@@ -7,11 +7,11 @@
            6   size   u16   bytes of the payload + 2; in parity packets already a part of the code
            8   payload
 
-Group = seqid div (k + m), place in it = seqid mod (k + m). The code runs over what follows offset 6, the shorter shards
-padded with zeros. Any k of the k + m shards give the others back. A plain KCP payload has its command (81-84) at
-offset 4 and a fragment number at 5, so the two are told apart by the u16 at offset 4. Source: xtaci/kcp-go ``fec.go``.
+A packet's group and index are divmod(seqid, k + m). The code covers the bytes from offset 6, with shorter shards
+zero-padded, and any k shards recover the rest. A plain KCP payload has its command (81-84) at offset 4 and a fragment
+number at 5, so the u16 at offset 4 distinguishes the formats. Source: xtaci/kcp-go ``fec.go``.
 
-The decoder is told k and m by the pattern of types and numbers that comes, whatever this side is configured to send.
+The decoder infers k and m from the incoming packets, regardless of this side's own settings.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ FEC_BYTES: Final = 8
 NUMBER_MAX: Final = 0xFFFF_FFFF
 
 GAP_MS_MAX: Final = 500
-"""Packets of a group that are further apart than this get no parity: it would come too late to help."""
+"""A group whose packets are further apart than this gets no parity, which would arrive too late to help."""
 SHARDS_HELD_MAX: Final = 256
-"""Packets of incomplete groups that are kept, at most 400 KB: one group of the largest size, or 19 of 10+3."""
+"""The packets of incomplete groups to buffer, at most 400 KB: one group of the largest size, or 19 of 10+3."""
 DONE_MAX: Final = 32
-"""Groups that are remembered because the rest of their packets is of no use."""
+"""The number of completed groups to remember, so that their remaining packets can be ignored."""
 PULSES_MAX: Final = 768
-"""Types that are remembered while k and m are looked for: three times the largest group."""
+"""The number of packet types to remember while inferring k and m: three times the largest group."""
 
 _HEADER: Final = Struct("<IHH")
 
 
 def is_fec(payload: bytes) -> bool:
-    """Whether this is an FEC packet, not a plain payload of KCP."""
+    """Return whether ``payload`` is an FEC packet rather than plain KCP."""
     return len(payload) >= FEC_BYTES and payload[5] == 0 and DATA <= payload[4] <= OUT_OF_BAND
 
 
 class FecEncoder:
-    """Gives each payload its header, and after every k of them the m parity packets."""
+    """Adds an FEC header to each payload, and emits m parity packets after every k payloads."""
 
     __slots__ = ("_at", "_code", "_limit", "_next", "_shards")
 
@@ -60,7 +60,7 @@ class FecEncoder:
         self._at = 0
 
     def packets(self, payload: bytes, now: int) -> list[bytes]:
-        """The packets to send for ``payload``."""
+        """Return the packets to send for ``payload``."""
         code, shards = self._code, self._shards
         number = self._next
         packet = _HEADER.pack(number, DATA, len(payload) + 2) + payload
@@ -81,9 +81,9 @@ class FecEncoder:
 
 
 class FecDecoder:
-    """Takes packets, gives payloads; those of lost packets as soon as enough of their group is there.
+    """Extracts payloads from FEC packets, and recovers lost ones once enough of their group has arrived.
 
-    ``data`` and ``parity`` are 0 until they are known. ``recovered`` counts packets.
+    ``data`` and ``parity`` are 0 until they are known. ``recovered`` counts the recovered packets.
     """
 
     __slots__ = ("_code", "_done", "_groups", "_held", "_pulses", "data", "parity", "recovered")
@@ -99,9 +99,9 @@ class FecDecoder:
         self._pulses: dict[int, int] | None = {}
 
     def receive(self, packet: bytes) -> tuple[bytes, list[bytes]]:
-        """The payload of ``packet`` itself (empty for parity), and those that were recovered by it.
+        """Return the packet's own payload (empty for parity) and any payloads that it helped recover.
 
-        Raises ``RemoteProtocolError`` for a packet that is none.
+        Raises ``RemoteProtocolError`` for an invalid packet.
         """
         if len(packet) < FEC_BYTES or len(packet) > DATAGRAM_BYTES_MAX:
             raise RemoteProtocolError("a packet of error correction of a wrong length")
@@ -125,7 +125,7 @@ class FecDecoder:
         return payload, self._collect(code, number, packet)
 
     def _fits(self, number: int, kind: int) -> bool:
-        """Whether a packet of this kind can have this number with the k and m that are known."""
+        """Return whether this packet number and type are consistent with the current k and m."""
         if self._code is None:
             return False
         return (number % self._code.shards < self._code.data) == (kind == DATA)
@@ -143,7 +143,7 @@ class FecDecoder:
             self._held += 1
         if len(shards) < code.data:
             while self._held > SHARDS_HELD_MAX:
-                # The one that was begun first; what is missing of it is sent again by KCP.
+                # Evict the oldest group. KCP will retransmit its missing packets.
                 self._held -= len(groups.pop(next(iter(groups))))
             return []
         self._held -= len(groups.pop(group))
@@ -162,9 +162,9 @@ class FecDecoder:
         return out
 
     def _learn(self, number: int, kind: int) -> None:
-        """Look for a whole group, data then parity, between parity before it and data after it.
+        """Infer k and m from a complete group that has parity before it and data after it.
 
-        Where parity was left out its numbers are missing, so such a stretch is never taken for a group.
+        Skipped parity leaves a gap in the numbers, so such a run is never mistaken for a group.
         """
         pulses = self._pulses
         assert pulses is not None

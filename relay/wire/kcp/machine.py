@@ -1,20 +1,20 @@
-"""The reliable half of KCP: numbered segments, acknowledgements, retransmission and windows, for one side of a session.
+"""The KCP state machine: sequence numbers, acknowledgements, retransmission and windows.
 
     send ─▶ queue ─▶ in flight ──flush──▶ payloads          payloads ──input──▶ early ─▶ ready ─▶ receive
                         │    ▲                                          │
                         └────┘ time-out, fast or early                 └─▶ acks ──flush──▶ payloads
                                retransmission
 
-``now`` is milliseconds of any clock that does not go back. ``input`` takes what ``flush`` of the other side gave (one
-payload is one datagram, before error correction and encryption). After ``input``, ``send`` or when ``next_timer`` is
-due call ``flush``; a machine without anything to wait for has no timer, so that an idle session costs nothing.
+``now`` is monotonic time in milliseconds. A payload is the content of one datagram, before error correction and
+encryption. Call ``flush`` after ``input`` or ``send``, and when ``next_timer`` is due. An idle session has no timer and
+so costs nothing.
 
-What differs from ``ikcp.c``: there is no ``update`` with a fixed beat (``interval_ms`` is only a part of the
-retransmission time-out); only acks that say more than ``una`` are sent, and the last (kcp-go does so, too); and
-``relay.wire.kcp.congestion``.
+This differs from ``ikcp.c`` in three ways. There is no periodic ``update``; ``interval_ms`` only contributes to the
+retransmission timeout. As in kcp-go, acks that ``una`` already covers are omitted, except for the last. Congestion
+control is that of ``relay.wire.kcp.congestion``.
 
-Invariants: ``in_flight`` holds segments from ``una`` (the oldest not acknowledged) to ``next_sn`` in order; ``early``
-only numbers from ``expected`` up to a window further; at most two receive windows of data are held.
+Invariants: ``in_flight`` holds segments from ``una`` (the oldest unacknowledged) to ``next_sn``, in order. ``early``
+holds only numbers within one window of ``expected``. At most two receive windows of data are buffered.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from relay.wire.kcp.segment import (
 
 WINDOW_PEER_DEFAULT: Final = 32
 EARLY_MAX: Final = 4
-"""Segments in flight with which fast retransmission may never see enough acks."""
+"""With fewer segments than this in flight, there may never be enough acks for a fast retransmit."""
 PROBE_MS_MIN: Final = 500
 PROBE_MS_MAX: Final = 120_000
 NEVER: Final = 1 << 62
@@ -51,10 +51,12 @@ _unpack = HEADER.unpack_from
 
 
 class Kcp:
-    """One side of one conversation; see the module.
+    """One end of a KCP conversation.
 
-    ``dead``: a segment had ``dead_after`` time-outs. ``proven``: the peer echoed a time stamp that only who
-    receives at its address can know. ``queued_bytes``: handed to ``send`` and not acknowledged.
+    Attributes:
+        dead: Whether a segment has timed out ``dead_after`` times.
+        proven: Whether the peer has validated its address by echoing a timestamp.
+        queued_bytes: The bytes passed to ``send`` that are not yet acknowledged.
     """
 
     __slots__ = (
@@ -97,8 +99,10 @@ class Kcp:
     # --- out ------------------------------------------------------------------------------------------------------
 
     def send(self, data: bytes) -> None:
-        """Queue ``data``: a message, or in stream mode a piece of the stream. Raises ``ValueError`` for a message that
-        needs more fragments than there are or than the window holds."""
+        """Queue a message or, in stream mode, bytes of the stream.
+
+        Raises ``ValueError`` if a message needs more fragments than the protocol or the send window allows.
+        """
         size, mss = len(data), self._mss
         if not size:
             return
@@ -122,8 +126,11 @@ class Kcp:
         self.queued_bytes += size
 
     def flush(self, now: int, bytes_max: int | None = None) -> list[bytes]:
-        """The payloads that are due, each at most one datagram of the MTU. ``bytes_max``: what may leave, with all
-        headers, before the peer is ``proven``; it limits new segments, and the caller drops what is too much."""
+        """Return the payloads to send now, each of which fits in one datagram.
+
+        ``bytes_max`` is the send allowance, including headers, until the peer is ``proven``. It limits only new
+        segments; the caller must drop any excess.
+        """
         out: list[bytes] = []
         options, mtu = self._options, self._mtu
         head = max(0, options.receive_window - len(self._ready))
@@ -167,7 +174,7 @@ class Kcp:
         return out
 
     def next_timer(self) -> int | None:
-        """When ``flush`` is due next, in milliseconds of the same clock; None: not before something happens."""
+        """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""
         if self._acks or self._ask or self._tell:
             return 0
         at = self._pace_at
@@ -180,9 +187,11 @@ class Kcp:
     # --- in -------------------------------------------------------------------------------------------------------
 
     def input(self, payload: bytes, now: int, regular: bool = True) -> None:
-        """Take a payload of the other side. ``regular`` False: it was recovered and is older than it looks, so window
-        and round-trip time are not taken from it. Raises ``RemoteProtocolError`` for what is no KCP of this
-        conversation; what stood before the mistake counts."""
+        """Process a payload from the peer.
+
+        Pass ``regular=False`` for a payload recovered by FEC, whose window and timing are stale. Raises
+        ``RemoteProtocolError`` at the first invalid segment; the segments before it remain processed.
+        """
         size = len(payload)
         at = 0
         una_before = self.una
@@ -232,7 +241,7 @@ class Kcp:
             self._congestion.grow(self.una - una_before, self._peer_window)
 
     def receive(self) -> bytes | None:
-        """The next message, or in stream mode everything there is; None when there is nothing whole."""
+        """Return the next complete message or, in stream mode, all available bytes. Return None if there is none."""
         ready = self._ready
         if not ready:
             return None
@@ -252,12 +261,12 @@ class Kcp:
         return data
 
     def readable(self) -> bool:
-        """Whether ``receive`` would give something."""
+        """Return whether ``receive`` has data to return."""
         ready = self._ready
         return bool(ready) and (self._options.stream or len(ready) > ready[0][0])
 
     def fresh(self, cmd: int, sn: int, una: int) -> bool:
-        """Whether a segment with these (wire) numbers tells something new: data or an acknowledgement not seen yet."""
+        """Return whether a segment with these wire numbers carries new data or a new acknowledgement."""
         sn, una = near(sn, self.expected), near(una, self.next_sn)
         within = self.expected <= sn < self.expected + self._options.receive_window
         return (cmd == PUSH and within and sn not in self._early) or self.una < una <= self.next_sn
@@ -299,7 +308,7 @@ class Kcp:
         self.una = una
 
     def _heard_ack(self, acked: int, ts: int, now: int, regular: bool) -> None:
-        """The highest number among the acks of a payload, with its time stamp."""
+        """Count skipped segments and sample the round trip, given the highest ack in a payload."""
         in_flight = self.in_flight
         una = self.una
         while una < self.next_sn and una not in in_flight:
@@ -309,7 +318,7 @@ class Kcp:
             for sn, segment in in_flight.items():
                 if sn >= acked:
                     break
-                # What was sent before it was sent again says nothing about whether that arrived.
+                # Acks of segments sent before a retransmission do not show that the retransmission was lost.
                 passed = (ts - segment.ts) & MASK
                 if passed < HALF and (passed or not segment.again):
                     segment.fast += 1
@@ -321,7 +330,7 @@ class Kcp:
     # --- inside: out ----------------------------------------------------------------------------------------------
 
     def _control(self, now: int, head: int) -> list[bytes]:
-        """Acks and questions about windows, as segments without data."""
+        """Return the pending control segments: acks, window probes and window updates."""
         parts: list[bytes] = []
         conv, una = self.conv, self.expected & MASK
         acks = self._acks
@@ -354,8 +363,10 @@ class Kcp:
         return parts
 
     def _room_for_proof(self) -> int:
-        """One segment of one byte, while no other is in flight. A peer that is not proven and waits for an answer sends
-        nothing, so an answer that is too long for it would never leave; the ack of this byte is the proof."""
+        """Allow a single one-byte segment, whose ack validates the peer's address, if nothing is in flight.
+
+        An unvalidated peer sends nothing while it awaits a reply, so a reply above its allowance would never be sent.
+        """
         if self.in_flight or not self._queue:
             return 0
         _, data = self._queue[0]
@@ -364,10 +375,10 @@ class Kcp:
         return 1
 
     def _overdue(self, now: int, nothing_new: bool, window: int, budget: int) -> tuple[list[Segment], int]:
-        """What is to be sent again, within ``budget`` bytes, and what is left of them.
+        """Return the segments to retransmit within ``budget`` bytes, and the remaining budget.
 
-        Early retransmission (RFC 5827; kcp-go has a coarser form): one ack past a segment is enough when there is
-        little in flight and nothing new to send, for then no further acks will come.
+        With few segments in flight and nothing new to send, no further acks will arrive, so one later ack triggers
+        early retransmission (RFC 5827; kcp-go has a coarser form).
         """
         options = self._options
         due: list[Segment] = []
@@ -412,7 +423,7 @@ class Kcp:
         return due, budget
 
     def _moved(self, due: list[Segment], room: int, now: int, budget: int) -> int:
-        """Move from the queue into flight, at most ``room`` segments and ``budget`` bytes; returns what is left."""
+        """Move up to ``room`` segments and ``budget`` bytes from the queue into flight. Return the remaining budget."""
         queue, in_flight = self._queue, self.in_flight
         sn, rto = self.next_sn, self._round_trip.rto_ms
         count = 0

@@ -1,15 +1,12 @@
-"""What one KCP session is told once, and the profiles: sets of options for a purpose.
+"""KCP session options, and the named profiles that preset them.
 
-=========  =======  ========  ======  ===  ======  ====  ==========================================================
-profile    nodelay  interval  resend  nc   window  FEC   for
-=========  =======  ========  ======  ===  ======  ====  ==========================================================
-game       1        10 ms     2       1    256     2/1   small messages that must be there soon; spends half as
-                                                         much again on parity, and keeps its rate under loss
-default    0        20 ms     3       0    512     -     general use; shares a path with others
-bulk       0        20 ms     3       0    1024    -     files; windows for long paths
-=========  =======  ========  ======  ===  ======  ====  ==========================================================
+    profile    nodelay  interval  resend  nc   window  FEC   purpose
+    game       1        10 ms     2       1    256     2/1   small, urgent messages; adds 50% parity and
+                                                             keeps its rate under loss
+    default    0        20 ms     3       0    512     -     general use; shares a path fairly
+    bulk       0        20 ms     3       0    1024    -     files; large windows for long paths
 
-``nc`` 1 switches congestion control off, so it is only accepted with ``rate_bytes_max``, the pacing cap.
+``nc`` disables congestion control, so it requires the pacing limit ``rate_bytes_max``.
 """
 
 from __future__ import annotations
@@ -22,18 +19,20 @@ from relay.errors import ConfigError
 from relay.wire.kcp.segment import DATAGRAM_BYTES_MAX, HEADER_BYTES, MTU_DEFAULT, WINDOW_MAX
 
 SHARDS_MAX: Final = 256
-"""Of a group: what the field of 256 elements allows."""
+"""The maximum number of shards in an FEC group, which is limited by GF(256)."""
 MTU_MIN: Final = 128
 INTERVAL_MS_MIN: Final = 5
 INTERVAL_MS_MAX: Final = 5000
 
 
 class KcpOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of a session. Raises ``ConfigError`` for what cannot work.
+    """The options of a KCP session. Raises ``ConfigError`` for invalid values.
 
-    ``mtu``: bytes of a datagram, everything of KCP included. ``rate_bytes_max``: pacing cap in bytes a second, 0: none.
-    ``resend``: fast retransmission after so many later acks, 0: never. ``dead_after``: time-outs of one segment after
-    which the link is dead.
+    Attributes:
+        resend: The number of later acks that trigger a fast retransmit, or 0 to disable it.
+        mtu: The maximum datagram size, including all KCP overhead.
+        rate_bytes_max: The pacing limit in bytes per second, or 0 for none.
+        dead_after: The number of timeouts of one segment after which the link is dead.
     """
 
     nodelay: bool = False
@@ -64,14 +63,14 @@ class KcpOptions(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(f"windows must be from 1 to {WINDOW_MAX}")
 
     def segment_mtu(self, cipher_bytes: int) -> int:
-        """What is left of a datagram for segments under a cipher that takes ``cipher_bytes``."""
+        """Return the bytes available for segments in a datagram, after FEC and ``cipher_bytes`` of overhead."""
         left = self.mtu - cipher_bytes - (8 if self.data_shards else 0)
         assert left > HEADER_BYTES
         return left
 
 
 def options_for(profile: str, error_correction: str, mtu: int) -> KcpOptions:
-    """The options of a profile, with ``error_correction`` ``profile``, ``off`` or ``K/M``. Raises ``ConfigError``."""
+    """Return a profile's options. ``error_correction`` is ``profile``, ``off`` or ``K/M``. Raises ``ConfigError``."""
     if profile not in PROFILES:
         raise ConfigError(f"there is no profile {profile!r}; there are {', '.join(PROFILES)}")
     changed = {"mtu": mtu}

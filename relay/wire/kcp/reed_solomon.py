@@ -1,10 +1,10 @@
-"""Reed-Solomon over GF(2^8) as klauspost/reedsolomon and so kcp-go have it: polynomial 0x11d, generator 2.
+"""Reed-Solomon coding over GF(2^8), compatible with klauspost/reedsolomon and kcp-go (polynomial 0x11d, generator 2).
 
-V[r][c] = r^c for r < k + m and c < k (0^0 = 1); the code's matrix is V · inverse(V[0:k]), whose first k rows are the
-identity: data shards are sent as they are.
+Let V[r][c] = r^c for r < k + m and c < k, with 0^0 = 1. The coding matrix is V · inverse(V[0:k]). Its first k rows are
+the identity, so data shards are sent unchanged.
 
-A shard times a number is one ``bytes.translate``; a sum of shards one XOR of large integers. Little-endian integers
-are padded with zeros at the end of a shard by themselves. 10+3 shards of 1400 bytes take about 60 µs.
+Multiplying a shard is one ``bytes.translate``, and adding shards is one XOR of large integers, which are little-endian
+so that shorter shards are implicitly zero-padded. 10+3 shards of 1400 bytes take about 60 µs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 POLYNOMIAL: Final = 0x11D
 
 Matrix = list[bytes]
-"""Its rows."""
+"""A matrix, as a list of rows."""
 
 
 def _tables() -> tuple[list[int], list[int]]:
@@ -35,25 +35,25 @@ _POWERS, _LOGS = _tables()
 
 
 def times(a: int, b: int) -> int:
-    """The product in the field."""
+    """Multiply two field elements."""
     return _POWERS[_LOGS[a] + _LOGS[b]] if a and b else 0
 
 
 def power(a: int, exponent: int) -> int:
-    """``a`` to the power of ``exponent``; 0 to the power of 0 is 1."""
+    """Raise ``a`` to ``exponent``, with 0^0 = 1."""
     if not exponent:
         return 1
     return _POWERS[_LOGS[a] * exponent % 255] if a else 0
 
 
 def inverse(a: int) -> int:
-    """1 divided by ``a``, which is not 0."""
+    """Return the multiplicative inverse of ``a``, which must not be 0."""
     return _POWERS[255 - _LOGS[a]]
 
 
 @functools.cache
 def _table(factor: int) -> bytes:
-    """For ``bytes.translate``: each byte times ``factor``. 256 of them are 70 KB."""
+    """Return the ``bytes.translate`` table that multiplies by ``factor``. All 256 tables take 70 KB."""
     return bytes(times(factor, byte) for byte in range(256))
 
 
@@ -62,9 +62,10 @@ def _product(left: Matrix, right: Matrix) -> Matrix:
 
 
 def _inverted(matrix: Matrix) -> Matrix:
-    """By Gauss and Jordan. Rows of a Vandermonde matrix with different points are independent, so it exists.
+    """Invert a matrix by Gauss-Jordan elimination.
 
-    Rows that are those of the identity, as data shards have them, cost nothing.
+    The inverse exists because the rows of a Vandermonde matrix with distinct points are independent. Identity rows,
+    which correspond to data shards, cost nothing.
     """
     size = len(matrix)
     work = [row + _unit(at, size) for at, row in enumerate(matrix)]
@@ -87,13 +88,13 @@ def _unit(at: int, size: int) -> bytes:
 
 @functools.lru_cache(maxsize=64)
 def matrix_of(data: int, parity: int) -> tuple[bytes, ...]:
-    """The rows of parity of the code's matrix."""
+    """Return the parity rows of the coding matrix."""
     whole = [bytes(power(row, column) for column in range(data)) for row in range(data + parity)]
     return tuple(_product(whole[data:], _inverted(whole[:data])))
 
 
 class ReedSolomon:
-    """The code of ``data`` + ``parity`` shards."""
+    """An erasure code with ``data`` data shards and ``parity`` parity shards."""
 
     __slots__ = ("_rows", "data", "parity", "shards")
 
@@ -105,14 +106,16 @@ class ReedSolomon:
         self._rows = matrix_of(data, parity)
 
     def encode(self, shards: Sequence[bytes]) -> Iterator[bytes]:
-        """The parity shards of as many data shards as the code has; as long as the longest of them."""
+        """Yield the parity shards for a full set of data shards. Each is as long as the longest data shard."""
         size = max(map(len, shards))
         for row in self._rows:
             yield _combined(row, shards, size)
 
     def recover(self, shards: dict[int, bytes], missing: Sequence[int]) -> list[bytes]:
-        """The data shards ``missing``, each as long as the longest that is there, by place: from at least ``data``
-        others."""
+        """Reconstruct the ``missing`` data shards from at least ``data`` others, given by index.
+
+        Each result is padded to the length of the longest shard used.
+        """
         data = self.data
         places = sorted(shards)[:data]
         size = max(len(shards[place]) for place in places)

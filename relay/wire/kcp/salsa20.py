@@ -1,11 +1,11 @@
-"""Salsa20 (Bernstein; 20 rounds, 256-bit key, 64-bit nonce) for peers that use it; not a cipher to choose.
+"""Salsa20 (Bernstein; 20 rounds, 256-bit key, 64-bit nonce), provided only for compatibility with peers that use it.
 
-All blocks of a datagram are worked on at once: the sixteen words of the state stand in four large integers, one per
-diagonal, whose lanes of 64 bits hold one word each, four words times all blocks. A quarter-round is then seven
-operations on large integers for all columns of all blocks. 1400 bytes take about 0.1 ms (a loop over blocks: 2 ms).
+All blocks of a datagram are processed at once. The sixteen state words are packed into four large integers, one per
+diagonal, with a 64-bit lane for each word of each block. A quarter-round over all columns of all blocks is then seven
+integer operations. 1400 bytes take about 0.1 ms, compared with 2 ms for a loop over the blocks.
 
-Words of a diagonal: d0 = (0 5 10 15), d1 = (4 9 14 3), d2 = (8 13 2 7), d3 = (12 1 6 11). A column round works on them
-as they are; for the row round d1, d2 and d3 are turned by 3, 2 and 1 places and change their parts, as in ChaCha.
+The diagonals are d0 = (0 5 10 15), d1 = (4 9 14 3), d2 = (8 13 2 7) and d3 = (12 1 6 11). A column round uses them
+directly. For a row round, d1, d2 and d3 are rotated by 3, 2 and 1 words and swap roles, as in ChaCha.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BLOCK_BYTES: Final = 64
 
 
 class Salsa20:
-    """The key stream of one key (32 bytes)."""
+    """Generates the key stream for a 32-byte key."""
 
     __slots__ = ("_key", "_masks")
 
@@ -32,7 +32,7 @@ class Salsa20:
         self._masks: dict[int, tuple[int, int]] = {}
 
     def stream(self, nonce: bytes, size: int) -> bytes:
-        """``size`` bytes of key stream for a nonce of 8 bytes, from block 0 on."""
+        """Return ``size`` bytes of key stream for an 8-byte nonce, starting at block 0."""
         blocks = (size + BLOCK_BYTES - 1) // BLOCK_BYTES
         masks = self._masks.get(blocks)
         if masks is None:
@@ -49,7 +49,7 @@ class Salsa20:
         for diagonal in _DIAGONALS:
             total = 0
             for lane, word in enumerate(diagonal):
-                # Blocks are fewer than 2^32: their number is in word 8 alone.
+                # There are fewer than 2^32 blocks, so the counter fits in word 8.
                 total |= (counter if word == 8 else words[word] * every) << span * lane
             start.append(total)
         lanes = (every | every << span | every << span * 2 | every << span * 3) * 0xFFFF_FFFF
@@ -76,7 +76,7 @@ def _rounds(start: list[int], span: int, lanes: int) -> list[int]:
 
 
 def _joined(worked: list[int], start: list[int], lanes: int, blocks: int) -> bytes:
-    """The sums of the worked and the first state, word by word in the order of the key stream."""
+    """Add the initial state to the final state, and serialize the words in key stream order."""
     out = array("I", bytes(BLOCK_BYTES * blocks))
     for diagonal, after, before in zip(_DIAGONALS, worked, start, strict=True):
         halves = array("I", (after + before & lanes).to_bytes(blocks * 32, "little"))

@@ -1,9 +1,9 @@
-"""The KCP segment: its header, numbers and constants.
+"""The KCP segment format and its constants.
 
 ::
 
-    offset 0   conv  u32   which conversation; chosen by the client
-           4   cmd   u8    81 PUSH, 82 ACK, 83 WASK (asks for the window), 84 WINS (tells it)
+    offset 0   conv  u32   conversation ID, chosen by the client
+           4   cmd   u8    81 PUSH, 82 ACK, 83 WASK (window probe), 84 WINS (window update)
            5   frg   u8    how many fragments of the message follow; 0 in stream mode
            6   wnd   u16   free receive window of the sender, in segments
            8   ts    u32   milliseconds of the sender; an ACK repeats the PUSH's
@@ -11,8 +11,8 @@
           16   una   u32   the number that the sender expects next: all before have arrived
           20   size  u32   bytes of data that follow
 
-All little-endian; a datagram holds one or more. Numbers on the wire are 32 bits and wrap; inside they never do
-(``near`` finds the full number). Source: skywind3000/kcp ``ikcp.c`` and xtaci/kcp-go ``kcp.go``.
+Integers are little-endian, and a datagram holds one or more segments. Sequence numbers wrap at 32 bits on the wire but
+never in memory (see ``near``). Source: skywind3000/kcp ``ikcp.c`` and xtaci/kcp-go ``kcp.go``.
 """
 
 from __future__ import annotations
@@ -32,21 +32,26 @@ MASK: Final = 0xFFFF_FFFF
 HALF: Final = 0x8000_0000
 
 DATAGRAM_BYTES_MAX: Final = 1500
-"""No datagram of KCP is longer: what an Ethernet carries. kcp-go has the same limit."""
+"""The maximum KCP datagram size: the Ethernet MTU, as in kcp-go."""
 MTU_DEFAULT: Final = 1400
 FRAGMENTS_MAX: Final = 255
 WINDOW_MAX: Final = 65_535
 
 
 def near(wire: int, reference: int) -> int:
-    """The full number whose lowest 32 bits are ``wire`` and which is nearest to ``reference``."""
+    """Expand the 32-bit sequence number ``wire`` to the full number nearest to ``reference``."""
     distance = (wire - reference) & MASK
     return reference + distance - (distance & HALF) * 2
 
 
 class Segment:
-    """One segment that was sent and is not acknowledged. Times are milliseconds; ``fast``: acks that went past
-    it since it was sent last; ``again``: whether it was sent more than once; ``late``: time-outs that it had."""
+    """A segment in flight. Times are in milliseconds.
+
+    Attributes:
+        fast: The number of later segments acknowledged since it was last sent.
+        again: Whether it has been retransmitted.
+        late: The number of times it has timed out.
+    """
 
     __slots__ = ("again", "data", "fast", "frg", "late", "resend_at", "rto", "sn", "ts")
 
@@ -63,14 +68,14 @@ class Segment:
 
 
 def conv_of(payload: bytes, at: int = 0) -> int:
-    """The conversation of the segment at ``at``, where there are four bytes."""
+    """Return the conversation ID of the segment at offset ``at``. Four bytes must be available."""
     return int.from_bytes(payload[at : at + 4], "little")
 
 
 def first_of(payload: bytes) -> tuple[int, int, int, int] | None:
-    """conv, cmd, sn and una of the first segment of a payload that is whole from end to end; None when it is not.
+    """Return (conv, cmd, sn, una) of a payload's first segment, or None if the payload is malformed.
 
-    Whole: each length fits, all segments are of one conversation, and every command is known.
+    In a well-formed payload all lengths fit, all commands are known, and all segments have the same conversation ID.
     """
     size = len(payload)
     at = 0

@@ -1,10 +1,10 @@
-"""One KCP session between datagrams and bytes: the machine, with error correction around it.
+"""A KCP session: the state machine combined with error correction and encryption.
 
     datagram ─▶ cipher.open ─▶ input ─▶ FEC ─▶ Kcp ─▶ receive ─▶ bytes
     datagrams ◀─ cipher.seal ◀─ flush ◀─ FEC ◀─ Kcp ◀─ send ◀─── bytes
 
-Pure: the clock and the source of randomness are arguments. A server opens datagrams before it knows the session, so
-``input`` takes payloads; ``receive_datagram`` is for a client, which has one session and one cipher.
+The caller supplies the time and randomness. A server decrypts datagrams before it knows their session, so it calls
+``input`` with the payload. A client has one session and one cipher, and calls ``receive_datagram``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from relay.wire.kcp.options import KcpOptions
 
 
 class KcpSession:
-    """See the module. ``random_bytes(n)`` gives nonces. ``wrong``: payloads that were no KCP of this session."""
+    """Converts between a byte stream and encrypted KCP datagrams.
+
+    ``random_bytes(n)`` generates nonces. ``wrong`` counts invalid payloads.
+    """
 
     __slots__ = ("_cipher", "_decoder", "_encoder", "_random_bytes", "kcp", "options", "wrong")
 
@@ -35,11 +38,11 @@ class KcpSession:
         self._decoder: FecDecoder | None = None
 
     def send(self, data: bytes) -> None:
-        """Queue a message, or in stream mode a piece of the stream; ``flush`` sends it."""
+        """Queue a message or, in stream mode, bytes of the stream for the next ``flush``."""
         self.kcp.send(data)
 
     def input(self, payload: bytes, now: int) -> None:
-        """Take a payload from the peer; what is wrong in it is counted, not raised, for it may be anybody's."""
+        """Process a decrypted payload. Errors are counted rather than raised, since anyone could have sent it."""
         kcp = self.kcp
         try:
             if not is_fec(payload):
@@ -57,7 +60,7 @@ class KcpSession:
             self.wrong += 1
 
     def receive_datagram(self, datagram: bytes, now: int) -> None:
-        """Take a datagram from the peer; one that does not pass the cipher is counted in ``wrong``."""
+        """Decrypt and process a datagram. Decryption failures are counted in ``wrong``."""
         payload = self._cipher.open(datagram)
         if payload is None:
             self.wrong += 1
@@ -65,11 +68,11 @@ class KcpSession:
             self.input(payload, now)
 
     def receive(self) -> bytes | None:
-        """What arrived: a message, or in stream mode all there is; None when there is nothing."""
+        """Return the next message or, in stream mode, all available bytes. Return None if there is none."""
         return self.kcp.receive()
 
     def flush(self, now: int, bytes_max: int | None = None) -> list[bytes]:
-        """The datagrams that are due; ``bytes_max`` as in ``Kcp.flush``."""
+        """Return the datagrams to send now. See ``Kcp.flush`` for ``bytes_max``."""
         payloads = self.kcp.flush(now, bytes_max)
         encoder = self._encoder
         if encoder is not None and payloads:
@@ -80,23 +83,23 @@ class KcpSession:
             return payloads
         if len(payloads) == 1:
             return [cipher.seal(payloads[0], self._random_bytes(size))]
-        # One call for all nonces: it costs as much as the encryption of half a packet.
+        # Generate all nonces in one call, because each call costs as much as encrypting half a packet.
         chance = self._random_bytes(size * len(payloads))
         seal = cipher.seal
         return [seal(each, chance[at * size : at * size + size]) for at, each in enumerate(payloads)]
 
     def next_timer(self) -> int | None:
-        """When ``flush`` is due next, in milliseconds; None: not before something happens."""
+        """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""
         return self.kcp.next_timer()
 
     @property
     def recovered(self) -> int:
-        """Packets that error correction gave back."""
+        """The number of packets that error correction has recovered."""
         return self._decoder.recovered if self._decoder is not None else 0
 
 
 def first_payload(payload: bytes) -> bytes:
-    """What a payload of an unknown sender carries: the content of an FEC data packet, or itself; empty for parity."""
+    """Strip any FEC header from a payload that has no session yet. Return b"" for parity or invalid packets."""
     if not is_fec(payload):
         return payload
     try:

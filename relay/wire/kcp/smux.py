@@ -1,4 +1,4 @@
-"""smux, versions 1 and 2: many streams inside one, with flow control, keep-alive and half-close; no I/O.
+"""The smux stream multiplexer (versions 1 and 2), with flow control, keep-alive and half-close. Does no I/O.
 
 ::
 
@@ -8,13 +8,13 @@
            4   stream   u32   3, 5, 7 … opened by the client, 2, 4, 6 … by the server; 0 in NOP
            8   data           of UPD: consumed u32, window u32
 
-All little-endian. Source: xtaci/smux ``frame.go``, ``session.go``, ``stream.go``.
+Integers are little-endian. Source: xtaci/smux ``frame.go``, ``session.go``, ``stream.go``.
 
-Flow control. Version 2: of each stream a sender may have ``window`` bytes that the receiver has not consumed; the
-window begins with 262 144 and UPD tells another. Version 1: nothing for a single stream; the reader of the whole has to
-stop when too much is held (``held_bytes``). FIN ends one direction; a stream is gone when both have ended.
+In version 2, a sender may have up to ``window`` unconsumed bytes per stream. The window starts at 262,144, and UPD
+changes it. Version 1 has no per-stream flow control, so the owner must stop reading when ``held_bytes`` grows too
+large. FIN ends one direction, and a stream is removed once both have ended.
 
-An event is ``(what, stream, data)``; the owner calls ``consumed`` for what it took of a stream.
+Events are ``(type, stream, data)`` tuples. The owner calls ``consumed`` for the data that it has processed.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ WRITABLE: Final = "writable"
 
 HEADER_BYTES: Final = 8
 FRAME_BYTES_MAX: Final = 32_768
-"""Of data in frames that this side sends; smux's default, which its receivers take."""
+"""The maximum payload of outgoing frames. This is smux's default, so all receivers accept it."""
 PEER_WINDOW_START: Final = 262_144
 WINDOW_BYTES: Final = 1_048_576
-"""What this side advertises in version 2: 64 KiB, smux's default, is 1.3 MB/s at 50 ms."""
+"""The window advertised in version 2. smux's default of 64 KiB would allow only 1.3 MB/s at 50 ms."""
 STREAMS_MAX: Final = 4096
-"""Of one session, opened by the peer."""
+"""The default limit on concurrent streams, beyond which the peer cannot open more."""
 KEEPALIVE_S: Final = 10
 SILENCE_S: Final = 30
 
@@ -54,7 +54,8 @@ Event = tuple[str, int, bytes]
 
 
 class _Stream:
-    """``sent`` and ``peer_consumed`` count bytes of our direction, ``received``, ``consumed`` of the other."""
+    """Per-stream state. ``sent`` and ``peer_consumed`` count outgoing bytes; ``received`` and ``consumed``, incoming.
+    """
 
     __slots__ = (
         "consumed", "ended_here", "ended_there", "fin_waits", "peer_consumed", "peer_window", "received", "sent",
@@ -76,10 +77,12 @@ class _Stream:
 
 
 class Smux:
-    """One side of one session. ``output`` collects what is to be sent; the owner takes and clears it.
+    """One end of an smux session. Call ``keep_alive`` every ``KEEPALIVE_S`` so that the peer does not time out.
 
-    ``held_bytes``: delivered and not consumed, over all streams. ``heard``: whether something came since the owner
-    cleared it (for the time-out; a NOP every ``KEEPALIVE_S`` by ``keep_alive`` keeps the peer's from passing).
+    Attributes:
+        output: Bytes to send. The owner writes them and clears the list.
+        held_bytes: Bytes delivered but not yet consumed, across all streams.
+        heard: Set on any input. The owner clears it to detect idle sessions.
     """
 
     __slots__ = ("_client", "_input", "_next", "_version", "heard", "held_bytes", "output", "streams", "streams_max")
@@ -99,7 +102,7 @@ class Smux:
     # --- in -------------------------------------------------------------------------------------------------------
 
     def input(self, data: bytes) -> list[Event]:
-        """What ``data`` completes. Raises ``RemoteProtocolError``: the session is over."""
+        """Return the events that ``data`` completes. Raises ``RemoteProtocolError``, which ends the session."""
         events: list[Event] = []
         self.heard = True
         if self._input:
@@ -147,7 +150,7 @@ class Smux:
         if sid & 1 == self._client or not sid:
             raise RemoteProtocolError(f"a stream with the number {sid} is not the peer's to open")
         if len(self.streams) >= self.streams_max:
-            # Refused: the peer sees its end at once.
+            # Reject the stream by ending it immediately.
             self.output.append(_HEADER.pack(self._version, FIN, 0, sid))
             return
         self.streams[sid] = _Stream()
@@ -159,14 +162,14 @@ class Smux:
         stream.received += len(data)
         if self._version == 2:
             held = stream.received - stream.consumed
-            # Before it was told ours, a peer may use the window that it begins with.
+            # Until it receives our window, the peer may use the initial one.
             if held > max(WINDOW_BYTES, PEER_WINDOW_START) + FRAME_BYTES_MAX:
                 raise RemoteProtocolError("a stream sent more than its window")
         self.held_bytes += len(data)
         events.append((DATA, sid, data))
 
     def consumed(self, sid: int, count: int) -> None:
-        """``count`` bytes of a stream were taken: the peer may send as many more."""
+        """Report that ``count`` bytes of a stream were consumed, so that the peer may send more."""
         self.held_bytes -= count
         stream = self.streams.get(sid)
         if stream is None:
@@ -180,7 +183,7 @@ class Smux:
     # --- out ------------------------------------------------------------------------------------------------------
 
     def open(self) -> int:
-        """Open a stream; returns its number."""
+        """Open a stream and return its ID."""
         self._next += 2
         sid = self._next
         self.streams[sid] = _Stream()
@@ -188,7 +191,7 @@ class Smux:
         return sid
 
     def send(self, sid: int, data: bytes) -> int:
-        """Send on a stream, as much as its window lets; the rest waits here. Returns the bytes that wait."""
+        """Send as much of ``data`` as the window allows and queue the rest. Return the number of queued bytes."""
         stream = self.streams.get(sid)
         if stream is None or stream.ended_here or stream.fin_waits or not data:
             return 0
@@ -198,29 +201,29 @@ class Smux:
         return stream.waiting_bytes
 
     def finish(self, sid: int) -> None:
-        """End our direction after what waits."""
+        """Half-close a stream after its queued data has been sent."""
         stream = self.streams.get(sid)
         if stream is not None and not stream.ended_here:
             stream.fin_waits = True
             self._push(sid, stream)
 
     def reset(self, sid: int) -> None:
-        """Forget a stream: what waits is not sent, what comes is dropped."""
+        """Abort a stream, discarding queued data and ignoring further input."""
         stream = self.streams.pop(sid, None)
         if stream is not None and not stream.ended_here:
             self.output.append(_HEADER.pack(self._version, FIN, 0, sid))
 
     def keep_alive(self) -> None:
-        """Send a sign of life."""
+        """Send a keep-alive (NOP) frame."""
         self.output.append(_HEADER.pack(self._version, NOP, 0, 0))
 
     def _push(self, sid: int, stream: _Stream) -> None:
-        """Send what the window lets."""
+        """Send as much queued data as the window allows."""
         version, output = self._version, self.output
         waiting = stream.waiting
         room = stream.waiting_bytes
         if version == 2:
-            # Counters on the wire have 32 bits; what is under way is less than that.
+            # Wire counters wrap at 32 bits, but the amount in flight is always smaller.
             under_way = (stream.sent - stream.peer_consumed) & MASK
             room = min(room, stream.peer_window - under_way)
         if room > 0:

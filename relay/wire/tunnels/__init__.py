@@ -1,12 +1,12 @@
-"""Many connections in one, without I/O: what both ends of a tunnel share. Formats: ``docs/tunnels.md``.
+"""Multiplexes many streams over one resumable connection, the carrier. Both ends of a tunnel use this package.
 
-=============  ==================================================================================
-``terms``      what a client asks for and what the node grants
-``frames``     the bytes of a carrier: its greeting and its frames
-``pipe``       bytes that outlive a connection: counted, kept until confirmed, sent again
-``stream``     one connection inside: its two windows, half-close
-``mux``        all streams of a carrier: whose turn it is, which frame is whose
-``shortcut``   datagrams beside the carrier, so that none waits behind a lost one
-``announce``   the PROXY protocol's header, for a service that wants to know who connects
-=============  ==================================================================================
+It does no I/O. ``docs/tunnels.md`` specifies the formats.
+
+    messages          tunnel requests and the node's replies
+    frames            the carrier's handshake and frame formats
+    resumable_pipe    buffers sent bytes until they are acknowledged, and resends them after a reconnect
+    stream            one stream, with flow control and half-close
+    mux               schedules the streams and dispatches their frames
+    datagram_path     a direct UDP path that avoids head-of-line blocking
+    proxy_header      the PROXY protocol header, which passes the client's address to the service
 """

@@ -1,12 +1,12 @@
-"""Datagrams of a tunnel beside its carrier: over UDP, sealed, so that none waits behind a lost one.
+"""A direct, encrypted UDP path for a tunnel's datagrams, which avoids head-of-line blocking on the TCP connection.
 
-The client sends to the tunnel's public port, which it can reach if visitors can; the node tells it from them by the
-mark. A datagram is cut into pieces that every path carries, and is lost if one of them is. ::
+The tunnel client sends to the tunnel's public port, which it can reach if external clients can. The node recognizes its
+packets by an 8-byte mark. A datagram is split into pieces that fit any path, and is lost if any piece is::
 
-    mark 8 bytes · sealed as in the secure channel( flow u32 · number u32 · index u8 · count u8 · piece )
+    mark 8 bytes · secure channel record( flow u32 · number u32 · index u8 · count u8 · piece )
 
-Flow 0 is a probe: the client sends one byte, 1 if it has heard the node lately, and the node sends it back. Until that
-works both ways, and when it stops, datagrams go through the carrier.
+Flow 0 carries probes. The client sends one byte, 1 if it has recently received from the node, and the node echoes it.
+Datagrams use the multiplexed connection whenever probes are not succeeding in both directions.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ MARK_BYTES: Final = 8
 SECRET_BYTES: Final = MARK_BYTES + 2 * KEY_BYTES
 DATAGRAM_BYTES_MAX: Final = 65_507
 PIECE_BYTES: Final = 1190
-"""With mark, seal and head 1232 bytes: what IPv6 carries everywhere."""
+"""With the mark, encryption and header this makes 1232 bytes, which fits every IPv6 path."""
 PARTIAL_MAX: Final = 32
-"""Datagrams of which pieces are missing; the oldest is given up for a further one."""
+"""The number of incomplete datagrams to buffer. The oldest is dropped first."""
 PROBE: Final = 0
 PROBE_S: Final = 2.0
 SILENCE_S: Final = 5.0
-"""How often the client probes, and after how long without a probe or its answer the shortcut is not used."""
+"""The direct path is abandoned after this long without a probe or a reply to one."""
 
 _HEAD: Final = Struct("!IIBB")
 _SUITE: Final = min(SUITES)
@@ -35,7 +35,7 @@ _PIECES_MAX: Final = -(-DATAGRAM_BYTES_MAX // PIECE_BYTES)
 
 
 class DatagramPath:
-    """One end. ``secret``: ``SECRET_BYTES`` that both have, used for no other shortcut."""
+    """One end of a direct UDP path. ``secret`` is ``SECRET_BYTES`` shared by both ends and unique to this path."""
 
     def __init__(self, secret: bytes, at_node: bool) -> None:
         self.mark = secret[:MARK_BYTES]
@@ -46,7 +46,7 @@ class DatagramPath:
         self._partial: dict[int, dict[int, bytes]] = {}
 
     def pack(self, flow: int, data: bytes) -> list[bytes]:
-        """What to send for one datagram."""
+        """Split and encrypt a datagram, and return the packets to send."""
         self._number = number = (self._number + 1) % 2**32
         starts = range(0, len(data) or 1, PIECE_BYTES)
         return [
@@ -55,7 +55,7 @@ class DatagramPath:
         ]
 
     def unpack(self, packet: bytes) -> tuple[int, bytes] | None:
-        """The flow and the datagram that ``packet`` completes. None also for what is forged or comes again."""
+        """Return the flow and datagram that ``packet`` completes, or None if it is partial, forged or replayed."""
         plain = self._opener.open(packet[MARK_BYTES:])
         if plain is None or not _HEAD.size <= len(plain) <= _HEAD.size + PIECE_BYTES:
             return None

@@ -1,23 +1,22 @@
-"""The bytes of a carrier, the connection that has all streams of a client. Numbers are big-endian.
+"""The wire format of a carrier, the connection that multiplexes a client's tunnel streams. Integers are big-endian.
 
 ::
 
-    client:  D2 'RLT' · ticket 32 bytes · received u64          node:  01 · received u64, or 00 and the end
+    client:  D2 'RLT' · ticket 32 bytes · received u64          node:  01 · received u64, or 00 and close
     then both:  kind u8 · stream u32 · value u32 · payload
 
-==  ========  =========  ==================  =======================================================================
-1   OPEN      stream     length              a new stream; the payload is an ``StreamOpenInfo`` in MessagePack
-2   DATA      stream     length
-3   RESET     stream     length              it ends at once; the payload says why
-4   DATAGRAM  flow       length              the tunnel's number u32, then the datagram
-5   BYE       0          length              the carrier ends for good; the payload says why
-6   END       stream     0                   the sender writes no more
-7   CLOSE     stream     0                   the sender writes and reads no more
-8   CREDIT    stream     bytes               so many more may be sent
-9   RECEIVED  high u32   low u32             how many bytes of frames have arrived, over all connections
-10  PING      0          0
-11  PONG      0          0
-==  ========  =========  ==================  =======================================================================
+        kind      stream     value      meaning
+    1   OPEN      stream     length     opens a stream; the payload is a ``StreamOpenInfo`` in MessagePack
+    2   DATA      stream     length
+    3   RESET     stream     length     aborts the stream; the payload is the reason
+    4   DATAGRAM  flow       length     the tunnel number u32, then the datagram
+    5   BYE       0          length     closes the carrier permanently; the payload is the reason
+    6   END       stream     0          the sender has finished writing
+    7   CLOSE     stream     0          the sender has finished writing and reading
+    8   CREDIT    stream     bytes      allows this many more bytes to be sent
+    9   RECEIVED  high u32   low u32    the total frame bytes received, over all connections
+    10  PING      0          0
+    11  PONG      0          0
 """
 
 from __future__ import annotations
@@ -40,16 +39,16 @@ NUMBER: Final = Struct("!I")
 OPEN, DATA, RESET, DATAGRAM, BYE, END, CLOSE, CREDIT, RECEIVED, PING, PONG = range(1, 12)
 
 PAYLOAD_BYTES_MAX: Final = 65_536
-"""Also what one stream sends before it is the next one's turn."""
+"""The maximum payload size, which is also the most that a stream sends before yielding to the next."""
 WHY_BYTES_MAX: Final = 512
 WINDOW_BYTES: Final = 262_144
-"""With which every stream begins, in each direction."""
+"""The initial flow control window of a stream, in each direction."""
 
 Host = Annotated[str, Meta(max_length=64)]
 
 
 class StreamOpenInfo(msgspec.Struct, frozen=True, array_like=True):
-    """For which tunnel a stream is, who has connected, and to where; '' and 0 where that is not known."""
+    """A new stream's tunnel number and its source and destination addresses, which are '' and 0 if unknown."""
 
     number: int
     host: Host = ""

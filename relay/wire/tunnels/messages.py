@@ -1,4 +1,4 @@
-"""What a client and a node say about tunnels, as the bodies of ``$tunnel.…``."""
+"""The bodies of the ``$tunnel.…`` calls and notifications between a client and a node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec import Meta
 PREFIX: Final = "$tunnel"
 _LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 NAME_PATTERN: Final = rf"^({_LABEL}(\.{_LABEL})*)?(?!\n)$"
-"""Of names and hosts: what DNS allows, in small letters."""
+"""Matches tunnel names and hosts: lower-case DNS names."""
 PATH_PATTERN: Final = r"^(/(?!\.\.?(/|$))[A-Za-z0-9._~-]+)*/?(?!\n)$"
 NETWORKS_MAX: Final = 64
 
@@ -24,12 +24,18 @@ Networks = Annotated[tuple[Short, ...], Meta(max_length=NETWORKS_MAX)]
 
 
 class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A tunnel as its client asks for it.
+    """A client's request to open a tunnel.
 
-    ``name``, ``port``: empty and 0 let the node choose. ``host``, ``path``: of HTTP. ``balance``: ``alone`` takes the
-    name from the same user's other clients, the rest share it with those that say the same. ``allow``, ``deny``:
-    networks of visitors. ``target``: where it leads, for operators to see. ``announced``: the client tells its
-    service who visits, so each visitor needs streams of its own.
+    Attributes:
+        name: The tunnel's name, or '' to let the node choose.
+        port: The public port, or 0 to let the node choose.
+        host: With ``path``, the route of an HTTP tunnel.
+        balance: ``alone`` takes the name over from the user's other clients. The other policies share it with
+            clients that request the same policy.
+        allow: With ``deny``, the networks from which external clients may or may not connect.
+        target: The destination, which is shown to operators.
+        announced: Whether the client passes source addresses to its service, in which case external clients
+            cannot share streams.
     """
 
     kind: Kind
@@ -47,8 +53,12 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class TunnelGrant(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An open tunnel. ``url``: where visitors go; without a host, it is the one by which the client knows the node.
-    ``secret``: of the shortcut for datagrams."""
+    """The node's reply for an opened tunnel.
+
+    Attributes:
+        url: The public URL. If it has no host, use the host by which the client reaches the node.
+        secret: The secret of the direct UDP path.
+    """
 
     name: str
     url: str
@@ -57,8 +67,11 @@ class TunnelGrant(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FlowWindows(msgspec.Struct, frozen=True):
-    """How much may be under way. A stream's window grows up to ``stream_bytes_max``, as long as those of the carrier
-    have not grown by ``carrier_bytes_max`` together."""
+    """Flow control limits for a multiplexed connection.
+
+    A stream's window can grow to ``stream_bytes_max``, while the total growth of all streams is limited to
+    ``carrier_bytes_max``.
+    """
 
     streams_max: int = 1024
     stream_bytes_max: int = 16_777_216
@@ -66,8 +79,13 @@ class FlowWindows(msgspec.Struct, frozen=True):
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """A carrier: the ``ticket`` with which its connections greet the node, and how long it may be without one.
-    ``tunnels``: the numbers of those that are open."""
+    """Describes a client's multiplexed connection (carrier).
+
+    Attributes:
+        ticket: The credential that the client presents whenever it connects.
+        away_s: How long the carrier survives while disconnected.
+        tunnels: The numbers of the open tunnels.
+    """
 
     ticket: str
     away_s: float
@@ -83,7 +101,7 @@ class OpenTunnelCommand(msgspec.Struct, frozen=True):
 
 
 class TunnelClosedNotice(msgspec.Struct, frozen=True):
-    """The node has closed a tunnel of the client; its open streams may go on."""
+    """Notifies a client that the node closed one of its tunnels. Open streams may continue."""
 
     number: int
     why: str

@@ -1,7 +1,8 @@
-"""All streams of one carrier. Only one side opens streams: the node for tunnels, the caller for forwarded ports.
+"""The stream multiplexer of a tunnel connection (carrier).
 
-While the connection takes more, what a stream writes goes out at once. When it does not, streams wait in ``turns`` and
-then send one frame each, so that a download holds up a keystroke by one frame for each stream that is busy.
+Only one side opens streams: the node for tunnels, and the caller for forwarded ports. Writes go out immediately while
+the connection is writable. Otherwise streams queue in ``turns`` and send one frame each, round-robin, so a keystroke is
+delayed by at most one frame per busy stream.
 """
 
 from __future__ import annotations
@@ -19,39 +20,47 @@ from relay.wire.tunnels.resumable_pipe import ResumablePipe, Soon
 from relay.wire.tunnels.stream import Sink, Stream
 
 CONFIRM_BYTES: Final = 131_072
-"""What has arrived is confirmed at least every so many bytes."""
+"""Received data is acknowledged at least once per this many bytes."""
 CONTROL_BYTES_MAX: Final = 4_194_304
-"""Frames other than data that may wait beyond the limit for data; then the other side does not read, and is dropped."""
+"""The allowance for control frames beyond the data limit. A peer that exceeds it is not reading, and is dropped."""
 ROUND_TRIPS: Final = 2
-"""Half a window that is used within so many round trips is too little."""
+"""A window grows if half of it is used within this many round trips."""
 ROUND_TRIP_KEPT_S: Final = 10.0
-"""The shortest round trip of so long counts: the others have waited in queues, which a larger window would fill."""
+"""The period over which the minimum round trip is taken. Longer samples include queueing, which a larger window would
+only increase.
+"""
 IDS: Final = 2**32 - 1
 HEAD_BYTES: Final = HEAD.size
 
 PING_S: Final = 5.0
 SILENCE_S: Final = 15.0
-"""How often the shells call ``ping``, and after how long without a byte they give a connection up."""
+"""The I/O layer calls ``ping`` every ``PING_S``, and drops a connection after this long without data."""
 UNSENT_BYTES_MAX: Final = 131_072
-"""What the kernel may hold unsent (TCP_NOTSENT_LOWAT): there, streams cannot take turns any more."""
+"""Limits unsent data in the kernel (TCP_NOTSENT_LOWAT), where streams can no longer be interleaved."""
 
 
 class StreamAcceptor(Protocol):
-    """What the other side may begin."""
+    """Handles the streams, datagrams and shutdown that the peer initiates."""
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
-        """A new stream: give it a sink, or reset it."""
+        """Handle a new stream by giving it a sink or resetting it."""
 
     def datagram(self, number: int, flow: int, data: bytes) -> None:
-        """A datagram of tunnel ``number``."""
+        """Handle a datagram for tunnel ``number``."""
 
     def left(self, why: str) -> None:
-        """The other side has ended the carrier, and so all streams."""
+        """Handle the peer closing the carrier and all its streams."""
 
 
 class Mux:
-    """``received``: bytes that have come, which a new connection tells the other side. ``heard_at``: when the last did.
-    ``now``: seconds, finer than a millisecond."""
+    """Multiplexes streams and datagrams over a connection that can be replaced without losing data.
+
+    ``now`` must return seconds with sub-millisecond resolution.
+
+    Attributes:
+        received: The total bytes received, which is reported to the peer on reconnect.
+        heard_at: When data last arrived.
+    """
 
     def __init__(self, listening: StreamAcceptor, windows: FlowWindows, now: Callable[[], float], soon: Soon) -> None:
         self._kept_bytes_max = max(2 * windows.stream_bytes_max, 4 * CONFIRM_BYTES)
@@ -73,24 +82,24 @@ class Mux:
         self._pumping = False
         self._partial = b""
         self._data_id = self._data_left = 0
-        """Of a DATA frame of which more is to come; it is delivered as it comes."""
+        """The stream and remaining length of a partly received DATA frame, which is delivered incrementally."""
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
-        """There is a connection, whose other side has ``received`` so much. Raises ``RemoteProtocolError``."""
+        """Attach a connection to a peer that has ``received`` bytes so far. Raises ``RemoteProtocolError``."""
         self.pipe.attach(write, received)
         self.heard_at, self._round_trip_until = self._now(), -1.0
         if self._pinged_at is not None:
-            self._pinged_at = self.heard_at  # the time away is no round trip
+            self._pinged_at = self.heard_at  # exclude the outage from the round trip
         self.ping()
         self.pump()
 
     def writable(self, yes: bool) -> None:
-        """The connection takes more, or not."""
+        """Record whether the connection can accept more data."""
         self.pipe.writable(yes)
         self.pump()
 
     def open(self, opening: StreamOpenInfo, sink: Sink) -> Stream:
-        """A new stream. Raises ``Full``."""
+        """Open a stream. Raises ``Full`` at the stream limit, or if the carrier is closed or congested."""
         if len(self.streams) >= self._windows.streams_max:
             raise Full(f"the client has {len(self.streams)} connections, its limit (tunnels.streams_max)")
         if self.over or self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX // 2:
@@ -104,19 +113,19 @@ class Mux:
         return stream
 
     def datagram(self, number: int, flow: int, data: bytes) -> bool:
-        """Send a datagram; False: it would have to wait, and is dropped."""
+        """Send a datagram. Return False if it was dropped because it is too large or would have to wait."""
         if not self.pipe.ready or NUMBER.size + len(data) > PAYLOAD_BYTES_MAX:
             return False
         self.pipe.put(HEAD.pack(frames.DATAGRAM, flow, NUMBER.size + len(data)) + NUMBER.pack(number), data)
         return True
 
     def ping(self) -> None:
-        """Show a sign of life, and measure the round trip."""
+        """Send a keep-alive, and measure the round trip."""
         self._confirm()
         self._measure()
 
     def close(self, why: str, tell: bool = True) -> None:
-        """End all streams for good; ``tell`` the other side, if there is a connection."""
+        """Close all streams permanently, optionally notifying the peer if it is connected."""
         if self.over:
             return
         self.over = True
@@ -129,7 +138,7 @@ class Mux:
             stream.abandon(why)
 
     def receive(self, data: bytes) -> None:
-        """Bytes came. Raises ``RemoteProtocolError``, after which the carrier is of no use."""
+        """Process received bytes. Raises ``RemoteProtocolError``, after which the carrier is unusable."""
         self.received += len(data)
         self.heard_at = self._now()
         if self._partial:
@@ -165,14 +174,14 @@ class Mux:
             self._confirm()
         if self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX:
             raise RemoteProtocolError("the other side asks for answers and confirms none")
-        # Confirmations can be made up, so they do not show that the connection's buffer empties.
+        # Acknowledgements can be forged, so they do not show that the connection's buffer is draining.
         if self.pipe.surplus_bytes > CONTROL_BYTES_MAX:
             raise RemoteProtocolError("the other side asks for answers and reads none")
 
     # --- for streams ------------------------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Send what waits, as far as the pipe takes it."""
+        """Send queued stream data until the pipe is full."""
         if self._pumping:
             return
         self._pumping = True
@@ -185,7 +194,7 @@ class Mux:
             self._pumping = False
 
     def growth(self, window: int, since: float) -> tuple[int, float]:
-        """By how much a window may grow whose half was used ``since`` then; and the time."""
+        """Return the growth for a window whose last half was consumed after ``since``, and the current time."""
         now = self._now()
         more = min(window, self._windows.stream_bytes_max - window, self._spare)
         if more <= 0:
@@ -197,7 +206,7 @@ class Mux:
         return more, now
 
     def forget(self, stream: Stream) -> None:
-        """It is over."""
+        """Remove a finished stream and reclaim its window."""
         del self.streams[stream.id]
         self._spare += stream.window - WINDOW_BYTES
 
@@ -242,7 +251,7 @@ class Mux:
         if id_ in self.streams:
             raise RemoteProtocolError("a stream is opened twice")
         stream = self.streams[id_] = Stream(self, id_)
-        # Twice as many: those that the opener has closed may still wait here for a slow reader.
+        # Allow twice the limit, because streams that the opener has closed may still be draining here.
         if len(self.streams) > 2 * self._windows.streams_max:
             stream.reset("too many connections at once")
         else:
@@ -259,7 +268,7 @@ class Mux:
 
 
 def _text(payload: bytes) -> str:
-    """A reason that the other side gave; never ''."""
+    """Decode the peer's close reason. The result is never empty."""
     return payload[: frames.WHY_BYTES_MAX].decode("utf-8", "replace") or "the other side gave no reason"
 
 

@@ -1,6 +1,6 @@
-"""The header of the PROXY protocol, by which a service learns who has connected to its tunnel.
+"""Builds PROXY protocol headers, which pass an external client's address to the service behind a tunnel.
 
-Source: haproxy's doc/proxy-protocol.txt, sections 2.1 and 2.2. ``relay.protocols.proxy_protocol`` reads it.
+Source: haproxy's doc/proxy-protocol.txt, sections 2.1 and 2.2. ``relay.protocols.proxy_protocol`` is the parser.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 
 
 def header(version: int, opening: StreamOpenInfo) -> bytes:
-    """Of version 1 or 2; where an address is not known, the header that says so."""
+    """Build a version 1 or 2 header. If an address is unknown, use the UNKNOWN or LOCAL form."""
     try:
         source, target = (ip_address(each.partition("%")[0]) for each in (opening.host, opening.to_host))
     except ValueError:

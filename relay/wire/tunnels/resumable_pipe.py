@@ -1,7 +1,6 @@
-"""Bytes that outlive a connection: what was written is kept until the other side has confirmed it.
+"""A byte stream that survives reconnects by buffering sent data until the peer acknowledges it.
 
-Frames play no part here. Both sides count bytes, and a new connection goes on at the very byte where the old one
-broke, in the middle of a frame if need be.
+Both sides count bytes rather than frames, so a new connection resumes at the exact byte, even within a frame.
 """
 
 from __future__ import annotations
@@ -13,15 +12,19 @@ from typing import Final
 from relay.errors import RemoteProtocolError
 
 FLUSH_BYTES: Final = 131_072
-"""So much is written without waiting for the end of the turn, so that the connection can say that it is full."""
+"""Flush at this size without waiting for the end of the reactor iteration, so that backpressure can take effect."""
 
 Soon = Callable[[Callable[[], object]], object]
-"""Calls a function after what is running now."""
+"""Schedules a function to run after the current callback."""
 
 
 class ResumablePipe:
-    """``ready``: there is a connection, it takes more, and less than ``kept_bytes_max`` are unconfirmed.
-    ``surplus_bytes``: what was written since the connection has said that it is full."""
+    """Batches writes to a connection, and resends unacknowledged bytes on the next connection.
+
+    Attributes:
+        ready: Whether a writable connection is attached and fewer than ``kept_bytes_max`` are unacknowledged.
+        surplus_bytes: The bytes written since the connection reported that it is full.
+    """
 
     __slots__ = (
         "_confirmed", "_due", "_full", "_kept", "_kept_bytes_max", "_out", "_out_bytes", "_soon", "_write",
@@ -40,7 +43,7 @@ class ResumablePipe:
         self._out_bytes = 0
         self._kept: deque[bytes] = deque()
         self._confirmed = 0
-        """Where in all that was ever written ``_kept`` begins."""
+        """The stream offset at which the retransmission buffer starts."""
 
     @property
     def attached(self) -> bool:
@@ -48,7 +51,7 @@ class ResumablePipe:
         return self._write is not None
 
     def put(self, head: bytes, payload: bytes | memoryview = b"") -> None:
-        """Send both, with whatever else this turn brings."""
+        """Queue a header and payload, to be written with the rest of this reactor iteration's output."""
         self._out += (head, payload)
         self._out_bytes += len(head) + len(payload)
         if self._out_bytes >= FLUSH_BYTES:
@@ -58,7 +61,7 @@ class ResumablePipe:
             self._soon(self._at_turn_end)
 
     def flush(self) -> None:
-        """Write what was put."""
+        """Write the queued data."""
         if not self._out:
             return
         data = b"".join(self._out)
@@ -73,7 +76,7 @@ class ResumablePipe:
             self._write(data)
 
     def confirm(self, received: int) -> None:
-        """The other side has so many bytes. Raises ``RemoteProtocolError`` when that cannot be."""
+        """Release data up to offset ``received``. Raises ``RemoteProtocolError`` if that much was never sent."""
         count = received - self._confirmed
         if count > self.kept_bytes:
             raise RemoteProtocolError("the other side confirms more than was sent")
@@ -86,7 +89,7 @@ class ResumablePipe:
         self._look()
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
-        """Go on with ``write``, from where the other side has ``received``. Raises ``RemoteProtocolError``."""
+        """Attach a connection and resend from offset ``received``. Raises ``RemoteProtocolError``."""
         self.detach()
         if received < self._confirmed:
             raise RemoteProtocolError("the other side asks for bytes that it has confirmed")
@@ -98,12 +101,12 @@ class ResumablePipe:
         self._look()
 
     def detach(self) -> None:
-        """The connection is gone."""
+        """Detach the lost connection."""
         self._write = None
         self.ready = False
 
     def writable(self, yes: bool) -> None:
-        """The connection takes more, or not."""
+        """Record whether the connection can accept more data."""
         self._full = not yes
         if yes:
             self.surplus_bytes = 0

@@ -1,10 +1,10 @@
-"""One connection inside of a carrier.
+"""One flow-controlled stream within a multiplexed tunnel connection.
 
-Each direction has a window: the sender may have so many bytes under way, and the receiver gives credit for what its
-sink has taken. So a reader that is slow stops its own stream and no other. A window that is used up within a few round
-trips is what limits the stream, and is doubled (as QUIC's implementations do it).
+Each direction has a window of bytes that may be in flight, and the receiver grants credit as its sink consumes data. A
+slow reader therefore stalls only its own stream. As in QUIC implementations, a window that is used up within a few
+round trips is doubled.
 
-A stream is over when both sides have ended and all is delivered, when one side closes it, or at once by a reset.
+A stream finishes when both sides have ended and all data is delivered, when one side closes it, or on a reset.
 """
 
 from __future__ import annotations
@@ -27,65 +27,65 @@ from relay.wire.tunnels.frames import (
 from relay.wire.tunnels.resumable_pipe import ResumablePipe
 
 QUEUE_BYTES: Final = 65_536
-"""While more than this waits to be sent, the sink is asked to write no more."""
+"""The sink is asked to stop writing while this many bytes are queued."""
 SMALL_BYTES: Final = 1024
-"""What is held for a paused sink is joined up to this size: a window of single bytes would take many times its size."""
+"""Data buffered for a paused sink is coalesced up to this size, to limit the overhead of tiny chunks."""
 
 
 class Sink(Protocol):
-    """Who uses a stream."""
+    """Receives a stream's data and events."""
 
     def data(self, data: bytes) -> None:
-        """Bytes came."""
+        """Handle received bytes."""
 
     def ended(self) -> None:
-        """The other side writes no more."""
+        """Handle the end of the peer's data (half-close)."""
 
     def closed(self, why: str) -> None:
-        """The stream is over, and not by the sink's own ``close`` or ``reset``. ``why`` is '' if all was delivered."""
+        """Handle a close that the sink did not initiate. ``why`` is '' if all data was delivered."""
 
     def writable(self, yes: bool) -> None:
-        """It may write again, or should stop."""
+        """Resume writing if ``yes``, and otherwise pause."""
 
 
 class StreamOwner(Protocol):
-    """What a stream needs of its multiplexer."""
+    """The multiplexer interface that a stream uses."""
 
     pipe: ResumablePipe
     turns: dict[Stream, None]
-    """The streams that have something to send and credit for it, in the order of their turns."""
+    """The streams that have both data and credit, in round-robin order."""
 
     def pump(self) -> None:
-        """Send what waits, as far as the pipe takes it."""
+        """Send queued stream data until the pipe is full."""
 
     def growth(self, window: int, since: float) -> tuple[int, float]:
-        """By how much a window may grow whose half was used ``since`` then; and the time."""
+        """Return the growth for a window whose last half was consumed after ``since``, and the current time."""
 
     def forget(self, stream: Stream) -> None:
-        """It is over."""
+        """Remove a finished stream."""
 
 
 class NullSink:
-    """The sink of a stream that has none yet, or none any more."""
+    """A sink that ignores everything, used while a stream has no other."""
 
     def data(self, data: bytes) -> None:
-        """Dropped."""
+        """Discard the data."""
 
     def ended(self) -> None:
-        """Nobody cares."""
+        """Ignore the half-close."""
 
     def closed(self, why: str) -> None:
-        """Nobody cares."""
+        """Ignore the close."""
 
     def writable(self, yes: bool) -> None:
-        """Nobody writes."""
+        """Ignore the flow control signal."""
 
 
 NOBODY: Final = NullSink()
 
 
 class Stream:
-    """The first methods are for its sink, those from ``take`` on for the multiplexer."""
+    """A bidirectional byte stream. The sink calls the methods before ``take``; the multiplexer calls the rest."""
 
     __slots__ = (
         "_allowed", "_credit", "_credited_at", "_held", "_last", "_last_sent", "_owner", "_paused", "_queue",
@@ -103,7 +103,7 @@ class Stream:
         self._queued = 0
         self._stopped = False
         self._last = self._last_sent = 0
-        """END or CLOSE: what is to follow the queue, and what has."""
+        """END or CLOSE: the final frame to send after the queue drains, and the one already sent."""
         self._allowed = WINDOW_BYTES
         self._taken = 0
         self._credited_at = 0.0
@@ -117,7 +117,7 @@ class Stream:
         size, owner = len(data), self._owner
         if self._last or not size:
             return
-        # Fast path: nobody waits.
+        # Fast path: no stream has queued data.
         if size <= self._credit and size <= PAYLOAD_BYTES_MAX and owner.pipe.ready and not (self._queue or owner.turns):
             self._credit -= size
             owner.pipe.put(HEAD.pack(DATA, self.id, size), data)
@@ -133,19 +133,19 @@ class Stream:
             self.sink.writable(False)
 
     def end(self) -> None:
-        """Write no more, and go on reading."""
+        """Half-close the stream: stop writing but continue reading."""
         if not self._last:
             self._last = END
             self._settle()
 
     def close(self) -> None:
-        """Send what was written, and be done; the sink hears nothing more."""
+        """Close the stream after sending queued data. The sink receives no further calls."""
         if not self.over:
             self._last, self.sink = CLOSE, NOBODY
             self.resume()
 
     def reset(self, why: str) -> None:
-        """End both directions at once; the sink hears nothing more."""
+        """Abort both directions immediately. The sink receives no further calls."""
         if not self.over:
             text = why.encode()[:WHY_BYTES_MAX]
             self._owner.pipe.put(HEAD.pack(RESET, self.id, len(text)), text)
@@ -153,11 +153,11 @@ class Stream:
             self.finish(why)
 
     def pause(self) -> None:
-        """Give the sink nothing until ``resume``."""
+        """Stop delivering data to the sink until ``resume``."""
         self._paused = True
 
     def resume(self) -> None:
-        """Give the sink what has come meanwhile."""
+        """Resume delivery, starting with any buffered data."""
         self._paused = False
         held = self._held
         while held and not self._paused and not self.over:
@@ -167,7 +167,7 @@ class Stream:
     # --- for the multiplexer ----------------------------------------------------------------------------------------
 
     def take(self, data: bytes) -> None:
-        """A part of DATA came. Raises ``RemoteProtocolError``."""
+        """Handle part of a DATA frame. Raises ``RemoteProtocolError``."""
         self._allowed -= len(data)
         if self._allowed < 0 or self._their_last:
             raise RemoteProtocolError("more data than a stream's window allows, or behind its end")
@@ -180,7 +180,7 @@ class Stream:
             held.append(data)
 
     def take_last(self, kind: int) -> None:
-        """END or CLOSE came."""
+        """Handle an END or CLOSE frame."""
         self._their_last = max(kind, self._their_last)
         if kind == CLOSE:
             self._drop_queue()
@@ -188,14 +188,14 @@ class Stream:
         self._settle()
 
     def take_credit(self, amount: int) -> None:
-        """CREDIT came."""
+        """Handle a CREDIT frame."""
         self._credit += amount
         if self._queue and self._credit:
             self._owner.turns[self] = None
             self._owner.pump()
 
     def send_some(self) -> None:
-        """It is this stream's turn: one frame."""
+        """Send one frame from the queue."""
         data = self._queue.popleft()
         if len(data) > self._credit:
             self._queue.appendleft(data[self._credit :])
@@ -212,12 +212,12 @@ class Stream:
             self._settle()
 
     def abandon(self, why: str) -> None:
-        """The carrier has ended. A stream that lacks nothing but a reader for its last bytes waits for that."""
+        """Handle the loss of the carrier. A stream that has already ended in both directions may still drain."""
         if not (self._their_last and self._last_sent):
             self.finish(why)
 
     def finish(self, why: str) -> None:
-        """It is over; the sink is told."""
+        """Release the stream and notify the sink."""
         if self.over:
             return
         self.over = True
@@ -244,7 +244,7 @@ class Stream:
         self._owner.turns.pop(self, None)
 
     def _settle(self) -> None:
-        """Send and tell the ends whose time has come."""
+        """Send or deliver a pending END or CLOSE once the data before it has drained."""
         if self.over:
             return
         if self._last > self._last_sent and not self._queue:
