@@ -1,4 +1,4 @@
-"""Authorization: the name patterns that a session may use for each action, compiled for one user.
+"""Permissions: the name patterns that a session may use for each action, compiled for one user.
 
     Permit (configuration, token, auth webhook)  +  user name  ──▶  Permissions  ──▶  allows(action, name)
 
@@ -15,6 +15,9 @@ escaped in the same way as in every client protocol (``relay.wire.names``): ``%`
 
 When the target is a user, its name is not escaped: :meth:`Permissions.allows_user` matches the patterns against the
 segments of the raw name, and the bare pattern ``{user}`` matches the session's own user.
+
+The server makes its decisions in ``relay.core.authorization``; ``Permissions.allows`` and its siblings are for
+plugins and handlers.
 
 The grammar is specified in ``docs/protocol.md`` section 4.
 """
@@ -130,33 +133,34 @@ class Rule:
 class Permissions:
     """A ``Permit`` compiled for one user. Sessions with the same permit may share an instance."""
 
-    __slots__ = ("_rules", "permit", "rooms", "user")
+    __slots__ = ("permit", "rooms", "rules", "user")
 
     def __init__(self, permit: Permit, user: str = "", rooms: tuple[str, ...] = ()) -> None:
         self.permit = permit
         self.user = user
         self.rooms = rooms
-        self._rules: dict[str, Rule] = {
-            action: Rule(_with_rooms(getattr(permit, action), rooms if action in IN_ROOMS else ()), user)
-            for action in ACTIONS
-        }
+        self.rules: dict[str, Rule] = {action: Rule(self.patterns(action), user) for action in ACTIONS}
 
     def allows(self, action: Action, name: str) -> bool:
         """Return whether ``action`` is allowed on ``name``, which may be a pattern for subscribe and register."""
-        rule = self._rules[action]
+        rule = self.rules[action]
         return rule.all or rule.allows(name)
 
     def allows_user(self, action: Action, user: str) -> bool:
         """Return whether ``action`` (push, call, presence or bind) is allowed on ``user``."""
-        return self._rules[action].allows_user(user)
+        return self.rules[action].allows_user(user)
 
     def denied(self, action: Action, what: str) -> Denied:
         """Build a ``Denied`` error from the message ``what`` and the patterns allowed for ``action``."""
-        return Denied(f"{what}; allowed: {self._rules[action]}")
+        return Denied(f"{what}; allowed: {self.rules[action]}")
 
     def rule(self, action: Action) -> Rule:
         """Return the rule for one action, so that frequent callers can skip the lookup."""
-        return self._rules[action]
+        return self.rules[action]
+
+    def patterns(self, action: Action) -> tuple[str, ...]:
+        """Return the patterns for ``action``, with ``{room}`` expanded and ``{user}`` left as it is."""
+        return _with_rooms(getattr(self.permit, action), self.rooms if action in IN_ROOMS else ())
 
     def bound_to(self, user: str) -> Permissions:
         """Return these permissions compiled for another user, as needed after ``bind``."""

@@ -21,6 +21,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.core.channels.channels import Channels
 from relay.core.channels.histories import HistoryManager
 from relay.core.channels.history_requests import HistoryRequestHandler
@@ -321,15 +322,14 @@ class Router:
             # Inlined because most pushes take this path and each extra call costs 60 ns.
             if hub.elsewhere is not None and self._push_elsewhere(session, message, told, skip):
                 return
-            addressed = targets(session, fields, "push")
+            addressed = targets(session, fields, "push", message.name)
             if not addressed:
                 raise errors.NoReceiver(NOBODY_THERE)
             reached = hub.deliver(told, addressed, skip)
             if message.seq:
                 hub.answer(session, message.seq, {kinds.ADDRESSED: len(addressed), kinds.REACHED: reached})
         elif fields is not None and kinds.ALL in fields:
-            if not session.identity.permissions.allows("broadcast", message.name):
-                raise errors.Denied(f"no permission `broadcast` for {message.name}")
+            authorize(session, "broadcast", "message", message.name)
             everyone = session.realm.sessions
             reached = hub.deliver(told, everyone, skip)
             self._answer(session, message, told, Target(internode.ALL), len(everyone), reached)
@@ -350,7 +350,7 @@ class Router:
             return bool(elsewhere.tell(session.realm.name, target, told, session, answer_with(session, message, 0, 0)))
         if not elsewhere.find(session.realm.name, target):
             return False
-        addressed = targets(session, fields, "push")
+        addressed = targets(session, fields, "push", message.name)
         self._answer(session, message, told, target, len(addressed), hub.deliver(told, addressed, skip))
         return True
 
@@ -369,8 +369,9 @@ class Router:
     def _push_procedure(self, session: Session, message: Message, told: Message) -> None:
         wanted = message.get(kinds.PROCEDURE, message.name)
         self._hub.rule(wanted)
-        if not session.identity.permissions.allows("push", wanted):
-            raise errors.Denied(f"no permission `push` for procedure {wanted}")
+        authorize(session, "push", "procedure", wanted)
+        if wanted != message.name:
+            authorize(session, "push", "procedure", message.name)  # the provider chooses its handler by this name
         elsewhere = self._hub.elsewhere
         if elsewhere is not None and wanted not in self._hub.local:
             own = self.procedures.offer(session.realm, wanted, message)

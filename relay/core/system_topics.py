@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from relay.core.authorization import explicit_patterns
 from relay.errors import Denied
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -58,9 +59,8 @@ class SystemTopics:
         if not wanted:
             self._sessions.pop(session, None)
             return
-        patterns = session.identity.permissions.permit.subscribe
         local = session.peer is not None and session.peer.local
-        if not local and not any(each.startswith(NAME) for each in patterns):
+        if not local and not explicit_patterns(session.identity.permissions, "subscribe", NAME):
             raise Denied(f"{NAME} needs a permission `subscribe` that begins with {NAME}, or a client on this machine")
         self._sessions[session] = None
         if self._timer is None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from msgspec import Meta
 
 from relay import app
+from relay.core.authorization import allows_anything
 from relay.errors import Denied
 from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, StrategyStats
@@ -91,5 +92,5 @@ class TurnProcedures:
 
 
 def _may_relay(session: Session, name: str) -> None:
-    if not session.identity.permissions.permit.direct:
+    if not allows_anything(session.identity.permissions, "direct"):
         raise Denied(f"{name} needs the permission `direct` for at least one user")

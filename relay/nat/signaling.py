@@ -28,8 +28,8 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.config.direct import Direct
+from relay.core.authorization import Delegation, authorize, session_may
 from relay.core.hub import error_message
-from relay.core.permissions import Rule
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces import ISignaling
 from relay.wire import handshake, internode, kinds
@@ -105,8 +105,8 @@ class SignalingService:
         ``ways``. Raises ``RelayError``."""
         if bool(user) == bool(session):
             raise errors.BadBody("$direct.call needs one of user and session")
-        if user and not caller.identity.permissions.allows_user("direct", user):
-            raise errors.Denied(f"no permission `direct` for user {user}")
+        if user:
+            authorize(caller, "direct", "user", user)
         limit = self.config.calls_per_session_max
         if sum(1 for each in self._of.get(caller, {}).values() if each.calling or each.other) >= limit:
             raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
@@ -114,7 +114,7 @@ class SignalingService:
         leg.calling = True
         ring = _described(caller, leg.call, said.ways)
         ring.info = said.info
-        wanted = CallTarget(ring, user, session, device, caller.identity.permissions.permit.direct)
+        wanted = CallTarget(ring, user, session, device, Delegation.of(caller, "direct").patterns)
         nodes = self._nodes(realm, Target(internode.SESSION, session) if session else Target(internode.USER, user))
         ask = Message(kinds.PULL, RING, msgspec.json.encode(wanted), kinds.JSON)
         asked = [self._far(node, realm, "", ask).addCallback(handshake.read, CallInvite) for node in nodes]
@@ -308,12 +308,12 @@ def _willing(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
         if each is not None and each.realm is place and each.peer is not None and each.id != caller.session
         and wanted.device in ("", each.device)
     ]  # fmt: skip
-    if wanted.session and found and not Rule(wanted.may, caller.user).allows_user(found[0].user or found[0].id):
-        raise errors.Denied(f"no permission `direct` for session {wanted.session}")
+    if wanted.session and found:
+        Delegation("direct", wanted.may, caller.user).require_session(wanted.session, found[0])
     if not found:
         who = f"user {wanted.user}" if wanted.user else f"session {wanted.session}"
         raise errors.NoReceiver(f"{who} is not connected")
-    willing = [each for each in found if each.identity.permissions.allows_user("direct", caller.user or caller.session)]
+    willing = [each for each in found if session_may(each, "direct", "user", caller.user or caller.session)]
     if not willing:
         raise errors.Denied("the other side has no permission `direct` for this user")
     return willing[:RUNG_MAX]

@@ -31,6 +31,7 @@ from relay.admin.schema.channels import (
     Removed,
     Subscribe,
 )
+from relay.core.authorization import is_allowed, require
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import Denied, RelayError, Unsupported
 from relay.wire import kinds, names
@@ -40,7 +41,6 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.channels.memberships import Memberships
     from relay.core.hub import Hub
-    from relay.core.permissions import Action
     from relay.core.router import Router
 
 
@@ -80,7 +80,7 @@ class ChannelOperations:
 
         found, after = await page(
             self._hub.clock, named(known, request.pattern, caller.only),
-            lambda name: fits(name) and caller.may.allows("subscribe", name), request.after,
+            lambda name: fits(name) and is_allowed(caller.may, "subscribe", "channel", name), request.after,
             request.limit, members if request.order == "members" else None,
         )  # fmt: skip
         shown = [ChannelShown(channel=each, members=len(known[each].members)) for each in found if each in known]
@@ -88,7 +88,7 @@ class ChannelOperations:
 
     def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
         name = request.channel
-        _check(caller, "subscribe", name)
+        require(caller.may, "subscribe", "channel", name)
         realm = self._hub.realms.get(caller.realm or "default")
         channel = None if realm is None else realm.channels.get(name)
         members = 0 if channel is None else len(channel.members)
@@ -119,7 +119,7 @@ class ChannelOperations:
 
     async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
         name = request.channel
-        _check(caller, "manage", name)
+        require(caller.may, "manage", "channel", name)
         histories = self._router.histories
         plan = histories.plan(name)
         if plan is None:
@@ -147,21 +147,21 @@ class ChannelOperations:
 
     def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
-        _check(caller, "subscribe", request.channel)
+        require(caller.may, "subscribe", "channel", request.channel)
         realm = caller.realm or "default"
         before = self._memberships.kept(realm, request.user).get(request.channel)
         self._memberships.join(realm, request.user, request.channel, request.role)
         return MembershipChanged(changed=before != request.role)
 
     def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
-        _check(caller, "subscribe", request.channel)
+        require(caller.may, "subscribe", "channel", request.channel)
         return MembershipChanged(
             changed=self._memberships.part(caller.realm or "default", request.user, request.channel)
         )
 
     def _remove(self, request: Remove, caller: Caller) -> Removed:
         """Unsubscribe a user's sessions and notify their clients."""
-        _check(caller, "subscribe", request.channel)
+        require(caller.may, "subscribe", "channel", request.channel)
         realm = self._hub.realms.get(caller.realm or "default")
         found = [] if realm is None else list(realm.users.get(request.user, ()))
         why = Denied("unsubscribed by the server")
@@ -169,9 +169,3 @@ class ChannelOperations:
         return Removed(sessions=sum(
             revoke(each, request.channel, why) for each in found if request.session in ("", each.id)
         ))  # fmt: skip
-
-
-def _check(caller: Caller, action: Action, channel: str) -> None:
-    """Raise ``Denied`` unless the caller may perform ``action`` on the channel or pattern."""
-    if not caller.may.allows(action, channel):
-        raise caller.may.denied(action, f"no permission `{action}` for channel {channel}")

@@ -17,6 +17,7 @@ from relay.admin.schema.procedures import (
     ProcedureShown,
     ProviderShown,
 )
+from relay.core.authorization import is_allowed
 from relay.core.rpc.pending_calls import RoutedCall
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ class ProcedureOperations:
 
         found, after = await page(
             self._hub.clock, named(known, request.pattern, caller.only),
-            lambda name: fits(name) and caller.may.allows("call", name), request.after,
+            lambda name: fits(name) and is_allowed(caller.may, "call", "procedure", name), request.after,
             request.limit, None if request.order == "name" else rank,
         )  # fmt: skip
         shown = [
@@ -68,7 +69,7 @@ class ProcedureOperations:
 
     def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
         procedure = self._known(caller).get(request.procedure)
-        if procedure is None or not caller.may.allows("call", request.procedure):
+        if procedure is None or not is_allowed(caller.may, "call", "procedure", request.procedure):
             return ProcedureSeen(policy="", providers=(), calls=())
         providers = procedure.providers[:SHOWN_MAX]
         return ProcedureSeen(

@@ -25,6 +25,7 @@ from relay.admin.schema.queues import (
     QueuePage,
     QueueShown,
 )
+from relay.core.authorization import is_allowed
 from relay.core.sessions.internal_session import SEQ
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -62,7 +63,7 @@ class QueueOperations:
 
         found, after = await page(
             self._hub.clock, named(known, request.pattern, caller.only, lambda name: (realm, name)),
-            lambda name: fits(name) and caller.may.allows("manage", name), request.after, request.limit,
+            lambda name: fits(name) and is_allowed(caller.may, "manage", "queue", name), request.after, request.limit,
             None if request.order == "name" else rank, names_of,
         )  # fmt: skip
         shown = tuple(

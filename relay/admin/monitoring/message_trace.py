@@ -23,6 +23,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.handlers.bodies import value_of
 from relay.admin.monitoring.trace_assembly import TraceFragment
 from relay.admin.schema.traces import Follow, StepShown, TraceShown
+from relay.core.authorization import is_allowed
 from relay.core.observers import MessageObserver
 from relay.errors import LimitExceeded
 from relay.wire import kinds
@@ -165,7 +166,7 @@ class TraceSubscriber:
             return False
         if request.queue and not _fits(request.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
             return False
-        return not name or self._may.allows("subscribe", name)
+        return not name or is_allowed(self._may, "subscribe", "channel", name)
 
     def put(self, trace: MessageTrace) -> None:
         """Buffer a finished trace, or count it as skipped if the buffer is full."""

@@ -1,7 +1,7 @@
 """Dynamic authentication and authorization by client-provided procedures, compatible with Crossbar.io.
 
     login ─▶ authenticator(realm, authid, details) ─▶ role, or {role, authid, realm, extra, secret | ticket | …}
-    publish, subscribe, call, register ─▶ authorizer(session, uri, action, options) ─▶ bool, or {allow, disclose, cache}
+    each request ─▶ authorizer(session, uri, action, options) ─▶ bool, or {allow, disclose, cache}
 
 The client that provides these procedures must log in by another configured method. If a procedure does not respond, the
 login or request is rejected.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -22,6 +22,7 @@ from relay import errors
 from relay.config.auth import EVERYTHING, Procedures
 from relay.core.auth.grant import Grant, check_permit, identity_of
 from relay.core.auth.wamp import WampAuthenticator, WampCredentials, key_of, signing
+from relay.core.authorization import USER_KINDS, AccessRequest, requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import SEQ, InternalSession
@@ -42,12 +43,8 @@ if TYPE_CHECKING:
 
 NAME: Final = "procedure"
 TICKET: Final = "ticket"
-ACTIONS: Final = {
-    kinds.PUBLISH: "publish", kinds.SUBSCRIBE: "subscribe", kinds.HISTORY: "subscribe",
-    kinds.LAST_VALUES: "subscribe", kinds.PRESENCE: "subscribe", kinds.REGISTER: "register", kinds.PULL: "call",
-    kinds.PUSH: "call",
-}  # fmt: skip
-"""The WAMP action for each frame kind. Permission to subscribe also covers history, last values and presence."""
+WAMP_ACTIONS: Final = {"presence": "subscribe", "push": "call", "broadcast": "call"}
+"""The actions that the authorizer knows by WAMP's name. It receives all others under their own."""
 
 
 class Principal(msgspec.Struct):
@@ -168,67 +165,92 @@ class ProcedureAuthenticator:
         return principal, attrs.evolve(identity, authrole=principal.role, extra=principal.extra)
 
 
+class AuthorizerQuery(NamedTuple):
+    """The arguments for the authorizer procedure after the session. This is also the key of a cached result."""
+
+    uri: str
+    action: str
+    options: tuple[tuple[str, str], ...]
+
+
 class ProcedureAuthorizer:
-    """A built-in plugin that holds each request until the authorizer procedure has approved it."""
+    """A built-in plugin that holds each request until the authorizer procedure has approved all of its targets."""
 
     name = "authorizer"
 
     def __init__(self, hub: Hub, caller: ProcedureCaller) -> None:
         self._hub = hub
         self._caller = caller
-        self._known: WeakKeyDictionary[Session, dict[tuple[str, str, str], AuthorizerResult]] = WeakKeyDictionary()
+        self._cache: WeakKeyDictionary[Session, tuple[Identity, dict[AuthorizerQuery, AuthorizerResult]]]
+        self._cache = WeakKeyDictionary()
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
         """Authorize ``message`` if the session's role is in ``authorized_roles``. This is a plugin hook."""
         settings = self._hub.config.auth.procedures
-        action = ACTIONS.get(message.kind)
-        if settings is None or not settings.authorizer or action is None:
+        if settings is None or not settings.authorizer or session.identity.known_as not in settings.authorized_roles:
             return None
-        if session.identity.known_as not in settings.authorized_roles:
+        queries = [_query(each, message) for each in requests_of(session, message)]
+        if not queries:
             return None
-        if message.kind == kinds.PULL and message.seq in session.calls:
-            return None  # a later chunk of a call that was already authorized
-        beginning = message.get(kinds.BEYOND, "")  # may be True for a Centrifuge token
-        prefix = beginning if isinstance(beginning, str) else ""
-        match, uri = uri_and_match(_target_name(message).removeprefix("$"), prefix)
-        verdict = self._known.get(session, {}).get((action, match, uri))
-        if verdict is not None:
-            return _apply_verdict(verdict, session, message, uri)
-        return self._ask(settings, session, message, (action, match, uri))
+        cached = self._cached(session)
+        if not all(each in cached for each in queries):
+            return self._ask_all(settings, session, message, queries)
+        for query in queries:
+            _apply_result(cached[query], query, session, message)
+        return message
 
-    async def _ask(
-        self, settings: Procedures, session: Session, message: Message, what: tuple[str, str, str]
+    def _cached(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
+        """Return the session's cached results. They are discarded when its identity changes."""
+        entry = self._cache.get(session)
+        if entry is None or entry[0] is not session.identity:
+            entry = self._cache[session] = (session.identity, {})
+        return entry[1]
+
+    async def _ask_all(
+        self, settings: Procedures, session: Session, message: Message, queries: list[AuthorizerQuery]
     ) -> Message:
-        action, match, uri = what
-        options = {} if match == EXACT else {"match": match}
-        args = [session_details(session) | {"realm": session.realm.name}, uri, action, options]
+        for query in queries:
+            _apply_result(await self._ask(settings, session, query), query, session, message)
+        return message
+
+    async def _ask(self, settings: Procedures, session: Session, query: AuthorizerQuery) -> AuthorizerResult:
+        cached = self._cached(session)
+        if query in cached:
+            return cached[query]
+        details = session_details(session) | {"realm": session.realm.name}
+        args = [details, query.uri, query.action, dict(query.options)]
         try:
             found = await self._caller.ask(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
             raise errors.Denied(str(error)) from None
-        verdict = AuthorizerResult(found) if isinstance(found, bool) else found
-        if verdict.cache:
-            known = self._known.setdefault(session, {})
-            if len(known) >= settings.cached_max:
-                known.clear()
-            known[what] = verdict
-        return _apply_verdict(verdict, session, message, uri)
+        result = AuthorizerResult(found) if isinstance(found, bool) else found
+        if result.cache:
+            if len(cached) >= settings.cached_max:
+                cached.clear()
+            cached[query] = result
+        return result
 
 
-def _target_name(message: Message) -> str:
-    """Return the name to authorize: the ``procedure`` field of a call or push to a procedure, else the message name."""
-    fields = message.fields
-    if message.kind not in (kinds.PULL, kinds.PUSH) or fields is None or kinds.PROCEDURE not in fields:
-        return message.name
-    return message.name if kinds.USER in fields or kinds.SESSION in fields else str(fields[kinds.PROCEDURE])
+def _query(request: AccessRequest, message: Message) -> AuthorizerQuery:
+    """Describe a request in WAMP's terms. A target that WAMP does not have is also given as an option of its kind."""
+    action, kind, name = request
+    options = () if kind in ("channel", "procedure") else ((kind, name),)
+    wamp_action = WAMP_ACTIONS.get(action, action)
+    if kind in USER_KINDS:
+        if action not in ("push", "call"):
+            return AuthorizerQuery(name, wamp_action, options)
+        name = message.name  # the receiver chooses its handler by this name
+    # Only subscriptions and registrations are narrowed by a prefix. The field is True for a Centrifuge token.
+    beyond = message.get(kinds.BEYOND) if message.kind in (kinds.SUBSCRIBE, kinds.REGISTER) else None
+    match, uri = uri_and_match(name.removeprefix("$"), beyond if isinstance(beyond, str) else "")
+    return AuthorizerQuery(uri, wamp_action, options if match == EXACT else (*options, ("match", match)))
 
 
-def _apply_verdict(verdict: AuthorizerResult, session: Session, message: Message, uri: str) -> Message:
-    """Apply the authorizer's result and return the message to route. Raises ``Denied`` if it is not allowed."""
-    if not verdict.allow:
-        raise errors.Denied(f"the authorizer does not allow {ACTIONS[message.kind]} of {uri}")
-    if verdict.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):
+def _apply_result(result: AuthorizerResult, query: AuthorizerQuery, session: Session, message: Message) -> None:
+    """Raise ``Denied`` if the authorizer refused. Otherwise, disclose the sender if it asked for that."""
+    if not result.allow:
+        raise errors.Denied(f"the authorizer does not allow {query.action} of {query.uri}")
+    if result.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):
         fields = message.fields or {}
         metadata = fields.get(kinds.METADATA, {}) | {DISCLOSE: session.identity.known_as}
         message.fields = fields | {kinds.METADATA: metadata}
-    return message

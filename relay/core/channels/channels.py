@@ -17,6 +17,7 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.config import ChannelRule
 from relay.core.auth.grant import check_user
+from relay.core.authorization import authorize, require
 from relay.core.channels import user_presence
 from relay.core.channels.event_filters import check_options, choose, forget, options_bytes, receivers, select
 from relay.core.channels.last_value_requests import LastValueReplay
@@ -63,8 +64,7 @@ class Channels:
 
     def publish(self, session: Session, message: Message) -> None:
         """Publish a client's message to the subscribers of its channel and of all matching patterns."""
-        if not session.identity.permissions.allows("publish", message.name):
-            raise session.identity.permissions.denied("publish", f"no permission `publish` for channel {message.name}")
+        authorize(session, "publish", "channel", message.name)
         rule = self._hub.rule(message.name)
         event, skip = self._event(rule, message, session)
         if rule.history is None:
@@ -183,11 +183,9 @@ class Channels:
             return
         names.refuse_own(name)
         permissions = session.identity.permissions if permit is None else permit.permissions
-        allows = permissions.allows
-        if not allows("subscribe", name):
-            raise permissions.denied("subscribe", f"no permission `subscribe` for channel {name}")
-        if options.presence and not allows("presence", name):
-            raise permissions.denied("presence", f"no permission `presence` for channel {name}")
+        require(permissions, "subscribe", "channel", name)
+        if options.presence:
+            require(permissions, "presence", "channel", name)
         if options.presence and not names.is_pattern(name) and not self._hub.rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
         if options.role:

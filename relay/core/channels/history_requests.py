@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.core.channels.event_filters import has_tags
 from relay.core.channels.histories import event_of
 from relay.core.channels.recovery import FIRST_BYTES
@@ -48,8 +49,7 @@ class HistoryRequestHandler:
         if not message.seq:
             raise errors.BadBody("a history request needs a seq")
         plan = self._histories.plan(name)
-        if not session.identity.permissions.allows("subscribe", name):
-            raise session.identity.permissions.denied("subscribe", f"no permission `subscribe` for channel {name}")
+        authorize(session, "subscribe", "channel", name)
         if plan is None:
             raise errors.Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", options.since_time)

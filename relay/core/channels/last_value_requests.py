@@ -17,6 +17,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.core.channels.event_filters import has_tags, is_from
 from relay.core.channels.recovery import FIRST_BYTES
 from relay.core.sessions.session import kept_bytes
@@ -100,8 +101,7 @@ class LastValueRequestHandler:
             raise errors.BadBody("a request for last values needs a seq")
         names.check_pattern(name)
         names.refuse_own(name)
-        if not session.identity.permissions.allows("subscribe", name):
-            raise session.identity.permissions.denied("subscribe", f"no permission `subscribe` for channel {name}")
+        authorize(session, "subscribe", "channel", name)
         self._read_slots.take_for(session, self._answer(session, message, options), FIRST_BYTES)
 
     def _answer(self, session: Session, message: Message, options: LastValuesOptions) -> Callable[[], None]:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from relay import errors
 from relay.config import ChannelRule
+from relay.core.authorization import authorize
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.user_presence import UserPresenceTracker
 from relay.core.lifecycle_events import LifecycleEvent
@@ -60,8 +61,7 @@ class Presence:
             self.users.answer(session, user, message)
             return
         name = message.name
-        if not session.identity.permissions.allows("presence", name):
-            raise session.identity.permissions.denied("presence", f"no permission `presence` for channel {name}")
+        authorize(session, "presence", "channel", name)
         if not self._hub.rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
         options = read(message, PresenceOptions)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.wire import internode, kinds, names
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -85,9 +86,7 @@ class SharedSubscriptions:
     def join(self, session: Session, name: str) -> None:
         """Add ``session`` to the group ``name``. Raises ``RelayError`` if that is not allowed."""
         _, pattern = names.group_parts(name)
-        allows = session.identity.permissions.allows
-        if not allows("subscribe", pattern):
-            raise session.identity.permissions.denied("subscribe", f"no permission `subscribe` for channel {pattern}")
+        authorize(session, "subscribe", "channel", pattern)
         mine = self._sessions.get(session, {})
         if name in mine:
             return

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds
 from relay.wire.handshake import SubscribeOptions, UserPresence, write
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from relay.interfaces import IPresence
     from relay.util.timer_wheel import TimerCall
 
-PREFIX: Final = "$user."
+PREFIX: Final = USER_CHANNEL_PREFIX
 """The prefix of the channel on which a user's presence is watched."""
 BATCH_MAX: Final = 1000
 """The number of last-seen times per batch. A full batch is written immediately."""
@@ -53,8 +54,7 @@ class UserPresenceTracker:
 
     def check(self, session: Session, user: str) -> None:
         """Raise ``Denied`` if ``session`` may not see the user's presence."""
-        if not session.identity.permissions.allows_user("presence", user):
-            raise errors.Denied(f"no permission `presence` for user {user}")
+        authorize(session, "presence", "user", user)
 
     def answer(self, session: Session, user: str, message: Message) -> None:
         """Reply with the user's status, session count and last-seen time. Later requests may be answered first."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.authorization import allows_everything, is_allowed
 from relay.core.channels import publish_batch
 from relay.core.channels.event_filters import receivers
 from relay.core.fastpath import extension
@@ -61,13 +62,14 @@ class CachedRoute:
         allowed: The last permissions that allowed all frames of this route.
     """
 
-    __slots__ = ("action", "allowed", "direct", "durable", "echo", "local", "name", "plain")
+    __slots__ = ("_may_be_registered", "action", "allowed", "direct", "durable", "echo", "local", "name", "plain")
 
-    def __init__(self, hub: Hub, kind: int, name: str) -> None:
+    def __init__(self, hub: Hub, kind: int, name: str, may_be_registered: Callable[[str], bool]) -> None:
         """Raises ``RelayError`` if clients cannot use ``name``."""
         rule = hub.rule(name)
         self.name = name
         self.action = ACTIONS[kind]
+        self._may_be_registered = may_be_registered
         self.allowed: Permissions | None = None
         self.echo = kind != kinds.PUBLISH or rule.echo
         self.durable = kind == kinds.PUBLISH and publish_batch.is_plain(rule)
@@ -81,11 +83,17 @@ class CachedRoute:
             self.direct = IDirectProvider(self.local).direct(hub.config.limits.frame_bytes_max)
 
     def permits(self, permissions: Permissions, user: str) -> bool:
-        """Return whether ``permissions`` allow this route. For a push, ``user`` is the recipient."""
-        rule = permissions.rule(self.action)
-        if self.action == "push" and not rule.all:
-            return rule.allows_user(user)
-        if not rule.allows(self.name):
+        """Return whether ``permissions`` allow this route. For a push, ``user`` is the recipient.
+
+        False leaves the frame to the slow path, which makes the final decision.
+        """
+        action, name = self.action, self.name
+        if action == "push":
+            if not is_allowed(permissions, action, "user", user):
+                return False
+            if not allows_everything(permissions, action):
+                return not self._may_be_registered(name) or is_allowed(permissions, action, "procedure", name)
+        elif not is_allowed(permissions, action, "channel" if action == "publish" else "procedure", name):
             return False
         self.allowed = permissions
         return True
@@ -126,7 +134,7 @@ class FastPath:
         Returns None if the name is invalid, leaving the slow path to reject the frame.
         """
         try:
-            route = CachedRoute(self.hub, key[0], key[1:].decode())
+            route = CachedRoute(self.hub, key[0], key[1:].decode(), self._router.procedures.may_be_registered)
         except (UnicodeDecodeError, errors.RelayError):
             return None
         if len(self.routes) >= NAMES_KNOWN_MAX:

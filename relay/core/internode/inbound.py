@@ -80,7 +80,7 @@ class LocalNode:
         local = self._hub.realms.get(realm)
         if local is None:
             return 0, 0
-        sessions = addressed(self._hub, local, target)
+        sessions = addressed(self._hub, local, target, "push", message.name)
         return len(sessions), self._hub.deliver(message, sessions)
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.authorization import Delegation, allows_everything, authorize, authorize_handlers, authorize_session
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS
-from relay.core.permissions import Rule
 from relay.wire import internode, kinds
 from relay.wire.audience import Audience
 from relay.wire.internode import DeliveryTally, Done, Target
@@ -64,57 +64,70 @@ def answer_with(
 
 def target_of(session: Session, message: Message, action: Action) -> Target:
     """Build the remote target for a push or call to a user or session. ``action`` is the permission required."""
+    _, patterns, user = Delegation.of(session, action)
     wanted = message.get(kinds.SESSION)
     if wanted is not None:
-        identity = session.identity
-        may: tuple[str, ...] = getattr(identity.permissions.permit, action)
-        return Target(internode.SESSION, wanted, None, identity.user, may)
-    return Target(internode.USER, message.get(kinds.USER), message.get(kinds.DEVICE))
+        return Target(internode.SESSION, wanted, None, user, patterns)
+    if allows_everything(session.identity.permissions, action):
+        return Target(internode.USER, message.get(kinds.USER), message.get(kinds.DEVICE))
+    return Target(internode.USER, message.get(kinds.USER), message.get(kinds.DEVICE), user, patterns)
 
 
-def targets(session: Session, fields: Fields, action: Action) -> list[Session]:
+def targets(session: Session, fields: Fields, action: Action, name: str) -> list[Session]:
     """Return the local sessions that ``fields`` addresses by session ID or by user and device, newest first.
 
     Raises:
-        Denied: If the sender lacks the permission ``action`` for the target.
+        Denied: If the sender may not send them a message called ``name``.
     """
     realm = session.realm
-    rule = session.identity.permissions.rule(action)
     wanted = fields.get(kinds.SESSION)
     if wanted is not None:
-        target = session.hub.sessions.get(wanted)
-        if target is None or target.realm is not realm:
-            if not rule.allows_user(wanted):
-                raise errors.Denied(f"no permission `{action}` for session {wanted}")
+        receiver = session.hub.sessions.get(wanted)
+        if receiver is None or receiver.realm is not realm:
+            authorize_session(session, action, wanted, None)
             return []
-        if not rule.allows_user(target.user or target.id):
-            raise errors.Denied(f"no permission `{action}` for session {wanted}")
-        return [target]
-    user = fields[kinds.USER]
-    if not (rule.all or rule.allows_user(user)):
-        raise errors.Denied(f"no permission `{action}` for user {user}")
-    sessions = realm.users.get(user)
-    if sessions is None:
-        return []
-    device = fields.get(kinds.DEVICE)
-    newest_first = list(reversed(sessions))
-    return newest_first if device is None else [each for each in newest_first if each.device == device]
+        authorize_session(session, action, wanted, receiver)
+        found = [receiver]
+    else:
+        user = fields[kinds.USER]
+        authorize(session, action, "user", user)
+        sessions = realm.users.get(user)
+        if sessions is None:
+            return []
+        device = fields.get(kinds.DEVICE)
+        found = list(reversed(sessions))
+        if device is not None:
+            found = [each for each in found if each.device == device]
+    for each in found:
+        if each.registrations:  # tested here because most receivers have none, and a call costs 60 ns
+            authorize_handlers(session, action, name, found)
+            break
+    return found
 
 
-def addressed(hub: Hub, realm: Realm, target: Target) -> list[Session]:
-    """Return the local sessions that a remote ``target`` addresses, newest first. Raises ``Denied`` if not allowed."""
+def sessions_of(hub: Hub, realm: Realm, target: Target) -> list[Session]:
+    """Return the local sessions that ``target`` addresses, newest first, without checking permissions."""
     if target.what == internode.SESSION:
         session = hub.sessions.get(target.name)
-        if session is not None and session.realm is not realm:
-            session = None
-        user = (session.user if session is not None else "") or target.name
-        if not Rule(target.may, target.user).allows_user(user):
-            raise errors.Denied(f"no permission `push` for session {target.name}")
-        return [] if session is None else [session]
+        return [session] if session is not None and session.realm is realm else []
     if target.what != internode.USER:
         raise errors.Unsupported(f"unsupported target {target.what} from another node")
     sessions = list(reversed(realm.users.get(target.name, ())))
     return sessions if target.device is None else [each for each in sessions if each.device == target.device]
+
+
+def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str) -> list[Session]:
+    """Return the receivers of a push or call from another node. Raises ``Denied`` if its sender may not reach them.
+
+    The sender's node has already authorized a user as the target. It sends no patterns if the sender is unrestricted.
+    """
+    found = sessions_of(hub, realm, target)
+    if target.what == internode.SESSION or target.may:
+        sender = Delegation(action, target.may, target.user)
+        if target.what == internode.SESSION:
+            sender.require_session(target.name, found[0] if found else None)
+        sender.require_handlers(name, found)
+    return found
 
 
 def age_of(session: Session) -> str:

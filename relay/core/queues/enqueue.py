@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.config import Config
 from relay.core.auth.grant import check_user
+from relay.core.authorization import authorize
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
@@ -73,8 +74,7 @@ class EnqueueHandler:
         if queue is not None:
             names.check_name(queue)
             names.refuse_own(queue)
-            if not session.identity.permissions.allows("push", queue):
-                raise errors.Denied(f"no permission `push` for queue {queue}")
+            authorize(session, "push", "queue", queue)
             return str(queue)
         user = fields.get(kinds.USER)
         if user is None or kinds.SESSION in fields:
@@ -91,8 +91,7 @@ class EnqueueHandler:
             return None
         if level == AT_MOST_ONCE or (level is None and not self._by_rule(session, message.name, user)):
             return None
-        if not session.identity.permissions.allows_user("push", user):
-            raise errors.Denied(f"no permission `push` for user {user}")
+        authorize(session, "push", "user", user)
         check_user(user)
         return inbox_of(user)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.core.queues.cluster.claims import claim, read_claimed
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.enqueue import inbox_of
@@ -103,8 +104,7 @@ class QueueSessions:
         # Operators, who act through an InternalSession, may manage any user's inbox.
         if not (action == "manage" and name.startswith(INBOXES) and isinstance(session, InternalSession)):
             names.refuse_own(name)
-        if not session.identity.permissions.allows(action, name):
-            raise errors.Denied(f"no permission `{action}` for queue {name}")
+        authorize(session, action, "queue", name)
         return name
 
     def _consumer(self, session: Session, name: str) -> SessionConsumer:

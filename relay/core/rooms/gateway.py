@@ -12,11 +12,12 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
+from relay.core.authorization import authorize, is_allowed, session_may, subscription_request
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import survey
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import RoomTransport
-from relay.wire import kinds, names, rooms
+from relay.wire import kinds, rooms
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat
@@ -157,8 +158,8 @@ class RoomGateway:
         before = now.in_rooms((room,))
         groups = self._channels.groups
         for name in (*session.subscriptions, *groups.of(session)) if before is not now else ():
-            pattern = names.group_parts(name)[1] if name.startswith(names.GROUP_PREFIX) else name
-            if before.allows("subscribe", pattern) and not now.allows("subscribe", pattern):
+            request = subscription_request(name)
+            if is_allowed(before, *request) and not session_may(session, *request):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
         self._hub.deliver(left, (session,))
 
@@ -245,9 +246,7 @@ class RoomProcedures:
     def _check(self, ctx: app.Context, room: str) -> str:
         """Check the request's size and the caller's permission, and return the pattern of the room's class."""
         self._check_size(ctx)
-        permissions = ctx.session.identity.permissions
-        if not permissions.allows("call", room):
-            raise permissions.denied("call", f"no permission `call` for the room {room}")
+        authorize(ctx.session, "call", "room", room)
         return self._room_types.of(room).pattern
 
     def _check_size(self, ctx: app.Context) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.core.internode.outbound import NOBODY_THERE, targets
 from relay.core.realm import Procedure, Registration, key_of
 from relay.core.rpc.load_balancing import BOUND, POLICIES, check_policy, choose, narrowed, present, share
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 WEIGHT_MAX: Final = 1000
+ANY_PATTERN: Final = "**"
 TAKEN_OVER: Final = "wamp.registration.taken_over"
 TARGETS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
 """The fields that direct a call to a specific target."""
@@ -76,6 +78,12 @@ class ProcedureRouter:
         self.random = random
         self.answering: Counter[Session] = Counter()
         """The number of each session's register requests that are waiting for other nodes."""
+        self._registered: Counter[str] = Counter()
+        """The number of registrations of each name in all realms. Patterns are counted under ``ANY_PATTERN``."""
+
+    def may_be_registered(self, name: str) -> bool:
+        """Return False if it is certain that no session, in any realm, has a registration that matches ``name``."""
+        return name in self._registered or ANY_PATTERN in self._registered or self._hub.elsewhere is not None
 
     # --- callers --------------------------------------------------------------------------------------------------
 
@@ -87,8 +95,9 @@ class ProcedureRouter:
         # Fast path: a local handler and no other call in flight. A known name needs no validation.
         if fields is None and not session.calls and message.seq and not message.flags:
             local = hub.local.get(wanted)
-            if local is not None and wanted[0] != "$" and session.identity.permissions.allows("call", wanted):
-                self._call_local(session, message, local, hub.config.limits.deadline_s_default)
+            if local is not None and wanted[0] != "$":
+                authorize(session, "call", "procedure", wanted)
+                self.call_local(session, message, local, hub.config.limits.deadline_s_default)
                 return
         if not message.seq:
             raise errors.BadBody("a call (pull) needs a seq")
@@ -120,13 +129,14 @@ class ProcedureRouter:
                 return
             wanted = fields.get(kinds.PROCEDURE, wanted)
             hub.rule(wanted)
-        if not session.identity.permissions.allows("call", wanted):
-            raise session.identity.permissions.denied("call", f"no permission `call` for procedure {wanted}")
+        authorize(session, "call", "procedure", wanted)
+        if wanted != message.name:
+            authorize(session, "call", "procedure", message.name)  # the provider chooses its handler by this name
         if hub.elsewhere is not None and self.far.pull(session, message, wanted, deadline_s):
             return
         local, registration = self.find(session.realm, wanted, message)
         if local is not None:
-            self._call_local(session, hub.for_handler(message), local, deadline_s)
+            self.call_local(session, hub.for_handler(message), local, deadline_s)
         elif registration is not None:
             self.ask(session, message, registration.session, registration, deadline_s)
         elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, wanted, message) is not None:
@@ -135,7 +145,8 @@ class ProcedureRouter:
             label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
             raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
 
-    def _call_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
+    def call_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
+        """Pass an authorized call to a handler in this node. Raises ``RelayError``."""
         if message.flags & kinds.MORE:
             raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes no streamed calls")
         answer = HandlerCall(self._hub, session, message.seq)
@@ -159,7 +170,7 @@ class ProcedureRouter:
         limits = hub.config.limits
         wanted_ms = message.get(kinds.DEADLINE_MS)
         deadline_s = limits.deadline_s_default if wanted_ms is None else min(wanted_ms / 1000, limits.deadline_s_max)
-        self._call_local(session, hub.for_handler(message), local, deadline_s)
+        self.call_local(session, hub.for_handler(message), local, deadline_s)
 
     def find(
         self, realm: Realm, name: str, message: Message
@@ -203,7 +214,7 @@ class ProcedureRouter:
         """Call the user or session that ``message`` names. Raises ``RelayError``."""
         if self._hub.elsewhere is not None and self.far.pull_session(session, message, deadline_s):
             return
-        there = targets(session, message.fields or {}, "call")
+        there = targets(session, message.fields or {}, "call", message.name)
         if not there:
             raise errors.NoReceiver(NOBODY_THERE)
         # Prefer the newest connected session, and use a disconnected one only if there is no other.
@@ -296,8 +307,7 @@ class ProcedureRouter:
             raise errors.BadBody(f"policy must be one of {', '.join(POLICIES)}")
         if not 1 <= options.weight <= WEIGHT_MAX:
             raise errors.BadBody(f"weight must be 1 to {WEIGHT_MAX}")
-        if not session.identity.permissions.allows("register", name):
-            raise session.identity.permissions.denied("register", f"no permission `register` for procedure {name}")
+        authorize(session, "register", "procedure", name)
         prefix = message.get(kinds.BEYOND, "")
         check_provider(self._hub.config.auth.procedures, session, name, prefix)
         limits = self._hub.config.limits
@@ -362,6 +372,7 @@ class ProcedureRouter:
         procedure.providers.append(registration)
         session.registrations[key] = registration
         session.registered_patterns += procedure.pattern
+        self._registered[ANY_PATTERN if procedure.pattern else name] += 1
         self.routes.changed(registration)
         self._announce(realm, procedure)
         if self._hub.watch is not None:
@@ -385,6 +396,10 @@ class ProcedureRouter:
             return False
         procedure = registration.procedure
         session.registered_patterns -= procedure.pattern
+        counted = ANY_PATTERN if procedure.pattern else procedure.name
+        self._registered[counted] -= 1
+        if not self._registered[counted]:
+            del self._registered[counted]
         procedure.providers.remove(registration)
         self.routes.changed(registration)
         realm = session.realm

@@ -18,7 +18,7 @@ import msgspec
 
 from relay import errors
 from relay.core.hub import FORWARDED
-from relay.core.internode.outbound import NOBODY_THERE, addressed, target_of, targets
+from relay.core.internode.outbound import NOBODY_THERE, addressed, sessions_of, target_of, targets
 from relay.core.rpc.pending_calls import ASKED_FLAGS, PendingCall, RoutedCall, check_able, may_decline
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
@@ -171,7 +171,7 @@ class RemoteCallRouter:
             node = elsewhere.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
             if node:
                 pull.ask(node)
-            elif offer(realm, wanted, message) is None:
+            elif offer(realm, wanted, message) is None and not (here and self._hub.local_unknown is not None):
                 return False
             else:
                 pull.finish()
@@ -191,7 +191,7 @@ class RemoteCallRouter:
         if fields.get(kinds.SESSION, "") in self._hub.sessions:
             return False
         target = target_of(session, message, "call")
-        if target.what == internode.USER and targets(session, fields, "call"):
+        if target.what == internode.USER and targets(session, fields, "call", message.name):
             return False
         nodes = elsewhere.find(session.realm.name, target)
         if not nodes:
@@ -222,15 +222,18 @@ class RemoteCallRouter:
     def _is_here(self, caller: Session, target: Target) -> bool:
         if target.what == internode.SESSION:
             return target.name in self._hub.sessions
-        return bool(addressed(self._hub, caller.realm, target))
+        return bool(sessions_of(self._hub, caller.realm, target))
 
     def _call_locally(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
         """Fall back to a local provider after a remote node turned out to have none."""
         try:
-            _, registration = self._procedures.find(session.realm, wanted, message)
-            if registration is None:
+            local, registration = self._procedures.find(session.realm, wanted, message)
+            if local is not None:
+                self._procedures.call_local(session, self._hub.for_handler(message), local, deadline_s)
+            elif registration is not None:
+                self._procedures.ask(session, message, registration.session, registration, deadline_s).nodes = passed
+            else:
                 raise errors.NoProvider(f"no provider is registered for procedure {wanted}")
-            self._procedures.ask(session, message, registration.session, registration, deadline_s).nodes = passed
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
 
@@ -259,7 +262,7 @@ class RemoteCallRouter:
                 raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
             provider = registration.session
         else:
-            there = addressed(hub, realm, target)
+            there = addressed(hub, realm, target, "call", message.name)
             if not there:
                 raise errors.NoReceiver(NOBODY_THERE)
             provider = next((each for each in there if each.peer is not None), there[0])

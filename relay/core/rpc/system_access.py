@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from relay.core.authorization import allows_everything, explicit_patterns, is_explicitly_allowed
 from relay.errors import Denied, Unavailable
 from relay.wire.names import matches, to_name
 
@@ -39,27 +40,24 @@ class SystemProcedureGuard:
     def __init__(self, segment: str, local: bool, closed: str = "") -> None:
         self.closed = closed
         self.local = local
-        self._segment = segment
+        self._prefix = f"{segment}."
 
     def __call__(self, session: Session, name: str) -> None:
         """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
-        named = any(matches(each, name) for each in self._patterns(session.identity))
+        named = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
         if not (named or self._is_local(session.identity, session.peer)):
-            raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._segment}.**")
+            raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._prefix}**")
         if self.closed:
             raise Unavailable(self.closed)
 
     def opens_to(self, identity: Identity, peer: IPeer) -> bool:
         """Return whether a session with ``identity`` could call any of the procedures."""
-        return bool(self._patterns(identity)) or self._is_local(identity, peer)
-
-    def _patterns(self, identity: Identity) -> list[str]:
-        return [each for each in identity.permissions.permit.call if each.partition(".")[0] == self._segment]
+        return bool(explicit_patterns(identity.permissions, "call", self._prefix)) or self._is_local(identity, peer)
 
     def _is_local(self, identity: Identity, peer: IPeer | None) -> bool:
         if not self.local or peer is None or not peer.local or peer.transport not in LOCAL_TRANSPORTS:
             return False
-        return identity.realm == REALM and "**" in identity.permissions.permit.call
+        return identity.realm == REALM and allows_everything(identity.permissions, "call")
 
 
 CONFIGURED: Final = ("key", "static", "wamp")
@@ -77,8 +75,8 @@ def check_provider(settings: Procedures | None, session: Session, pattern: str, 
     """
     if settings is None or session.realm.name != settings.realm or session.identity.method in CONFIGURED:
         return
-    named = session.identity.permissions.permit.register
     for uri in filter(None, (settings.authenticator, settings.authorizer)):
         name = to_name(uri)
-        if matches(pattern, name) and name.startswith(prefix) and name not in named:
+        named = name in explicit_patterns(session.identity.permissions, "register", name)
+        if matches(pattern, name) and name.startswith(prefix) and not named:
             raise Denied(f"no permission `register` for {name}, an auth procedure: the permission must name it exactly")

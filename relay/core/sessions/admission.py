@@ -16,6 +16,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
+from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import permit_of
 from relay.core.fastpath.route_cache import lane_of
 from relay.core.identity import Identity
@@ -192,8 +193,8 @@ class ConnectionAdmission:
         if options.token:
             self._with_token(session, message, options.token)
             return
-        if options.user and not session.identity.permissions.allows_user("bind", options.user):
-            raise errors.Denied(f"no permission `bind` for user {options.user}")
+        if options.user:
+            authorize(session, "bind", "user", options.user)
         self.sessions.bind(session, options.user)
         self._bound(session, message)
 

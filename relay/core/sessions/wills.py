@@ -5,7 +5,8 @@
                                       ├─ the session ends ─────▶ published
                                       └─ the client returns ───▶ discarded
 
-A will is published as if the client had sent it, with the session's permissions and through the publish hook.
+A will is published as if the client had sent it, with the permissions that the session has at that time. It passes
+through the ``before_message`` and ``before_publish`` hooks, and therefore the external authorizer.
 
 In relay's protocol, a client sets its will with a ``will`` frame. The will lasts until the session ends, or the client
 says goodbye or clears it. Without ``delay_ms``, it is published when the session ends. For other protocols, the adapter
@@ -18,9 +19,11 @@ import math
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.authorization import authorize, require
 from relay.core.sessions.session import kept_bytes
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
@@ -85,9 +88,7 @@ class Wills:
             self._hub.answer(session, message.seq)
             return
         self._hub.rule(message.name)
-        permissions = session.identity.permissions
-        if not permissions.allows("publish", message.name):
-            raise permissions.denied("publish", f"no permission `publish` for channel {message.name}")
+        authorize(session, "publish", "channel", message.name)
         limit = self._hub.config.limits.will_bytes_max
         if kept_bytes(message) > limit:
             raise errors.LimitExceeded(f"a will may have at most {limit} bytes (limits.will_bytes_max)")
@@ -105,8 +106,7 @@ class Wills:
     def check(self, identity: Identity, peer: IPeer) -> None:
         """Raise ``Denied`` if a will in a third-party protocol's login targets a channel that it may not publish to."""
         for _, message in peer.machine.last_words() if peer.machine is not None else ():
-            if not identity.permissions.allows("publish", message.name):
-                raise identity.permissions.denied("publish", f"no permission `publish` for the will to {message.name}")
+            require(identity.permissions, "publish", "channel", message.name)
 
     def lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""
@@ -184,8 +184,22 @@ class Wills:
         self._publish(will.session, will.message)
 
     def _publish(self, session: Session, message: Message) -> None:
+        Deferred.fromCoroutine(self._run_hooks_and_publish(session, message))
+
+    async def _run_hooks_and_publish(self, session: Session, message: Message) -> None:
+        """Publish a will, synchronously unless a hook suspends.
+
+        The router cannot do this, because it drops a suspended frame when its session ends.
+        """
+        hub = self._hub
         try:
-            self._router.table[kinds.PUBLISH](session, message)
+            for hook in (hub.hooks.before_message, hub.hooks.before_publish):
+                if hook is not None:
+                    result = hook(session, message)
+                    message = hub.check_made(result if isinstance(result, Message) else await result)
+            if session.ended:
+                session.realm = hub.realms.get(session.realm.name, session.realm)  # it may have been recreated
+            self._router.channels.publish(session, message)
         except errors.RelayError as error:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending

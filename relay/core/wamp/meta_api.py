@@ -14,6 +14,7 @@ import msgspec
 from zope.interface import implementer
 
 from relay import errors
+from relay.core.authorization import authorize, is_explicitly_allowed
 from relay.core.realm import key_of
 from relay.core.wamp.meta_events import MetaEventPublisher
 from relay.core.wamp.meta_objects import (  # fmt: skip
@@ -55,13 +56,10 @@ class _Unknown(errors.ApplicationError):
 def door(session: Session, name: str) -> None:
     """Raise ``Denied`` unless ``session`` may call the meta procedure ``name``."""
     wanted = name[1:]
-    permissions = session.identity.permissions
-    if name.startswith(KILL) or name in REMOVE:
-        allowed = any(each.startswith("wamp.") and names.matches(each, wanted) for each in permissions.permit.call)
-    else:
-        allowed = permissions.allows("call", wanted)
-    if not allowed:
-        raise errors.Denied(f"no permission `call` for procedure {wanted}")
+    if not (name.startswith(KILL) or name in REMOVE):
+        authorize(session, "call", "procedure", wanted)
+    elif not is_explicitly_allowed(session.identity.permissions, "call", wanted, "wamp."):
+        raise errors.Denied(f"no permission `call` for procedure {wanted}; it needs a pattern that starts with wamp.")
 
 
 @implementer(ILocalProvider)

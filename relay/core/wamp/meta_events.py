@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay import errors
+from relay.core.authorization import authorize
 from relay.core.realm import Channel, Procedure
 from relay.core.wamp.meta_objects import about, session_details, thing_of
 from relay.dialects.wamp import payload
@@ -49,9 +49,8 @@ class MetaEventPublisher:
 
     def _subscribe(self, topic: str, session: Session, wanted: bool) -> None:
         """Subscribe a session to a meta topic, or unsubscribe it. Raises ``Denied``."""
-        if not session.identity.permissions.allows("subscribe", topic[1:]):
-            raise errors.Denied(f"no permission `subscribe` for {topic[1:]}")
         if wanted:
+            authorize(session, "subscribe", "channel", topic[1:])
             self._subscribers[topic][session] = None
         else:
             self._subscribers[topic].pop(session, None)

@@ -20,6 +20,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.config.file_store import FileStore
+from relay.core.authorization import require
 from relay.core.identity import Identity
 from relay.nat.files.partial_file import PartialFile, check_room, disk, open_plain
 from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
@@ -110,8 +111,7 @@ class FileRepository:
         check_file_name(name)
         if not to:
             raise errors.BadBody("a stored file needs the user that it is for: to")
-        if not who.permissions.allows_user("push", to):
-            raise who.permissions.denied("push", f"no permission `push` for user {to}")
+        require(who.permissions, "push", "user", to)
         own = [each for each in self.files.values() if (each.record.realm, each.record.sender) == (who.realm, who.user)]
         for each in own:
             record = each.record

@@ -14,6 +14,7 @@ import msgspec
 
 from relay import errors
 from relay.config.tunnels import Tunnels
+from relay.core.authorization import allows_anything, authorize, session_may
 from relay.nat.tunnels.endpoints import Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.mux_session import ServerMuxSession
 from relay.nat.tunnels.quotas import Account, Accounts
@@ -63,7 +64,7 @@ class TunnelRegistry:
 
     def lease(self, session: Session, ticket: str) -> Lease:
         """The carrier with that ticket, if it is this user's; else a new one. Raises ``RelayError``."""
-        if session.identity.permissions.rule("expose").none:
+        if not allows_anything(session.identity.permissions, "expose"):
             raise errors.Denied("no permission `expose`")
         if self._stopping():
             raise errors.Unavailable("the node takes no tunnels: it is sending its clients away")
@@ -181,15 +182,14 @@ class TunnelRegistry:
             return
         carrier.identity = session.identity
         for tunnel in list(carrier.tunnels.values()):
-            if not session.identity.permissions.allows("expose", tunnel.wanted.name):
+            if not session_may(session, "expose", "tunnel", tunnel.wanted.name):
                 self.close(tunnel, f"no permission `expose` for {tunnel.wanted.name} any more")
 
     def _allowed(self, session: Session, account: Account, wanted: TunnelRequest) -> TunnelRequest:
         """``wanted`` with a name and a host. Raises ``Denied`` or ``BadBody``."""
-        permissions, domain = session.identity.permissions, self.accounts.config.domain
+        domain = self.accounts.config.domain
         name = wanted.name or self._random_bytes(NAME_BYTES).hex()
-        if not permissions.allows("expose", name):
-            raise permissions.denied("expose", f"no permission `expose` for the name {name}")
+        authorize(session, "expose", "tunnel", name)
         for network in (*wanted.allow, *wanted.deny):
             try:
                 ipaddress.ip_network(network, strict=False)
@@ -201,7 +201,8 @@ class TunnelRegistry:
             return msgspec.structs.replace(wanted, name=name)
         host = wanted.host or f"{name}.{domain}"
         listed = self.accounts.has_host(account.quota, host)
-        below = host.endswith(f".{domain}") and permissions.allows("expose", host.removesuffix(f".{domain}"))
+        subdomain = host.removesuffix(f".{domain}")
+        below = subdomain != host and session_may(session, "expose", "tunnel", subdomain)
         if not (below if listed is None else listed):
             raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
         return msgspec.structs.replace(wanted, name=name, host=host, path=wanted.path.rstrip("/"))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from relay.config.auth import Permit
 from relay.config.majula import Majula
+from relay.core.authorization import is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.dialects.base import ListenerSettings
@@ -92,7 +93,8 @@ class CoreAdapter:
             each.name for each in self._some(realm.procedures.values() if realm else ())
             if not each.pattern and _any_own(provider.session for provider in each.providers)
         )  # fmt: skip
-        allowed = (each for each in chain(self._hub.local, provided) if self._permissions.allows("call", each))
+        known = chain(self._hub.local, provided)
+        allowed = (each for each in known if is_allowed(self._permissions, "call", "procedure", each))
         return self._first(filter(None, map(names.service_of, allowed)), "functions")
 
     def _wanted(self) -> Iterator[str]:
@@ -100,7 +102,7 @@ class CoreAdapter:
         if realm is None:
             return
         for channel in self._some(realm.channels.values()):
-            if channel.pattern or not self._permissions.allows("publish", channel.name):
+            if channel.pattern or not is_allowed(self._permissions, "publish", "channel", channel.name):
                 continue
             if _any_own(channel.members) or realm.patterns.match(channel.name):
                 topic = names.topic_of(channel.name)

@@ -551,7 +551,7 @@ class Deciding(SynchronousTestCase):
             waiting = authorizer.before_message(ann.connection.session, message)
             if waiting is not None:
                 self.successResultOf(Deferred.fromCoroutine(waiting))
-        self.assertEqual(heard, ["secret", "hidden", "with.token"])
+        self.assertEqual(heard, ["secret", "hidden", "harmless", "with.token"])
 
 
 class Disclosed(SynchronousTestCase):

@@ -28,6 +28,7 @@ from relay.admin.rest import problems
 from relay.admin.rest.csrf import browser_would_tell, from_other_page
 from relay.config import Config
 from relay.core.auth.chain import asks_anonymous, elsewhere
+from relay.core.authorization import is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
@@ -97,7 +98,7 @@ def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
         if caller.source == THIS_MACHINE:
             return None, ""
         raise errors.Denied(f"this needs a key with the role {needed}; `relay key api NAME --role {needed}` makes one")
-    if user and not caller.may.allows_user("push", user):
+    if user and not is_allowed(caller.may, "push", "user", user):
         raise errors.Denied(f"the id {user} is not among the names of {caller.who} (api.keys)")
     permit = caller.may.permit
     permit = msgspec.structs.replace(permit, register=permit.call, direct=permit.push)

@@ -19,6 +19,7 @@ from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.schema import messages, procedures
 from relay.admin.schema.base import PAGE_MAX
 from relay.config.majula import Majula
+from relay.core.authorization import allows_everything, is_allowed
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.majula import names, packages
 from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
@@ -153,7 +154,7 @@ class MajulaOperations:
             raise errors.Unavailable("signaling client not available")
         part, _, action = path.partition("/")
         role = "admin" if part in STREAMS else "operate"  # as for relay's own tunnel.open
-        if role not in caller.permissions or not caller.may.rule("push").all:
+        if role not in caller.permissions or not allows_everything(caller.may, "push"):
             raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
         caller.check_of_node()
         if part in STREAMS:
@@ -171,7 +172,8 @@ class MajulaOperations:
         wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
         page = await self._dispatcher.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
         known = [each.procedure for each in page.procedures]
-        known += [each for each in self.hub.local if each[0] != "$" and caller.may.allows("call", each)]
+        local = (each for each in self.hub.local if each[0] != "$")
+        known += [each for each in local if is_allowed(caller.may, "call", "procedure", each)]
         return [each for each in map(names.service_of, known) if each is not None]
 
     async def _pull(self, caller: Caller, message: Message) -> Message:

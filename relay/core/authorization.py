@@ -1,0 +1,238 @@
+"""The one place that decides whether a client may do something.
+
+    frame, will, HTTP request ─▶ (identity, action, target) ─▶ authorize ─▶ the handler acts on that same target
+
+A target is a kind and a name, such as the queue ``jobs`` or the user ``ann``. A handler works out its target once,
+passes it to ``authorize``, and then uses no other name. If a request has two names and the receiver may act on either,
+both are authorized.
+
+    authorize, session_may    for a session
+    require, is_allowed       for permissions without a session: a login in progress, an API key, an upload
+
+The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. It replies
+asynchronously, so it is consulted before the handler runs, about the targets that ``requests_of`` finds in the frame.
+The C fast path repeats decisions of ``is_allowed``, and is off while an external authorizer is configured.
+
+No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from relay.core.permissions import Action, Permissions, Rule
+from relay.errors import Denied
+from relay.wire import kinds, names
+from relay.wire.handshake import BindOptions, read
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+TargetKind = Literal["channel", "procedure", "queue", "room", "tunnel", "message", "user", "session"]
+"""What a name refers to. ``message`` is the name of a broadcast."""
+USER_KINDS: Final = frozenset(("user", "session"))
+"""The kinds whose names are matched as plain user names, in which ``*`` is not a wildcard."""
+USER_CHANNEL_PREFIX: Final = "$user."
+
+
+class AccessRequest(NamedTuple):
+    """An action on a target."""
+
+    action: Action
+    kind: TargetKind
+    name: str
+
+
+# --- decisions --------------------------------------------------------------------------------------------------------
+
+
+def is_allowed(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> bool:
+    """Return whether ``permissions`` allow ``action`` on a target. A pattern is allowed if all its matches are."""
+    rule = permissions.rules[action]
+    return rule.all or (rule.allows_user(name) if kind in USER_KINDS else rule.allows(name))
+
+
+def require(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> None:
+    """Raise ``Denied`` unless ``permissions`` allow ``action`` on a target."""
+    if not is_allowed(permissions, action, kind, name):
+        raise _denial(permissions.rules[action], action, kind, name)
+
+
+def session_may(session: Session, action: Action, kind: TargetKind, name: str) -> bool:
+    """Return whether ``session`` may perform ``action`` on a target now.
+
+    Every source of a session's rights is consulted here. One that applies to a single channel belongs after the
+    identity's permissions, so that the fast paths, which know only those, fall back to this function.
+    """
+    return is_allowed(session.identity.permissions, action, kind, name)
+
+
+def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> None:
+    """Raise ``Denied`` unless ``session`` may perform ``action`` on a target."""
+    rule = session.identity.permissions.rules[action]
+    # Fast path: ``is_allowed``, inlined because this runs for every message and each extra call costs 60 ns.
+    if rule.all or (rule.allows_user(name) if kind in USER_KINDS else rule.allows(name)):
+        return
+    if not session_may(session, action, kind, name):
+        raise _denial(rule, action, kind, name)
+
+
+def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
+    return Denied(f"no permission `{action}` for {kind} {name}; allowed: {rule}")
+
+
+# --- messages addressed to a user or session --------------------------------------------------------------------------
+
+
+class Delegation(NamedTuple):
+    """A sender's patterns for one action, in a form that the receiver's node can check.
+
+    Only that node knows whose session an ID refers to, and which procedures the receiver has registered.
+    """
+
+    action: Action
+    patterns: tuple[str, ...]
+    user: str
+
+    @classmethod
+    def of(cls, session: Session, action: Action) -> Delegation:
+        """Return what ``session`` may do with ``action``."""
+        return cls(action, session.identity.permissions.patterns(action), session.identity.user)
+
+    def require_session(self, session_id: str, receiver: Session | None) -> None:
+        """Raise ``Denied`` unless the sender may address a session. ``receiver`` is None if it does not exist."""
+        _require_session(Rule(self.patterns, self.user), self.action, session_id, receiver)
+
+    def require_handlers(self, name: str, receivers: list[Session]) -> None:
+        """Apply the check of ``authorize_handlers`` to a sender on another node."""
+        if any(each.registrations for each in receivers):
+            _require_handlers(Rule(self.patterns, self.user), self.action, name, receivers)
+
+
+def authorize_session(session: Session, action: Action, session_id: str, receiver: Session | None) -> None:
+    """Raise ``Denied`` unless ``session`` may address another session. ``receiver`` is None if it does not exist."""
+    _require_session(session.identity.permissions.rules[action], action, session_id, receiver)
+
+
+def authorize_handlers(session: Session, action: Action, name: str, receivers: list[Session]) -> None:
+    """Raise ``Denied`` if a message called ``name`` would run a procedure that ``session`` may not use.
+
+    Clients choose a handler by the message's name, however it was addressed. Permission to reach a user must therefore
+    not extend to the procedures that the user has registered.
+    """
+    _require_handlers(session.identity.permissions.rules[action], action, name, receivers)
+
+
+def _require_session(rule: Rule, action: Action, session_id: str, receiver: Session | None) -> None:
+    """Check a session under its user's name, or under its ID if it has no user. The error does not reveal the user."""
+    if not rule.allows_user((receiver.user if receiver is not None else "") or session_id):
+        raise _denial(rule, action, "session", session_id)
+
+
+def _require_handlers(rule: Rule, action: Action, name: str, receivers: list[Session]) -> None:
+    for receiver in receivers:
+        if receiver.registrations and not rule.allows(name) and _provides(receiver, name):
+            raise _denial(rule, action, "procedure", name)
+
+
+def _provides(session: Session, name: str) -> bool:
+    if not session.registered_patterns:
+        return name in session.registrations
+    procedures = (each.procedure for each in session.registrations.values())
+    return any(names.matches(each.name, name) and name.startswith(each.prefix) for each in procedures)
+
+
+# --- questions about a whole action -----------------------------------------------------------------------------------
+
+
+def allows_everything(permissions: Permissions, action: Action) -> bool:
+    """Return whether ``action`` is allowed on every ordinary target."""
+    return permissions.rules[action].all
+
+
+def allows_anything(permissions: Permissions, action: Action) -> bool:
+    """Return whether ``action`` is allowed on at least one target."""
+    return not permissions.rules[action].none
+
+
+def explicit_patterns(permissions: Permissions, action: Action, prefix: str) -> list[str]:
+    """Return the patterns for ``action`` that literally start with ``prefix``.
+
+    Privileged names, such as ``$admin.…`` and ``wamp.session.kill``, are allowed only by these and never by ``**``.
+    """
+    return [each for each in getattr(permissions.permit, action) if each.startswith(prefix)]
+
+
+def is_explicitly_allowed(permissions: Permissions, action: Action, name: str, prefix: str) -> bool:
+    """Return whether one of the ``explicit_patterns`` for ``prefix`` matches ``name``."""
+    return any(names.matches(each, name) for each in explicit_patterns(permissions, action, prefix))
+
+
+# --- the targets of a frame -------------------------------------------------------------------------------------------
+
+BY_NAME: Final[dict[int, tuple[Action, TargetKind]]] = {
+    kinds.PUBLISH: ("publish", "channel"),
+    kinds.WILL: ("publish", "channel"),
+    kinds.HISTORY: ("subscribe", "channel"),
+    kinds.LAST_VALUES: ("subscribe", "channel"),
+    kinds.REGISTER: ("register", "procedure"),
+    kinds.CONSUME: ("consume", "queue"),
+    kinds.QUEUE_KIND: ("manage", "queue"),
+}
+"""The frame kinds whose target is always the frame's name."""
+
+
+def subscription_request(name: str) -> AccessRequest:
+    """Return what a subscription to ``name`` requires. It may be a shared subscription or a user's status channel."""
+    if name.startswith(names.GROUP_PREFIX):
+        return AccessRequest("subscribe", "channel", names.group_parts(name)[1])
+    if name.startswith(USER_CHANNEL_PREFIX):
+        return AccessRequest("presence", "user", name.removeprefix(USER_CHANNEL_PREFIX))
+    return AccessRequest("subscribe", "channel", name)
+
+
+def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]:
+    """Return the actions and targets of a frame, as its handler will authorize them.
+
+    The result is empty for frames that only use or give up something that the session already has.
+
+    Raises:
+        RelayError: If the frame is too malformed to have a target.
+    """
+    kind, name = message.kind, message.name
+    if kind in BY_NAME:
+        return (AccessRequest(*BY_NAME[kind], name),) if name else ()
+    if kind == kinds.SUBSCRIBE:
+        return (subscription_request(name),)
+    if kind == kinds.PRESENCE:
+        user = message.get(kinds.USER)
+        if user is not None:
+            return (AccessRequest("presence", "user", user),)
+        return (AccessRequest("presence", "channel", name),)
+    if kind == kinds.BIND:
+        options = read(message, BindOptions)
+        return (AccessRequest("bind", "user", options.user),) if options.user and not options.token else ()
+    if kind == kinds.PUSH:
+        return _addressed("push", message)
+    if kind == kinds.PULL and message.seq not in session.calls:  # later chunks follow the first one
+        return _addressed("call", message)
+    return ()
+
+
+def _addressed(action: Action, message: Message) -> tuple[AccessRequest, ...]:
+    """Return the targets of a push or call, giving its fields the same precedence as the router does."""
+    fields = message.fields or {}
+    named = AccessRequest(action, "procedure", message.name)
+    if message.name.startswith("$"):
+        return (named,)
+    if action == "push" and kinds.QUEUE in fields:
+        return (AccessRequest(action, "queue", fields[kinds.QUEUE]),)
+    if kinds.SESSION in fields:
+        return (AccessRequest(action, "session", fields[kinds.SESSION]),)
+    if kinds.USER in fields:
+        return (AccessRequest(action, "user", fields[kinds.USER]),)
+    if action == "push" and kinds.ALL in fields:
+        return (AccessRequest("broadcast", "message", message.name),)
+    procedure = fields.get(kinds.PROCEDURE, message.name)
+    return (named,) if procedure == message.name else (AccessRequest(action, "procedure", procedure), named)
