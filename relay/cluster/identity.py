@@ -66,7 +66,7 @@ class NodeIdentity:
                 "cluster, and add it as a learner under a new id"
             )
         if known is None and len(self.known) >= KNOWN_MAX:
-            return f"node {node} is new, and {KNOWN_MAX} nodes are known"
+            return f"node {node} is new, but the limit of {KNOWN_MAX} known nodes has been reached"
         return ""
 
     def meet(self, node: int, incarnation: bytes) -> None:
@@ -143,4 +143,4 @@ def _parsed(path: Path, content: Any) -> NodeIdentity:
             {int(each): bytes.fromhex(known) for each, known in content["known"].items()},
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise ConfigError(f"{path}: no identity of a node: {error}") from None
+        raise ConfigError(f"{path}: not a valid node identity file: {error}") from None

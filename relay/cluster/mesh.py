@@ -93,7 +93,7 @@ class Mesh:
 
     def _check(self, hello: Hello) -> tuple[int, str] | None:
         if hello.purpose != MESSAGES or hello.cluster != self._name:
-            return REFUSED_CLUSTER, f"node {hello.node} is of {hello.cluster!r}, this one of the mesh {self._name!r}"
+            return REFUSED_CLUSTER, f"node {hello.node} belongs to {hello.cluster!r}, not to the mesh {self._name!r}"
         if hello.to not in (self.node, ANYBODY):
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {self.node}"
         dialers = self.links.dialers

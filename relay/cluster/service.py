@@ -303,7 +303,7 @@ class ClusterService(Service):
     def _check(self, hello: Hello) -> tuple[int, str] | None:
         identity = self.identity
         if hello.cluster != identity.cluster:
-            return REFUSED_CLUSTER, f"node {hello.node} is of cluster {hello.cluster!r}, this is {identity.cluster!r}"
+            return REFUSED_CLUSTER, f"node {hello.node} is in cluster {hello.cluster!r}, not {identity.cluster!r}"
         if hello.to not in (identity.node, ANYBODY) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
         refused = self.comers.check(hello)

@@ -60,4 +60,4 @@ class Candidacy:
         try:
             self._changed(self)
         except MISTAKES:  # a bug in one callback must not keep the other candidates from being notified
-            log.failure("who campaigns in {election!r} met an error as {state}", election=self.election, state=state)
+            log.failure("a callback of {election!r} failed in state {state}", election=self.election, state=state)

@@ -102,7 +102,7 @@ class HeartbeatElections:
         if mistake:
             raise BadName(mistake)
         if election in self._races:
-            raise Conflict(f"{self.candidate} is a candidate of {election}")
+            raise Conflict(f"{self.candidate} is already a candidate of {election}")
         if len(self._races) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
         candidacy = Candidacy(election, value, changed, self._give_up)
@@ -135,7 +135,7 @@ class HeartbeatElections:
         try:
             beat = _decoder.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise RemoteProtocolError(f"a heartbeat of an election: {error}") from None
+            raise RemoteProtocolError(f"malformed election heartbeat: {error}") from None
         race = self._races.get(beat.election)
         if race is None or beat.candidate == self.candidate:
             return

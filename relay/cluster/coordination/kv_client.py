@@ -173,7 +173,7 @@ class KeyValueClient:
             if self._opening:
                 if len(self._opened) + 1 >= self._writes_max:
                     raise errors.Full(
-                        f"{self._writes_max} writes wait for this node's session, the limit (cluster.keys.writes_max)"
+                        f"{self._writes_max} writes are waiting for this node's session (cluster.keys.writes_max)"
                     )
                 # The write that is opening it started earlier with the same timeout, so this wait is bounded.
                 opened: Deferred[None] = Deferred(self._forget)
@@ -269,7 +269,7 @@ class KeyValueClient:
             try:
                 listener(found)
             except MISTAKES:  # the entries are already applied, and the other listeners must still be called
-                log.failure("who listens to keys with {prefix!r} met an error", prefix=prefix)
+                log.failure("a listener for keys under {prefix!r} failed", prefix=prefix)
 
 
 class _Session:

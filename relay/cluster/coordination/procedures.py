@@ -233,7 +233,7 @@ class KeyValueProcedures:
         if not client:
             return await self._keys.execute(operation)
         if not seq or ack >= seq:
-            raise errors.BadBody("a session's command has a seq from 1 on, and an ack below it")
+            raise errors.BadBody("a command in a session needs a seq of at least 1 and an ack below its seq")
         return await self._keys.execute_for(operation, client, seq, ack)
 
     # --- reading --------------------------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ class RaftElections:
         if mistake:
             raise BadName(mistake)
         if election in self._candidacies:
-            raise Conflict(f"{self.candidate} is a candidate of {election}")
+            raise Conflict(f"{self.candidate} is already a candidate of {election}")
         if len(self._candidacies) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
         if self._end is None:
@@ -121,7 +121,7 @@ class RaftElections:
                 try:
                     granted = await self._keys.execute(Grant(int(self._ttl_s * 1000)))
                 except RelayError as error:
-                    await self._wait("a lease for elections", error)
+                    await self._wait("acquiring the election lease", error)
                     continue
                 self._lease = granted.ids[0]
                 self._renewed(sent_at_s)
@@ -160,7 +160,7 @@ class RaftElections:
             try:
                 kept = await self._keys.execute(KeepAlive((lease,)))
             except RelayError as error:
-                await self._wait("renewing the lease of elections", error)
+                await self._wait("renewing the election lease", error)
                 continue
             if lease != self._lease:
                 return
@@ -193,7 +193,7 @@ class RaftElections:
         try:
             await self._keys.execute(Revoke(lease))
         except RelayError as error:
-            log.info("the lease of elections ends by itself: {error}", error=str(error))
+            log.info("could not revoke the election lease, so it will expire: {error}", error=str(error))
 
     # --- candidacies ----------------------------------------------------------------------------------------------
 
@@ -242,7 +242,7 @@ class RaftElections:
             except NotFound:
                 return
             except RelayError as error:
-                await self._wait(f"giving up {election}", error)
+                await self._wait(f"resigning from {election}", error)
                 continue
             return
 
@@ -284,11 +284,11 @@ class RaftElections:
     async def _wait(self, what: str, error: RelayError) -> None:
         others = self._seldom.due(what)
         if others is not None:
-            log.info("{what}: {error}; again ({others} more suppressed)", what=what, error=error, others=others)
+            log.info("{what}: {error}; retrying ({others} more suppressed)", what=what, error=error, others=others)
         await deferLater(self._clock, AGAIN_S)
 
     def _background(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:
-        Deferred.fromCoroutine(coroutine).addErrback(lambda failure: log.failure("elections", failure))
+        Deferred.fromCoroutine(coroutine).addErrback(lambda failure: log.failure("an election failed", failure))
 
 
 async def _nothing() -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 GROUP: Final = 1
 """The number of the Raft group that replicates the key-value store."""
-NOT_YET: Final = "the cluster has not started yet: this node waits for all other founding voters"
+NOT_YET: Final = "the cluster has not started yet: this node is waiting for all other founding voters"
 
 
 class CoordinationService:

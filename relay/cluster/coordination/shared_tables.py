@@ -83,7 +83,7 @@ class ReplicatedTables:
         """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""
         key = _key(table, name)
         if len(self._wanted) >= WANTED_MAX and key not in self._wanted:
-            raise errors.Full(f"{WANTED_MAX} changes wait for a majority of the cluster")
+            raise errors.Full(f"{WANTED_MAX} changes are waiting for a majority of the cluster; try again later")
         self._wanted.pop(key, None)
         self._wanted[key] = value
         self._write()
@@ -109,7 +109,7 @@ class ReplicatedTables:
             try:
                 await keys.execute(Txn(steps))
             except errors.RelayError as error:
-                log.warn("changes for all nodes wait: {error}", error=error)
+                log.warn("could not replicate shared table changes; retrying: {error}", error=error)
                 await deferLater(self._clock, AGAIN_S)
                 continue
             for key, value in batch.items():
@@ -121,7 +121,7 @@ class ReplicatedTables:
     def _written(self, result: object) -> None:
         self._writing = None
         if isinstance(result, Failure) and self._end is not None:
-            log.failure("writing changes for all nodes", failure=result)
+            log.failure("replicating shared table changes failed", failure=result)
 
     # --- change notifications -------------------------------------------------------------------------------------
 

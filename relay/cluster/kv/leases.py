@@ -47,6 +47,7 @@ class Leases:
         return len(self._leases)
 
     def get(self, lease: int) -> Lease | None:
+        """Return the lease with this ID, or None if it has ended."""
         return self._leases.get(lease)
 
     def all(self) -> list[Lease]:

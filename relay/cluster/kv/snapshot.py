@@ -133,7 +133,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> KeyValueState:
         try:
             found.take(kind, content)
         except msgspec.ValidationError as error:
-            raise BadSnapshot(f"a record {kind} of a snapshot: {error}") from None
+            raise BadSnapshot(f"invalid {kind} record in a snapshot: {error}") from None
     return found.state()
 
 
@@ -161,12 +161,12 @@ class _Found:
             case "events":
                 self.events += msgspec.convert(content, list[Event])
             case _:
-                raise BadSnapshot(f"a snapshot has a record {kind!r}")
+                raise BadSnapshot(f"a snapshot has an unknown record {kind!r}")
 
     def state(self) -> KeyValueState:
         """Build the state from the records."""
         if self.head is None:
-            raise BadSnapshot("a snapshot without its head")
+            raise BadSnapshot("a snapshot has no header")
         keys: dict[int, list[str]] = {}
         for pair in self.pairs:
             if pair.lease:
@@ -202,7 +202,7 @@ def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
         place = 0
         for framed in _whole(buffer):
             if end is not None:
-                raise BadSnapshot("a snapshot goes on after its end")
+                raise BadSnapshot("a snapshot has data after its end")
             kind, content = _record(framed)
             place += len(framed)
             if kind == "end":
@@ -213,9 +213,9 @@ def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             yield kind, content
         del buffer[:place]
     if buffer or end is None:
-        raise BadSnapshot("a snapshot that is cut off")
+        raise BadSnapshot("a snapshot is truncated")
     if list(end) != [count, digest.digest()]:
-        raise BadSnapshot("a snapshot whose digest is not that of its content")
+        raise BadSnapshot("a snapshot's digest does not match its content")
 
 
 def _whole(buffer: bytearray) -> Iterator[bytes]:

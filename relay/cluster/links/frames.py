@@ -195,7 +195,7 @@ def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
     view = memoryview(frame)
     while offset < end:
         if end - offset < PART.size:
-            raise RemoteProtocolError("a raft frame ends inside a head")
+            raise RemoteProtocolError("a raft frame ends inside a message header")
         group, length = PART.unpack_from(frame, offset)
         offset += PART.size
         if length > end - offset or not group:

@@ -207,7 +207,7 @@ class Handshake:
             return self._receive_hello(message, frame)
         if isinstance(message, Proof) and self.peer is not None and not self.done:
             return self._receive_proof(message)
-        raise LinkRefused(REFUSED_PROTOCOL, "a message of the handshake out of its order")
+        raise LinkRefused(REFUSED_PROTOCOL, "a handshake message arrived out of order")
 
     def take_keys(self) -> ChannelKeys | None:
         """Return the session keys and erase them here, so that a later compromise cannot decrypt past traffic."""
@@ -284,7 +284,7 @@ class Handshake:
         try:
             secret = agree(self._ephemeral, self.peer.key, self._mac(b"records"))
         except RemoteProtocolError:
-            raise LinkRefused(REFUSED_PROTOCOL, f"node {self.peer.node} has a key that no key exchange gives") from None
+            raise LinkRefused(REFUSED_PROTOCOL, f"node {self.peer.node} sent an invalid public key") from None
         self._ephemeral = b""
         dialler, acceptor = (expand(secret, label, KEY_BYTES) for label in (b"link dialler", b"link acceptor"))
         sending, receiving = (dialler, acceptor) if self._dialled else (acceptor, dialler)

@@ -38,7 +38,7 @@ RECORDS_MAX: Final = 2**16
 """The number of records per key: an hour of heartbeats at 50 ms, or 1 GiB of snapshots. Rekeying costs only 50 µs, so
 there is no reason to approach the cipher's limits, and counting records needs no clock.
 """
-IN_CLEAR: Final = "something came in clear behind the handshake"
+IN_CLEAR: Final = "received unexpected data immediately after the handshake"
 
 
 class Deframer:
@@ -84,7 +84,7 @@ class Deframer:
     def _length(self, data: bytes, at: int) -> int:
         (length,) = LENGTH.unpack_from(data, at)
         if not 0 < length <= self.frame_bytes_max:
-            raise FrameTooLarge(f"a frame of {length} bytes, 1 to {self.frame_bytes_max} are taken")
+            raise FrameTooLarge(f"a frame of {length} bytes; the allowed size is 1 to {self.frame_bytes_max}")
         return int(length)
 
 
@@ -274,7 +274,7 @@ class OutgoingLink(_Link):
             return
         try:
             if self.is_up:
-                raise RemoteProtocolError("the acceptor sent something behind the handshake")
+                raise RemoteProtocolError("the acceptor sent data after the handshake")
             peer = self.shake(data)
             if peer is not None:
                 self._begin(peer)

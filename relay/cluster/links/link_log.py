@@ -74,7 +74,7 @@ class LinkLog:
         if not self._nodes.allows((node, stands)):
             self._changes[node] = (count + 1, stands)
             return
-        form = "linked to node {node}{purpose}" if stands else "the link to node {node}{purpose} is gone"
+        form = "linked to node {node}{purpose}" if stands else "the link to node {node}{purpose} is down"
         form += ", {count} times since the last line" if count else ""
         log.info(form, node=node, count=count, purpose=self._purpose)
 
@@ -82,12 +82,12 @@ class LinkLog:
         """Log summaries of the suppressed messages. The summaries are throttled too."""
         if self._strangers.overflow and self._nodes.allows("left out"):
             count, self._strangers.overflow = self._strangers.overflow, 0
-            log.warn("{count} more lines about refused cluster links were left out", count=count)
+            log.warn("{count} more messages about refused cluster links were suppressed", count=count)
         for node, (count, stands) in list(self._changes.items()):
             if not (self._nodes.logged_recently((node, True)) or self._nodes.logged_recently((node, False))):
                 del self._changes[node]
-                how = "stands" if stands else "is gone"
-                log.info("the link to node {node}{purpose} came or went {count} more times, and {how}",
+                how = "is up" if stands else "is down"
+                log.info("the link to node {node}{purpose} went up or down {count} more times, and {how}",
                          node=node, count=count, how=how, purpose=self._purpose)  # fmt: skip
 
 

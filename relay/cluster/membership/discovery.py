@@ -151,7 +151,7 @@ class MulticastDiscovery(DatagramProtocol):
     def _trouble(self, why: str) -> None:
         if self._seldom.due("") is not None:
             log.error(
-                "this node finds no others by multicast: {why}. Set {section}.interface to this machine's address in "
+                "multicast discovery failed: {why}. Set {section}.interface to this machine's address in "
                 "their network, or name them in {section}.find",
                 why=why, section=self._section,
             )  # fmt: skip

@@ -38,7 +38,7 @@ LOOK_S: Final = 1.0
 FIRST: Final = 1
 BEHIND_MAX: Final = 100
 """The lag, in entries, that still counts as caught up. There is always some lag while writes continue."""
-ENDED: Final = "the token (cluster.token) has ended: make another one with `relay cluster token`"
+ENDED: Final = "the token (cluster.token) has expired: create a new one with `relay cluster token`"
 
 
 def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
@@ -68,7 +68,7 @@ class LearnerAdmission:
         if there - learners:
             self._change(group.add_learner, min(there - learners), "member {node} has joined the cluster")
         elif gone:
-            self._change(group.remove, gone[0], "member {node} has stayed away, and is forgotten")
+            self._change(group.remove, gone[0], "member {node} was absent for too long and has been removed")
 
     def _change(self, ask: Callable[..., object], node: int, line: str) -> None:
         def done(members: object, error: RelayError | None) -> None:
@@ -119,7 +119,7 @@ class DynamicMembers:
     def start(self, registries: Sequence[IRegistry], port: int) -> None:
         """Start discovery. A member searches for the configured nodes, which announce themselves at ``port``."""
         self._registries = registries
-        self._looks.start(LOOK_S).addErrback(lambda failure: log.failure("looking after members", failure))
+        self._looks.start(LOOK_S).addErrback(lambda failure: log.failure("checking members failed", failure))
         for each in registries:
             each.start(0 if self._config.is_member else port, self._found)
 
@@ -146,17 +146,17 @@ class DynamicMembers:
         """Return ``(code, reason)`` if the rules for members and tokens refuse this link, or None."""
         config, ticket = self._config, ticket_of(hello)
         if hello.node not in MEMBERS:
-            return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token: that is for members")
+            return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token, but is not a member")
         if not (hello.address.isascii() and hello.address.isdecimal()):
             return REFUSED_PROTOCOL, f"member {hello.node} names no port"
         if ticket is not None and self.ticket is not None:
-            return REFUSED_PROTOCOL, "members with tokens have no links to one another"
+            return REFUSED_PROTOCOL, "members with tokens cannot link to one another"
         if ticket is not None and ticket.ends_s <= self._wall_s():
             return REFUSED_PROTOCOL, ENDED
         if self._is_anothers(hello):
-            return REFUSED_NODE, f"the number {hello.node} is another member's: restart this one, to draw a new number"
+            return REFUSED_NODE, f"another member has the ID {hello.node}: restart this one to pick a new ID"
         if config.alone:
-            return REFUSED_PROTOCOL, "a cluster of one node takes no members: name more nodes in cluster.peers"
+            return REFUSED_PROTOCOL, "a single-node cluster accepts no members: add more nodes to cluster.peers"
         there = {node for node in self._messages.there() if node in MEMBERS}
         if not config.is_member and len(there - {hello.node}) >= config.members.count_max:
             return REFUSED_PROTOCOL, f"the cluster has {len(there)} members, the limit (cluster.members.count_max)"

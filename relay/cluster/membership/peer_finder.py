@@ -152,7 +152,7 @@ class AddressProbe:
         link.end()
 
     def _lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
-        self._tell(str(why or "it closes the connection, or says nothing"))
+        self._tell(str(why or "it closed the connection or did not respond"))
 
     def _failed(self, failure: Failure) -> None:
         self._tell(failure.getErrorMessage())
@@ -223,7 +223,7 @@ class PeerFinder:
             if len(dialers) + len(self._asked) >= options.nodes_max:
                 if self._seldom.due("many") is not None:
                     log.error(
-                        "more than {most} other nodes are in the mesh (mesh.nodes_max); this node leaves out {address}",
+                        "more than {most} other nodes are in the mesh (mesh.nodes_max); this node skips {address}",
                         most=options.nodes_max, address=address,
                     )  # fmt: skip
                 return

@@ -134,7 +134,7 @@ class ReadyBatcher:
                 self.tell()
             if not self._marked:
                 return
-        raise InternalError("the groups of this node do not come to rest")
+        raise InternalError("this node's Raft groups keep waking each other")
 
     def _appended(self, replica: Replica, message: Message) -> None:
         if self.closed:
@@ -152,7 +152,7 @@ class ReadyBatcher:
             try:
                 done(result, error)
             except Exception:  # noqa: BLE001 - logged; the other callbacks must still run
-                log.failure("whoever waited for a proposal or a read met an error")
+                log.failure("the callback of a proposal or read failed")
 
     def fail(self, error: BaseException) -> None:
         """End the process, because continuing could lose acknowledged writes."""

@@ -93,7 +93,7 @@ class RaftGroup:
         if not 0 < len(data) <= host.options.proposal_bytes_max:
             self._refuse(done, BadBody(f"a proposal has 1 to {host.options.proposal_bytes_max} bytes, not {len(data)}"))
         elif proposals.count >= host.options.proposals_max:
-            self._refuse(done, Full(f"{proposals.count} proposals wait"))
+            self._refuse(done, Full(f"{proposals.count} proposals are pending; try again later"))
         elif host.stopped:
             self._refuse(done, Unavailable("the node is stopping"))
         else:
@@ -106,7 +106,7 @@ class RaftGroup:
         replica = self._replica
         host = replica.host
         if replica.reads.count >= host.options.reads_max:
-            self._tell(done, Full(f"{replica.reads.count} reads wait"))
+            self._tell(done, Full(f"{replica.reads.count} reads are pending; try again later"))
         elif host.stopped:
             self._tell(done, Unavailable("the node is stopping"))
         else:
@@ -188,7 +188,7 @@ class RaftGroup:
         if pr is None or not pr.is_learner:
             self._tell(done, Conflict(f"node {node} is not a learner"))
         elif node in MEMBERS:
-            self._tell(done, Conflict(f"node {node} is a member that forgets its log at each start: it cannot vote"))
+            self._tell(done, Conflict(f"node {node} is a member that discards its log at each start and cannot vote"))
         elif raft.role == LEADER and (
             pr.state != REPLICATE or not pr.recent_active or lacking > replica.host.options.catch_up_entries_max
         ):
@@ -226,7 +226,7 @@ class RaftGroup:
             replica.raw.propose_conf_change(change)
         except ProposalDropped:
             self._tell(
-                done, Unavailable("too many commands wait for a majority, or this node was removed from the cluster")
+                done, Unavailable("too many commands are uncommitted, or this node was removed from the cluster")
             )
             return
         replica.changes.proposed(raft.log.last_index, raft.term, done)

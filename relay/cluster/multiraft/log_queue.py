@@ -103,7 +103,7 @@ class LogQueue:
 
     def _done(self, answers: Answers) -> None:
         taken = self._under_way.popleft()
-        assert taken is answers, "the log tells in the order of submissions"
+        assert taken is answers, "the log must complete submissions in order"
         self.written += 1
         self._answer(answers)
 

@@ -77,7 +77,7 @@ class MultiRaft:
         Raises Conflict or ConfigError.
         """
         if number in self.groups:
-            raise Conflict(f"group {number} is here")
+            raise Conflict(f"group {number} was already added")
         turn = self.turn
         start = begin(turn.stores, number, machine)
         audit(number, turn.stores.log.group(number), start.conf_state, start.applied, file=voters)

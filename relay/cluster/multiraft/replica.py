@@ -297,7 +297,7 @@ class Replica:
                 else:
                     proposals.fail(
                         dones,
-                        Unavailable("too many commands wait for a majority, or this node was removed from the cluster"),
+                        Unavailable("too many commands are uncommitted, or this node was removed from the cluster"),
                     )
             elif raft.lead not in (NONE, host.node) and raft.role == FOLLOWER:
                 data, dones = proposals.take(host.options.message_bytes_max)
@@ -320,7 +320,7 @@ class Replica:
         hard_state = HardState(m.term, m.vote, m.commit) if m.term or m.vote or m.commit else None
         snapshot = m.snapshot
         if snapshot is not None:
-            assert self._restored is not None and self._restored[0] == snapshot, "a snapshot that nobody brought"
+            assert self._restored is not None and self._restored[0] == snapshot, "the core restored an unknown snapshot"
             if self._paced is not None:
                 self._paced.finish()
             self.applier.restore(*self._restored)

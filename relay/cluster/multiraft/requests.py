@@ -122,9 +122,9 @@ class Proposals:
             return
         dones = waiting[1]
         if not index:
-            self.fail(dones, Unavailable("the node asked does not lead, or has no room"))
+            self.fail(dones, Unavailable("the node is no longer the leader, or its log is full"))
         elif index <= applied:
-            self.fail(dones, Unavailable("applied before its place was known", outcome="unknown"))
+            self.fail(dones, Unavailable("applied before its log index was known", outcome="unknown"))
         else:
             self.placed(index, term, dones, tick)
 
@@ -152,7 +152,7 @@ class Proposals:
             if rest:
                 kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))
             term = block.term
-            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded
+            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match
                 self._outcomes.extend(zip(block.dones[:count], results[at : at + count], repeat(None)))
                 self.count -= count
                 self.done += count

@@ -83,7 +83,7 @@ def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> 
     if told == wanted:
         return []
     if told != ConfState():
-        raise ConfigError(f"the log is that of node {told.voters[0]}, or of another data directory of node {node}")
+        raise ConfigError(f"the log belongs to node {told.voters[0]}, or to another data directory of node {node}")
     if used:
         raise ConfigError(
             "the log is empty, but this data directory had one: the node cannot return under its id; add it under a "
@@ -100,9 +100,9 @@ def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[An
     info, damaged = stores.snapshots.newest(number)
     if info is None:
         if damaged and first > FOUNDING_INDEX + 1:
-            raise ConfigError(f"group {number}: {damaged[0]}, and no other snapshot is there")
+            raise ConfigError(f"group {number}: {damaged[0]}, and there is no other snapshot")
         if first > FOUNDING_INDEX + 1:
-            raise ConfigError(f"group {number}: the log begins at {first}, and no snapshot is there")
+            raise ConfigError(f"group {number}: the log begins at {first}, and there is no snapshot")
         if last or hard_state != HardState() or not founders:
             return []
         founded = Snapshot(b"", FOUNDING_INDEX, FOUNDING_TERM, ConfState(tuple(sorted(founders))))

@@ -111,7 +111,7 @@ def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
     at, size = 1, len(frame)
     while at < size:
         if size - at < _HEAD.size:
-            raise RemoteProtocolError("a batch ends inside the head of a record")
+            raise RemoteProtocolError("a batch ends inside a record header")
         length, op, flags = _HEAD.unpack_from(frame, at)
         end = at + 4 + length
         if length < _BEHIND_LENGTH or end > size:
@@ -160,7 +160,7 @@ class OriginCache:
     def read(self, frame: bytes, at: int, end: int) -> tuple[int, str, Message, bytes]:
         """Return the number, realm, message and target of a message record. Raises ``RemoteProtocolError``."""
         if end - at < _TOLD_HEAD.size:
-            raise RemoteProtocolError("a message ends inside its head")
+            raise RemoteProtocolError("a message ends inside its header")
         number, origin_bytes, target_bytes = _TOLD_HEAD.unpack_from(frame, at)
         at += _TOLD_HEAD.size
         target_at = at + origin_bytes
@@ -215,7 +215,7 @@ def counts_record(counts: list[tuple[int, int, int]]) -> bytes:
 def read_counts(frame: bytes, at: int, end: int) -> list[tuple[int, int, int]]:
     """Decode a COUNTS record. Raises ``RemoteProtocolError``."""
     if (end - at) % _COUNT.size:
-        raise RemoteProtocolError("counts that are cut off")
+        raise RemoteProtocolError("a counts record is truncated")
     return [_COUNT.unpack_from(frame, each) for each in range(at, end, _COUNT.size)]
 
 
@@ -241,7 +241,7 @@ def numbered_record(op: int, number: int, content: object, flags: int = 0) -> by
 def read_number(frame: bytes, at: int, end: int) -> tuple[int, memoryview]:
     """Return the number and undecoded content of a request or response. Raises ``RemoteProtocolError``."""
     if end - at < _NUMBER.size:
-        raise RemoteProtocolError("a question or an answer without its number")
+        raise RemoteProtocolError("a request or response has no number")
     return _NUMBER.unpack_from(frame, at)[0], memoryview(frame)[at + _NUMBER.size : end]
 
 
@@ -260,7 +260,7 @@ def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str
         (version,) = _VERSION.unpack_from(frame[at : at + _VERSION.size])
         return version, _CHANGES.decode(memoryview(frame)[at + _VERSION.size : end])
     except (struct_error, msgspec.DecodeError) as error:
-        raise RemoteProtocolError(f"what a node has cannot be read: {error}") from None
+        raise RemoteProtocolError(f"an interest record cannot be read: {error}") from None
 
 
 class InterestAck(msgspec.Struct, array_like=True, frozen=True):

@@ -82,7 +82,7 @@ class DeviceClaims:
             del claims[claim]
             if not claims:
                 del self._open[device]
-            text = "the device is connected already, or connects to another node"
+            text = "the device is already connected, or is connecting to another node"
             return errors.Conflict(text) if claim.beaten else None
 
         claim = DeviceClaim(lambda: done(over))

@@ -63,7 +63,7 @@ class FastPathPushes:
 
     def _failed(self, error: Exception) -> None:
         self._arrivals.failed += 1
-        log.failure("a push of another node", failure=Failure(error))
+        log.failure("delivering a push from another node failed", failure=Failure(error))
 
 
 def _user_of(packed: bytes) -> str | None:

@@ -134,7 +134,7 @@ class InboundDispatcher:
                 return
         elif target.what == internode.DEVICE:
             if self._claims.meets((realm, target.name, target.device or ""), neighbour.node):
-                text = f"the device connects to node {self._node} now"
+                text = f"the device is connecting to node {self._node}"
                 self._refuse(neighbour, number, message, errors.Conflict(text))
                 self._neighbours.post.send(neighbour, _claim(realm, target, message))  # the refusal may arrive too late
                 return
@@ -184,10 +184,10 @@ class InboundDispatcher:
     def _fail(self, message: Message, error: BaseException) -> None:
         self.failed += 1
         if not isinstance(error, errors.RelayError):
-            log.failure("{message} of another node", failure=Failure(error), message=message.describe())
+            log.failure("{message} from another node failed", failure=Failure(error), message=message.describe())
 
     def _not_told(self, failure: Failure) -> None:
-        log.failure("answering another node", failure=failure)
+        log.failure("answering another node failed", failure=failure)
 
     def _counts(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         for number, addressed, reached in codec.read_counts(frame, at, end):
@@ -220,7 +220,7 @@ class InboundDispatcher:
         else:
             what, text = _read(_ANSWER, packed)
             if what not in ANSWERS:
-                raise RemoteProtocolError(f"an answer about {what!r}, which nobody asked")
+                raise RemoteProtocolError(f"an answer to an unknown query {what!r}")
             answer = _read(ANSWERS[what], text)
             if isinstance(answer, Members):
                 answer = Members(answer.count, tuple(map(as_kept, answer.members)))

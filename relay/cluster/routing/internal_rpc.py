@@ -184,4 +184,4 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], packed: Any) -> Any:
     try:
         return decoder.decode(packed)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"what another process says cannot be read: {error}") from None
+        raise RemoteProtocolError(f"a record from another process cannot be read: {error}") from None

@@ -169,7 +169,7 @@ class RemoteNodes:
     def _refuse(self, neighbour: PeerNode, number: int, push: bool) -> None:
         """Account for a dropped message. A push fails, while a publication counts no recipients on that node."""
         if push:
-            error = errors.Unavailable(f"node {neighbour.node} of the cluster takes no more messages now; try again")
+            error = errors.Unavailable(f"node {neighbour.node} cannot accept more messages now; try again later")
             self.queries.answered(neighbour.known.bit, number, error)
         else:
             self.queries.counted(neighbour.known.bit, number, 0, 0)

@@ -57,7 +57,7 @@ def handed(source: int, to: int, number: int, frame: bytes | memoryview) -> byte
 def read_handed(frame: bytes) -> tuple[int, int, int, memoryview]:
     """Return the source, destination, number and payload of a HANDED frame. Raises ``RemoteProtocolError``."""
     if len(frame) <= _HANDED.size:
-        raise RemoteProtocolError("a frame for another process ends in its head")
+        raise RemoteProtocolError("a frame for another process ends inside its header")
     *_, source, to, number = _HANDED.unpack_from(frame)
     return source, to, number, memoryview(frame)[_HANDED.size :]
 
@@ -195,7 +195,7 @@ class PrimaryWorkerTransport:
             source, to, life, content = read_handed(frame)
             worker = worker_of(to)
             if node_of(source) != node or worker_of(source) >= WORKERS_MAX:
-                raise RemoteProtocolError(f"node {node} speaks for a process of node {node_of(source)}")
+                raise RemoteProtocolError(f"node {node} sent a frame for a process of node {node_of(source)}")
             if not worker:
                 self._upper.received(source, bytes(content))
             elif self._inner is not None and self._lives.get(worker) == life:

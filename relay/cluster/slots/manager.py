@@ -60,7 +60,7 @@ AGAIN_S: Final = 1.0
 """The delay before retrying to write the slot map."""
 ALONE_S: Final = 1.0
 """Requests are rejected after this long without a leader. An election takes less."""
-NOT_YET: Final = "the cluster has not started yet: this node waits for the others"
+NOT_YET: Final = "the cluster has not started yet: this node is waiting for the others"
 
 
 class SlotMap(msgspec.Struct, frozen=True):

@@ -130,7 +130,7 @@ class GroupRequests:
         self._tried_s = now_s
         if now_s - self._alone_s < (WAIT_S if self._to[0] else FIRST_WAIT_S):
             return False
-        text = "no node that leads the channel's history can be reached: this one is cut off, or too many are down"
+        text = "the leader of the channel's history is unreachable: this node is cut off, or too many are down"
         self._waiting.popleft().done(None, Unavailable(text))
         return True
 
@@ -248,7 +248,7 @@ class LeaderHostedHistory:
             if begun:
                 go_on()
             else:
-                failed(Unavailable("the cluster has not started yet: this node waits for the others"))
+                failed(Unavailable("the cluster has not started yet: this node is waiting for the others"))
             self._early.popleft()
         if self._early:
             self._wheel.after(LOOK_S, self._look)

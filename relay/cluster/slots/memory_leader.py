@@ -229,11 +229,11 @@ class MemoryLeader:
                 if piece:
                     store.take(piece)
             except msgspec.DecodeError as unread:
-                error = Conflict(f"what it gave cannot be read: {unread}")
+                error = Conflict(f"its data cannot be read: {unread}")
             if not self._leads(slot.number, term):
                 store.clear()
             elif error is not None:
-                log.warn("node {node} has not handed over its histories in memory: {error}", node=node, error=error)
+                log.warn("node {node} did not hand over its in-memory histories: {error}", node=node, error=error)
                 store.clear()
                 self._begin(slot, held, term, None, 0)
             elif piece:
@@ -288,7 +288,7 @@ class MemoryLeader:
         group, term = asked
         held = self._of(group)
         if held.store is None or held.open is not None or term != held.elected:
-            raise Conflict("it has them no more")
+            raise Conflict("the node no longer has these histories")
         if held.giving is None or held.giving[0] != term:
             held.giving = term, held.store.pieces()
         answer(next(held.giving[1], b""), None)

@@ -207,13 +207,13 @@ class SlotSessions:
         publications.
         """
         if not self._exchange.delivery.knows(SESSIONS):
-            raise Unavailable("a node of the cluster is of an earlier version, which does not keep sessions")
+            raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
         if self._orphans.any_held:
             return  # the node that stored the first session has already checked
         status = slot.group.status()
         for node in (*status.voters, *status.learners):
             if node not in self._readers and node not in MEMBERS:
-                raise Unavailable(f"node {node} may be of an earlier version: start it, upgrade it or remove it")
+                raise Unavailable(f"node {node} may run an earlier version: start it, upgrade it or remove it")
 
     def _stored(
         self,

@@ -79,19 +79,19 @@ PLANTS: Final = (
     (
         "overwritten-block-is-done",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match\n",
         "            if entries[at].term == term or count > 1:\n",
     ),
     (
         "overwritten-any-term",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match\n",
         "            if True:\n",
     ),
     (
         "block-ends-in-another-term",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match\n",
         "            if entries[at].term == term:\n",
     ),
     (
@@ -109,8 +109,8 @@ PLANTS: Final = (
     (
         "late-answer-is-not-done",
         "multiraft.requests",
-        '            self.fail(dones, Unavailable("applied before its place was known", outcome="unknown"))\n',
-        '            self.fail(dones, Unavailable("applied before its place was known"))\n',
+        '            self.fail(dones, Unavailable("applied before its log index was known", outcome="unknown"))\n',
+        '            self.fail(dones, Unavailable("applied before its log index was known"))\n',
     ),
     (
         "silent-leader-is-not-done",

@@ -194,7 +194,7 @@ PLANTS: Final = (
     (
         "overwritten-in-the-middle-is-done",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all succeeded\n",
+        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match\n",
         "            if entries[at].term == term and (count < 3 or entries[at + 1].term == term):\n",
     ),
     (

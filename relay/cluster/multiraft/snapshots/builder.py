@@ -48,15 +48,19 @@ class ReplicaStorage:
         return self._log.initial_state()[0], self._conf_state
 
     def entries(self, low: int, high: int, size_max: int) -> Any:
+        """Return entries ``low`` to ``high - 1`` from the log."""
         return self._log.entries(low, high, size_max)
 
     def term(self, index: int) -> int:
+        """Return the term of the log entry at ``index``."""
         return self._log.term(index)
 
     def last_index(self) -> int:
+        """Return the index of the log's last entry."""
         return self._log.last_index()
 
     def first_index(self) -> int:
+        """Return the first index that is not compacted."""
         return self._log.first_index()
 
     def snapshot(self) -> Snapshot:

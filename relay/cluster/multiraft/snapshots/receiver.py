@@ -83,7 +83,7 @@ class SnapshotReceiver:
             message.type != MSG_SNAP or message.from_ != node or snapshot is None or snapshot.data
             or (snapshot.index, snapshot.term) != (frame.index, frame.term)
         ):  # fmt: skip
-            raise RemoteProtocolError("the first part of a snapshot does not carry its message")
+            raise RemoteProtocolError("the first chunk of a snapshot has no valid message")
         raft = self._replica.raw.raft
         refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)
         if snapshot.index <= raft.log.committed or message.term < raft.term:

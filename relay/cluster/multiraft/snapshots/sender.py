@@ -124,7 +124,7 @@ class SnapshotSender:
         if (frame.index, frame.term) != (snapshot.index, snapshot.term):
             return
         if not frame.accepted:
-            self._failed(sending, "the other node gave it up")
+            self._failed(sending, "the other node aborted the transfer")
             return
         sending.acknowledged = max(sending.acknowledged, min(frame.number + 1, sending.sent))
         sending.tick = self._host.ticks

@@ -123,7 +123,7 @@ def read_passed(frame: bytes) -> ForwardedHeader:
         _, _, _, flags, boot, way, number, count = _PASSED.unpack_from(frame)
         path = unpack_from(f"<{count}Q", frame, _PASSED.size)
     except struct_error:
-        raise RemoteProtocolError("a frame that is passed on ends inside its head") from None
+        raise RemoteProtocolError("a forwarded frame ends inside its header") from None
     if not 2 <= count <= HOPS_MAX + 1 or len(set(path)) != count:
         raise RemoteProtocolError(f"a path has 2 to {HOPS_MAX + 1} different nodes, not {path}")
     return ForwardedHeader(flags, boot, way, number, path, _PASSED.size + 8 * count)

@@ -198,7 +198,7 @@ class MultiHopRouter:
         path = head.path
         at = path.index(self._node) if self._node in path else 0
         if not at or path[at - 1] != source:
-            raise RemoteProtocolError(f"node {source} passes on a frame whose path is {path}")
+            raise RemoteProtocolError(f"node {source} forwarded a frame with the invalid path {path}")
         if at < len(path) - 1:
             room = self._links.waiting_bytes(path[at + 1], LANE) < self._passed_bytes_max
             taken = room and self._links.send(path[at + 1], LANE, frame)

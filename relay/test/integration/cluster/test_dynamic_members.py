@@ -85,13 +85,13 @@ class Door(SynchronousTestCase):
         """A token that has ended, or under a voter's number; an address of any kind; one member too many."""
         voter, ticket = self.comers(node=1, peers=PEERS), read_token(TOKEN)[0].feature
         self.assertIsNone(voter.check(hello(MEMBER, ticket)))
-        self.assertIn("that is for members", str(voter.check(hello(2, ticket))))
+        self.assertIn("but is not a member", str(voter.check(hello(2, ticket))))
         self.assertIn("names no port", str(voter.check(hello(MEMBER, address="unix:somewhere"))))
         self.clock.advance(1000)
-        self.assertIn("has ended", str(voter.check(hello(MEMBER, ticket))))
+        self.assertIn("has expired", str(voter.check(hello(MEMBER, ticket))))
         closed = self.comers(node=1, peers=PEERS, members=ClusterMembers(count_max=0))
         self.assertIn("cluster.members.count_max", str(closed.check(hello(MEMBER))))
-        self.assertIn("of one node", str(self.comers(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
+        self.assertIn("single-node", str(self.comers(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
 
     def test_number_of_another(self):
         """A token gets no link under the number of who has the secret or another token, until that one is forgotten."""
@@ -103,9 +103,9 @@ class Door(SynchronousTestCase):
         voter.met(own)
         self.clock.advance(1)
         self.assertEqual((voter.check(own), voter.check(hello(MEMBER))), (None, None))
-        self.assertIn("another member's", str(voter.check(other)))
+        self.assertIn("another member has the ID", str(voter.check(other)))
         voter.met(hello(MEMBER))
-        self.assertIn("another member's", str(voter.check(own)))
+        self.assertIn("another member has the ID", str(voter.check(own)))
         self.clock.advance(ClusterMembers().forget_s + 1)
         self.assertIsNone(voter.check(other))
 

@@ -272,7 +272,7 @@ class Tampering(SynchronousTestCase):
             (record,) = pair.records(*frames)
             pair.outgoing.dataReceived(record)
             self.assertTrue(pair.outgoing.ended)
-            self.assertIn("behind the handshake", pair.lost()[1])
+            self.assertIn("after the handshake", pair.lost()[1])
 
     def test_on_the_other_link(self):
         """Nor do they open on the link of the same two nodes on which it is the acceptor."""
@@ -308,7 +308,7 @@ class Tampering(SynchronousTestCase):
             pair.outgoing.dataReceived(answer + added)
             self.assertTrue(pair.outgoing.ended)
             self.assertEqual(pair.written(), b"")
-            self.assertEqual(pair.lost(), ["something came in clear behind the handshake"] * 2)
+            self.assertEqual(pair.lost(), ["received unexpected data immediately after the handshake"] * 2)
 
     def test_limits(self):
         """A frame that is too long or empty ends the link, though whoever sealed it knows the secret."""

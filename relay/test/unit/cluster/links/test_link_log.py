@@ -43,7 +43,7 @@ class LinesTests(SynchronousTestCase):
         said.look()
         self.assertEqual(lines[STRANGERS_MAX:], [
             "cluster link with h2 refused: link to node 2: why",
-            f"{1000 - STRANGERS_MAX} more lines about refused cluster links were left out",
+            f"{1000 - STRANGERS_MAX} more messages about refused cluster links were suppressed",
         ])  # fmt: skip
         self.assertEqual(len(said._strangers._logged_at), STRANGERS_MAX)
         self.clock.advance(60)
@@ -64,10 +64,10 @@ class LinesTests(SynchronousTestCase):
             said.changed(2, stands=False)
         said.changed(2, stands=True)
         said.look()
-        self.assertEqual(lines, ["linked to node 2", "the link to node 2 is gone"])
+        self.assertEqual(lines, ["linked to node 2", "the link to node 2 is down"])
         self.clock.advance(60)
         said.look()
         said.look()
-        self.assertEqual(lines[2:], ["the link to node 2 came or went 99 more times, and stands"])
+        self.assertEqual(lines[2:], ["the link to node 2 went up or down 99 more times, and is up"])
         said.changed(2, stands=False)
-        self.assertEqual(lines[3:], ["the link to node 2 is gone"])
+        self.assertEqual(lines[3:], ["the link to node 2 is down"])

@@ -128,7 +128,7 @@ class Openings(SynchronousTestCase):
                 name = b"acceptor" if dialled else b"dialler"
                 proof = msgspec.msgpack.encode([2, hmac.digest(b"s", name + said, "sha256")])
                 reason = self.refused(REFUSED_PROTOCOL, handshake.receive, proof)
-                self.assertIn("node 2 has a key that no key exchange gives", reason)
+                self.assertIn("node 2 sent an invalid public key", reason)
                 self.assertIsNone(handshake.take_keys())
 
     def test_low_order_points(self):

@@ -241,7 +241,7 @@ class TransportTests(SynchronousTestCase):
         self.assertEqual(len(self.reactor.tcpClients), attempts)
         self.assertLess(self.next_attempt(), 0.1)
         self.assertEqual(lines[-1].split(" at ")[0], "the link to node 2")
-        self.assertIn("the acceptor sent something behind the handshake", lines[-1])
+        self.assertIn("the acceptor sent data after the handshake", lines[-1])
 
     def test_backs_off(self):
         """Attempts become rarer, to a limit."""

@@ -296,7 +296,7 @@ class OutgoingTests(SynchronousTestCase):
         self.link.dataReceived(framed(b"hello?"))
         self.link.connectionLost(Failure(ConnectionDone()))
         self.assertEqual(self.events[1][0], "lost")
-        self.assertIn("behind the handshake", self.events[1][1])
+        self.assertIn("after the handshake", self.events[1][1])
 
     def test_refused(self):
         """A refusal ends the link with its reason, and is not answered."""
