@@ -1,1 +1,11 @@
-"""Ways to systems beside relay: each a Twisted Service, given to a node by its configuration."""
+"""Integrations with external systems. Each is a Twisted service that the node's configuration enables.
+
+Modules:
+    brokers/      Kafka, NATS, RabbitMQ, MQTT and Redis as sources, sinks and message buses
+    webhooks      HTTP notifications of lifecycle events
+    outbox/       the durable outbox used by webhooks and sinks
+    redis/        history, presence, users and inter-node messaging through a shared Redis
+    registries/   service discovery with etcd, Consul, ZooKeeper and Kubernetes
+    services/     forwarding of calls to external HTTP and gRPC services
+    otel/         OpenTelemetry tracing
+"""

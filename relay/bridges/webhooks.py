@@ -1,25 +1,29 @@
-"""Webhooks: notify URLs by HTTP of events in the node.
+"""Webhooks: delivers the node's lifecycle events to configured URLs by HTTP POST.
 
-    Hub.on_occurrence ─▶ Webhooks.take ─▶ the Outbox of each Webhook that wants it ─▶ POST
+::
+
+    lifecycle event ─▶ WebhookDispatcher.take ─▶ the outbox of each matching webhook ─▶ POST
 
     POST url
     Content-Type: application/json
     Relay-Webhook: NAME
     Relay-Delivery: ID
     Relay-Signature: t=UNIX SECONDS,v1=HEX
-    traceparent: …                                  while traces are recorded
+    traceparent: …                                  if tracing is enabled
 
     {"id": ID, "webhook": NAME, "events": [{"id", "event", "realm", "at", …}, …]}
 
-``v1`` is HMAC-SHA256 over ``t``, a dot and the body, keyed with the secret. An answer of 200 to 299 means that the
-events are done; everything else, and no answer in time, that they are told again. The ``id`` of an event is unique and
-the same in every attempt; that of a delivery follows from its events, so it is the same while they are told together.
+``v1`` is the HMAC-SHA256 of ``t``, a dot and the body, keyed with the secret. A 2xx response acknowledges the events;
+any other response, or a timeout, causes a retry. An event's ``id`` is unique and stable across attempts. A delivery's
+ID is derived from its events, so it is stable as long as they stay in one batch.
 
-    up ──the receiver is not there, or refuses all──▶ down ──pause──▶ one request ──taken──▶ up
-                                                        ▲                  │
-                                                        └──longer pause────┘
+A circuit breaker protects failing receivers::
 
-Only the URLs of the configuration are asked, and no redirect is followed.
+    up ──unreachable, or rejects everything──▶ down ──pause──▶ one request ──accepted──▶ up
+                                                 ▲                  │
+                                                 └──longer pause────┘
+
+Only configured URLs are contacted, and redirects are not followed.
 """
 
 from __future__ import annotations
@@ -53,30 +57,31 @@ from relay.wire.names import matches
 log = Logger()
 
 ANSWER_BYTES_MAX: Final = 65_536
-"""An answer's body is not looked at: it is cut off here, and its status counts."""
+"""The response body is ignored, and is cut off at this size. Only the status matters."""
 RETRY_AFTER_S_MAX: Final = 3600.0
-"""For so long a receiver may ask to be left alone, also where ``retry_s_max`` is shorter."""
+"""The longest ``Retry-After`` that is honoured, even if ``retry_s_max`` is shorter."""
 UNAVAILABLE: Final = frozenset((429, 502, 503, 504))
-"""Statuses that speak of the receiver, not of what it was told: nothing is gained by telling it in parts."""
+"""Statuses that describe the receiver's state and not the events, so splitting the batch would not help."""
 REFUSALS_MAX: Final = 12
-"""Requests refused in a row after which it is the receiver that is broken, not what it is told. One bad event among a
-thousand causes fewer."""
+"""After this many consecutive rejections, the receiver is considered down. Isolating one bad event among a thousand
+takes fewer.
+"""
 DELIVERY_ID_DIGITS: Final = 32
 ID_BYTES: Final = 9
 SESSION_PREFIX: Final = "$session."
 
 
 class RequestSpan(Protocol):
-    """A request as a part of a trace."""
+    """The tracing span of a webhook request."""
 
     traceparent: str
 
     def over(self, status: int, why: str = "") -> None:
-        """It was answered, or there is no answer (0)."""
+        """End the span with the HTTP status, or with 0 if there was no response."""
 
 
 class WebhookSender:
-    """One webhook: sends what waits in its outbox, by at most ``parallel_max`` requests at once."""
+    """Sends the events in one webhook's outbox, with up to ``parallel_max`` concurrent requests."""
 
     def __init__(self, config: WebhookConfig, shared: WebhookDispatcher, counts: DeliveryCounts) -> None:
         self.config = config
@@ -88,12 +93,12 @@ class WebhookSender:
         self._running = False
         self._refusals = 0
         self._pauses = 0
-        """Since when it is down: 0, or how many there were."""
+        """Consecutive pauses since the receiver went down, or 0 while it is up."""
         self._pause: TimerCall | None = None
         self._paused_until = 0.0
         self._probe_new = False
         self.error = ""
-        """Why the last request failed, and when; likewise when one was taken. Unix time."""
+        """Why the last failed request failed. ``error_at`` and ``taken_at`` (the last success) are Unix times."""
         self.error_at = 0.0
         self.taken_at = 0.0
         self.outbox = DurableOutbox(
@@ -102,12 +107,12 @@ class WebhookSender:
         )  # fmt: skip
 
     def start(self) -> None:
-        """Begin with what waits from before."""
+        """Start sending, beginning with events stored by an earlier run."""
         self._running = True
         self.outbox.start()
 
     def stop(self) -> None:
-        """Requests under way are given up: what they told is told again after the next start."""
+        """Cancel requests in flight. Their events are sent again after the next start."""
         self._running = False
         self.outbox.stop()
         if self._pause is not None:
@@ -116,23 +121,23 @@ class WebhookSender:
             each.cancel()
 
     def reconfigure(self, config: WebhookConfig) -> None:
-        """Take another configuration of the same name and realm."""
+        """Apply a new configuration with the same name and realm."""
         self.config = self.outbox.config = config
         self._secret = secret_text(config.secret, f"webhook {config.name}").encode()
         self._send()
 
     @property
     def counts(self) -> DeliveryCounts:
-        """What became of its events."""
+        """This webhook's delivery counters."""
         return self._counts
 
     @property
     def rests_s(self) -> float:
-        """How long it is left alone from now on."""
+        """The seconds left in the current pause, or 0."""
         return 0.0 if self._pause is None else max(0.0, self._paused_until - self._shared.clock.seconds())
 
     def hurry(self) -> None:
-        """Send now what waits, without the rest of a pause."""
+        """Retry pending events now, skipping any remaining backoff."""
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
@@ -142,7 +147,7 @@ class WebhookSender:
         self._send()
 
     def wants(self, occurrence: LifecycleEvent) -> bool:
-        """Whether it is told of this."""
+        """Return whether this webhook subscribes to the event."""
         config = self.config
         if occurrence.realm != config.realm or occurrence.event not in config.events:
             return False
@@ -150,12 +155,12 @@ class WebhookSender:
         return not channel or any(matches(pattern, channel) for pattern in config.channels)
 
     def _send(self) -> None:
-        """Send as much as may be: while it is down, one request after each pause."""
+        """Start as many requests as allowed. While the receiver is down, that is one after each pause."""
         while self._running and self._pause is None:
             if len(self._sending) >= (1 if self._pauses else self.config.parallel_max):
                 return
             if self._pauses:
-                # In turn a group that failed and new events: either might be what the receiver does not take.
+                # Alternate between a failed batch and new events, since either could be the problem.
                 self._probe_new = not self._probe_new
             group = self.outbox.next(new=self._probe_new and self._pauses > 0)
             if group is None:
@@ -166,7 +171,7 @@ class WebhookSender:
             sending.addBoth(self._sent, sending, group)
 
     async def _post(self, group: OutboxBatch) -> None:
-        """One attempt."""
+        """Make one delivery attempt."""
         shared, config = self._shared, self.config
         delivery, body = _body(config.name, group.entries)
         stamp = int(shared.unix_time())
@@ -204,7 +209,7 @@ class WebhookSender:
             self._failed(group, f"status {status}", refused=True)
 
     def _failed(self, group: OutboxBatch, why: str, refused: bool, asked_s: float = 0.0) -> None:
-        """``asked_s``: for how long the receiver asks to be left alone."""
+        """Record a failed attempt. ``asked_s`` is the receiver's ``Retry-After`` delay."""
         self._counts.failed += 1
         self._refusals += 1
         self.error, self.error_at = why, self._shared.unix_time()
@@ -222,7 +227,7 @@ class WebhookSender:
         self.outbox.failed(group, refused)
 
     def _rest(self, seconds: float) -> None:
-        """Ask nothing for so long, or for longer when that was said before."""
+        """Pause sending for ``seconds``, unless a longer pause is already active."""
         until = self._shared.clock.seconds() + seconds
         if self._pause is not None:
             if until <= self._paused_until:
@@ -247,7 +252,7 @@ class WebhookSender:
 
 
 class WebhookDispatcher(Service):
-    """All of a node's. ``agent`` gives Twisted's HTTP client when it is wanted first."""
+    """Routes lifecycle events to all of a node's webhooks. ``agent`` lazily provides Twisted's HTTP client."""
 
     def __init__(
         self,
@@ -272,7 +277,7 @@ class WebhookDispatcher(Service):
         self._prefix = random_bytes(ID_BYTES).hex()
         self._count = 0
         self.on_post: Callable[[str, list[bytes]], RequestSpan | None] | None = None
-        """Told of each request, by the webhook's name and its events, while traces are recorded."""
+        """While tracing is enabled, starts a span for each request, given the webhook's name and the events."""
         self._hooks: dict[tuple[str, str], WebhookSender] = {}
         self.reconfigure(configs)
 
@@ -283,8 +288,10 @@ class WebhookDispatcher(Service):
         return iter(self._hooks.values())
 
     def reconfigure(self, configs: Iterable[WebhookConfig]) -> None:
-        """Take other webhooks: by name and realm. What waits for one that is gone stays in the store until it expires,
-        or the webhook is there again. Raises ``ConfigError``."""
+        """Replace the set of webhooks, matching them by realm and name. Raises ``ConfigError``.
+
+        A removed webhook's pending events stay in the store until they expire or it is configured again.
+        """
         wanted = {(each.realm, each.name): each for each in configs}
         for key in self._hooks.keys() - wanted.keys():
             self._hooks.pop(key).stop()
@@ -300,7 +307,7 @@ class WebhookDispatcher(Service):
                 hook.start()
 
     def take(self, occurrence: LifecycleEvent) -> None:
-        """Something happened."""
+        """Queue an event for every webhook that subscribes to it."""
         self._count += 1
         event = b""
         occurrence = in_trace(occurrence)
@@ -314,33 +321,33 @@ class WebhookDispatcher(Service):
     # --- Service
 
     def startService(self) -> None:
-        """Tell what waits from before, and what happens from now on."""
+        """Start delivering stored and new events."""
         Service.startService(self)
         for hook in self._hooks.values():
             hook.start()
 
     def stopService(self) -> None:
-        """Stop telling; the outbox keeps what was not told."""
+        """Stop delivering. Undelivered events stay in the outbox."""
         Service.stopService(self)
         for hook in self._hooks.values():
             hook.stop()
 
 
 def signature(secret: bytes, stamp: int, body: bytes) -> str:
-    """The header ``Relay-Signature``. ``stamp``: Unix time in seconds."""
+    """Compute the ``Relay-Signature`` header. ``stamp`` is Unix time in seconds."""
     digest = hmac.new(secret, b"%d." % stamp + body, hashlib.sha256).hexdigest()
     return f"t={stamp},v1={digest}"
 
 
 def _lane(occurrence: LifecycleEvent) -> str:
-    """What keeps its order: the channel, the user, the session."""
+    """Return the event's ordering key: its channel, or else its session, or else its user."""
     if occurrence.channel:
         return occurrence.channel
     return SESSION_PREFIX + occurrence.session if occurrence.session else USER_PREFIX + occurrence.user
 
 
 def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
-    """The id of a delivery, and its body. Events are put together as they are."""
+    """Return the delivery ID and request body, joining the already encoded events without parsing them."""
     events = b",".join(each.event for each in entries)
     delivery = hashlib.sha256(b"\n".join(_id(each.event) for each in entries)).hexdigest()[:DELIVERY_ID_DIGITS]
     head: dict[str, Any] = {"id": delivery, "webhook": name}
@@ -348,5 +355,5 @@ def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
 
 
 def _id(event: bytes) -> bytes:
-    """The id that ``WebhookDispatcher.take`` put at the beginning of an event's text."""
+    """Extract the ID that ``WebhookDispatcher.take`` put at the start of an encoded event."""
     return event[7 : event.index(b'"', 7)] if event.startswith(b'{"id":"') else event

@@ -1,11 +1,13 @@
-"""Kafka, NATS, RabbitMQ and MQTT brokers: messages from them and to them, and as the bus between nodes.
+"""Bridges to message brokers, which can act as sources, as sinks, or as the bus between nodes.
 
-    broker ─▶ IReader ─▶ Source ─▶ Intake ─▶ channel, queue, user                   source.py, intake.py
-    channel, event ─▶ outbox ─┬─▶ Sink ─▶ IWriter ─▶ broker                         feeds.py, sink.py
+::
+
+    broker ─▶ IReader ─▶ Source ─▶ RecordImporter ─▶ channel, queue, user      source, from_broker
+    channel, event ─▶ outbox ─┬─▶ Sink ─▶ IWriter ─▶ broker                    to_broker, feeds, sink
     queue ────────────────────┘
-    node ─▶ BusLinks ─▶ IBus ─▶ broker ─▶ IBus ─▶ BusLinks ─▶ node                  links.py, bus.py
+    node ─▶ BusTransport ─▶ IBus ─▶ broker ─▶ IBus ─▶ BusTransport ─▶ node     bus_transport, bus
 
-A module for each broker (``kafka``, ``nats``, ``rabbitmq``, ``mqtt``, ``redis``) has its ``Reader``, ``Writer`` and
-``Bus`` (``contracts.py``). Each stands for one connection and tries nothing twice: waits, time limits and the next
-connection are ``staying.py``'s.
+Each broker has a module (``kafka``, ``nats``, ``rabbitmq``, ``mqtt``, ``redis``) with whichever of ``Reader``,
+``Writer`` and ``Bus`` it supports; see ``interfaces``. Each of those objects is one connection and never retries.
+Timeouts, backoff and reconnection are in ``reconnect``.
 """

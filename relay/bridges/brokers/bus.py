@@ -1,4 +1,4 @@
-"""A node's place on the bus: its links, and a connection to the broker that carries them."""
+"""Connects a node to the message broker that serves as the bus between nodes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,18 @@ from relay.config.bridges import Bus as BusConfig
 LOOK_S: Final = 0.5
 CHECK_S: Final = 0.1
 ACKNOWLEDGE_S: Final = 0.01
-"""What has come is acknowledged after this, unless a frame in the other direction has done it."""
+"""Delay before acknowledging received data, unless an outgoing frame has acknowledged it by then."""
 RETRY_S: Final = (0.05, 0.5)
 
 
 class BusConnection(ReconnectingService):
-    """``module``: of the broker. ``number`` and ``queue_bytes_max``: as ``BusTransport`` has them."""
+    """Runs a ``BusTransport`` over a reconnecting broker connection.
+
+    Args:
+        module: The broker's module, which provides ``Bus``.
+        number: This node's number on the bus.
+        queue_bytes_max: The limit on unacknowledged bytes per peer.
+    """
 
     def __init__(
         self, config: BusConfig, site: ConnectionParams, module: Any, number: int, queue_bytes_max: int
@@ -39,7 +45,7 @@ class BusConnection(ReconnectingService):
         self._looks.clock = site.reactor
 
     async def serve(self) -> None:
-        """A node hears what it says of itself: when that stays away, the connection is of no use."""
+        """Connect and carry packets. The connection has failed if this node's own heartbeats stop coming back."""
         clock, timeout_s = self.site.reactor, self.site.broker.timeout_s
         bus: IBus
         async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._heard)) as bus:

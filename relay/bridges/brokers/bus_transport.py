@@ -1,20 +1,20 @@
-"""Links between nodes over a bus that may lose, double and delay packets: ``IRaftTransport``, without I/O.
+"""Reliable, ordered links between nodes over a bus that may lose, duplicate and delay packets. It does no I/O.
 
 ::
 
     kind u8 · node u64 · mine u32 · yours u32 · round u32 · again u32 · sent u64 · received u64 · bytes     big-endian
 
-    HERE    to all, at each look: the node lives            STATE   to one: the numbers alone
-    BYE     to all: it stops                                PART    to one: a piece of a frame; LAST: its last one
+    HERE    broadcast heartbeat                 STATE   to one node: the header only
+    BYE     broadcast on shutdown               PART    to one node: a fragment of a frame; LAST: its final fragment
 
-``mine`` is a number that a node takes anew each time it meets another, ``yours`` the other's as far as it is known. A
-link is such a pair: it is up when the other has named it, and ends when either number changes. So no packet of an
-earlier link counts, and both ends know of the same losses.
+``mine`` is a new number that a node picks each time it discovers a peer, and ``yours`` is the peer's number, if known.
+The pair identifies a link. The link is up once the peer has echoed the pair, and it ends when either number changes.
+Packets from an earlier link are therefore ignored, and both ends agree on what was lost.
 
-Pieces are numbered (``sent``) and kept until the other has them (``received``). Who finds a gap says in ``again`` in
-which ``round`` it was; the sender then begins the next round with the first piece that is missing. Nothing is sent
-again for a timer's sake, so a broker that is only slow is not sent more. What is sent while the broker is away arrives
-when it is back, unless a node has given up the other by then.
+Fragments are numbered (``sent``) and buffered until acknowledged (``received``). A receiver that detects a gap reports
+the sender's current ``round`` in ``again``. The sender then starts a new round from the first missing fragment. There
+are no timer-based retransmissions, so a slow broker receives no extra load. Data sent during a broker outage is
+delivered afterwards, unless the link has timed out.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from relay.interfaces import IRaftReceiver, IRaftTransport
 HERE, BYE, STATE, PART, LAST = range(1, 6)
 _HEAD: Final = Struct(">BQIIIIQQ")
 PIECE_BYTES_MAX: Final = 256 << 10
-"""NATS and Kafka take a megabyte by default."""
+"""Well below the default message size limit of NATS and Kafka, which is 1 MB."""
 PACKET_BYTES_MAX: Final = PIECE_BYTES_MAX + _HEAD.size
 
 
 class BusPeer:
-    """To one other node."""
+    """The state of the link to one peer node."""
 
     __slots__ = (
         "again", "coming", "heard_at", "kept", "kept_bytes", "mine", "node", "owes", "received", "round", "sent", "up",
@@ -52,20 +52,28 @@ class BusPeer:
         self.heard_at = now
         self.up = False
         self.sent = 0
-        self.kept: deque[tuple[int, bytes]] = deque()  # kind and piece; the last has the number ``sent``
+        self.kept: deque[tuple[int, bytes]] = deque()  # unacknowledged (kind, fragment); the last is number ``sent``
         self.kept_bytes = 0
         self.round = 1
         self.received = 0
-        self.coming: list[bytes] = []  # the pieces of a frame so far
-        self.again = 0  # the other's round that had a gap
-        self.owes = False  # the other has not been told of ``received``
+        self.coming: list[bytes] = []  # fragments of the frame being reassembled
+        self.again = 0  # the peer's latest round that had a gap
+        self.owes = False  # whether ``received`` still needs to be acknowledged
 
 
 @implementer(IRaftTransport)
 class BusTransport:
-    """See the module. ``node``: drawn for this life of the process, never 0. ``say(to, packet)`` calls nothing back;
-    ``warn(text)`` hears what is amiss. At most ``queue_bytes_max`` bytes are kept for each node, and no frame is
-    larger. ``echo_at``: when this node last heard itself."""
+    """Implements ``IRaftTransport`` on top of an unreliable bus.
+
+    Args:
+        node: A non-zero number, chosen at random for each run of the process.
+        say: Called as ``say(to, packet)`` to send a packet. It must not call back into this object.
+        warn: Called with a description of each problem.
+        queue_bytes_max: The limit on unacknowledged bytes per peer, which also limits the frame size.
+
+    Attributes:
+        echo_at: When this node last received one of its own packets.
+    """
 
     def __init__(
         self, node: int, say: Callable[[int, bytes], None], now: Callable[[], float], warn: Callable[[str], None],
@@ -84,11 +92,11 @@ class BusTransport:
         self._meetings = 0
 
     def use(self, receiver: IRaftReceiver) -> None:
-        """Tell ``receiver`` of links and frames; before anything else."""
+        """Set the receiver of link events and frames. Call this first."""
         self._receiver = receiver
 
     def look(self) -> None:
-        """Say that this node is there, and look who is not; several times within ``silent_s``."""
+        """Send heartbeats and drop silent peers. Call this several times per ``silent_s``."""
         self._say(ALL, _HEAD.pack(HERE, self.node, 0, 0, 0, 0, 0, 0))
         for link in list(self._links.values()):
             if self._now() - link.heard_at > self._silent_s:
@@ -97,17 +105,17 @@ class BusTransport:
                 self._tell(link, STATE, link.sent)
 
     def acknowledge(self) -> None:
-        """Tell those who have been sent nothing since what has come from them."""
+        """Send an acknowledgement to every peer that is owed one."""
         for link in self._links.values():
             if link.owes:
                 self._tell(link, STATE, link.sent)
 
     def leave(self) -> None:
-        """Say goodbye."""
+        """Announce that this node is shutting down."""
         self._say(ALL, _HEAD.pack(BYE, self.node, 0, 0, 0, 0, 0, 0))
 
     def heard(self, packet: bytes) -> None:
-        """From the bus."""
+        """Handle a packet received from the bus."""
         if len(packet) < _HEAD.size or not HERE <= packet[0] <= LAST:
             self._warn("it has a message that no node sends")
             return
@@ -149,12 +157,12 @@ class BusTransport:
         return True
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What ``node`` has not acknowledged."""
+        """Return the number of bytes that ``node`` has not acknowledged."""
         link = self._links.get(node)
         return 0 if link is None else link.kept_bytes
 
     def drop(self, node: int) -> None:
-        """Forget it; when it is heard again, that is another link."""
+        """Close the link to ``node``. Its next packet starts a new link."""
         link = self._links.pop(node, None)
         if link is not None and link.up:
             self._receiver.unlinked(node)
@@ -162,7 +170,7 @@ class BusTransport:
     # ---
 
     def _meet(self, node: int, yours: int, mine: int) -> BusPeer | None:
-        """The link to a node that calls it ``yours``, and this end ``mine``; None: there are too many."""
+        """Find or create the link for a packet with these link numbers. Return None if there are too many peers."""
         link = self._links.get(node)
         if link is not None and yours <= link.yours:
             return link
@@ -172,7 +180,7 @@ class BusTransport:
         if link is None:
             self._meetings += 1
         self.drop(node)
-        # Its own number stays when only the other's changes, or they would take new ones in turn for ever.
+        # Keep our number when only the peer's has changed, or the two ends would renumber each other forever.
         link = self._links[node] = BusPeer(node, self._meetings if link is None else link.mine, yours, self._now())
         if mine != link.mine:
             self._tell(link, STATE, 0)

@@ -1,4 +1,4 @@
-"""Ways to a broker: a Twisted endpoint with or without TLS, and a thread for libraries that block."""
+"""Connection helpers for brokers: Twisted endpoints with optional TLS, and a thread for blocking libraries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 def tls_options(site: ConnectionParams) -> Any:
-    """For the server whose turn it is. Raises ``BrokerError``."""
+    """Build the TLS client options for the current server. Raises ``BrokerError``."""
     tls = site.broker.tls
     assert tls is not None
     trust = own = None
@@ -39,7 +39,7 @@ def tls_options(site: ConnectionParams) -> Any:
 
 
 def endpoint_of(site: ConnectionParams, tls: bool = True) -> Any:
-    """The server whose turn it is. Without ``tls`` the protocol begins that itself."""
+    """Return an endpoint for the current server. Pass ``tls=False`` if the protocol starts TLS itself."""
     endpoint = HostnameEndpoint(site.reactor, *site.server)
     return wrapClientTLS(tls_options(site), endpoint) if tls and site.broker.tls is not None else endpoint
 
@@ -53,8 +53,10 @@ async def connect(site: ConnectionParams, protocol: Any, tls: bool = True) -> No
 
 
 class WorkerThread:
-    """One thread, which does one thing after the other. It does not keep the process from ending: a library may wait
-    for a broker for longer than a node's stop may take."""
+    """Runs blocking functions one at a time in a dedicated thread.
+
+    It is a daemon thread, because a library may block on a broker for longer than shutdown may take.
+    """
 
     def __init__(self, reactor: Any, name: str) -> None:
         self._reactor = reactor
@@ -62,7 +64,7 @@ class WorkerThread:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def call(self, function: Callable[[], T], last: bool = False) -> Deferred[T]:
-        """What ``function`` gives there; cancelling only ends the wait. After the ``last`` the thread ends."""
+        """Run ``function`` in the thread, which then exits if ``last`` is true. Cancelling only stops the wait."""
         result: Deferred[T] = Deferred()
         self._work.put((function, result, last))
         if self._thread.ident is None:
@@ -75,6 +77,6 @@ class WorkerThread:
             function, result, last = self._work.get()
             try:
                 outcome = function()
-            except Exception:  # noqa: BLE001 - it is the caller's
+            except Exception:  # noqa: BLE001 - passed to the caller as a Failure
                 outcome = Failure()
             self._reactor.callFromThread(result.callback, outcome)

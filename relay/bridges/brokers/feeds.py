@@ -1,4 +1,4 @@
-"""Where the records of a sink wait: in an outbox (publications, events), or in the queue that it consumes."""
+"""The ``Feed`` implementations that supply a sink: an outbox for publications and events, or a relay queue."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ if TYPE_CHECKING:
     from relay.core.queues.queues import Queues
 
 LEASE_TIMEOUTS: Final = 5
-"""A message waits for the batch before it, for its own, and for the dead letters of both."""
+"""Lease length, in broker timeouts. A message waits for the previous batch, its own, and the dead letters of both."""
 _decode: Final = msgspec.msgpack.Decoder(BrokerRecord).decode
 
 
 class OutboxFeed:
-    """A lane for each topic and key. A record that has to wait holds up its own lane only."""
+    """Feeds a sink from an outbox, partitioned by topic and key. A delayed record blocks only its own partition."""
 
     def __init__(self, outbox: DurableOutbox) -> None:
         self.outbox = outbox
         self._group: OutboxBatch | None = None
 
     def take(self, record: BrokerRecord, at_ms: int, client: str) -> None:
-        """Keep it until the broker has it. ``client``: whose share of the outbox it takes."""
+        """Store a record until the broker confirms it, charging it to the outbox share of ``client``."""
         self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
     def next(self) -> list[BrokerRecord]:
-        """As ``Feed``."""
+        """Return the next batch, dropping any entries that cannot be decoded."""
         while (group := self.outbox.next()) is not None:
             records, damaged = [], []
             for entry in group.entries:
@@ -52,7 +52,7 @@ class OutboxFeed:
         return []
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
-        """As ``Feed``. What is behind a record that has to wait is sent again behind it, though it was taken."""
+        """Record a batch's results. Records that follow a delayed one are sent again after it, even if accepted."""
         group, self._group = self._group, None
         assert group is not None
         fates: dict[str, list[OutboxEntry]] = {}
@@ -68,14 +68,17 @@ class OutboxFeed:
             self.outbox.failed(group, refused=True)
 
     def interrupt(self) -> None:
-        """As ``Feed``."""
+        """Return the in-flight batch to the outbox."""
         group, self._group = self._group, None
         if group is not None:
             self.outbox.again(group)
 
 
 class QueueFeed:
-    """A consumer while the broker is there, on the node that leads the queue. ``ring``: a message has come."""
+    """Feeds a sink by consuming a queue, while the broker is connected and this node leads the queue.
+
+    ``ring`` is called whenever a message arrives.
+    """
 
     def __init__(
         self, config: Sink, queues: Queues, outgoing: RecordExporter, timeout_s: float, counts: DeliveryCounts,
@@ -92,7 +95,7 @@ class QueueFeed:
         self._out: list[Delivery] = []
 
     def next(self) -> list[BrokerRecord]:
-        """As ``Feed``."""
+        """Return the messages received since the last call, starting a consumer if needed."""
         config = self._config
         if self._present() is None and self._queues.leads(config.realm, config.queue):
             self._came = []
@@ -103,7 +106,7 @@ class QueueFeed:
         return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
-        """As ``Feed``. What can never be sent is a dead letter of its queue, unless the broker has it as one."""
+        """Settle a batch. Unsendable messages become dead letters of the queue, unless the dead topic took them."""
         out, self._out = self._out, []
         consumer = self._present()
         if consumer is None:
@@ -123,7 +126,7 @@ class QueueFeed:
                     consumer.nack(delivery.number, dead=True, reason=refusal.why)
 
     def interrupt(self) -> None:
-        """As ``Feed``."""
+        """Stop consuming and release all unsettled messages."""
         consumer, self._consumer = self._present(), None
         held, self._out, self._came = [*self._out, *self._came], [], []
         if consumer is not None:
@@ -137,7 +140,7 @@ class QueueFeed:
         self._ring()
 
     def _present(self) -> LocalConsumer | None:
-        """The consumer, unless another node has led its queue since."""
+        """Return the consumer, or None if there is none or the queue's leader has changed."""
         consumer, config = self._consumer, self._config
         if consumer is not None and self._queues.desk.find(config.realm, config.queue) is not consumer.queue:
             self._consumer, self._came = None, []

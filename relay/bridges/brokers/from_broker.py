@@ -1,4 +1,4 @@
-"""A record of a broker as a publication, a message in a queue, or a push to a user."""
+"""Converts broker records into publications, queue messages or pushes to users."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from relay.core.queues.queues import Queues
 
 CAME_FROM: Final = "bridge.from"
-"""The key in metadata with the broker and the topic, as ``came_from`` writes them."""
+"""The metadata key that records a message's source bridge and topic, as formatted by ``came_from``."""
 
 
 def came_from(bridge: int, topic: str) -> str:
-    """``bridge``: its place in the configuration."""
+    """Format the origin of a record. ``bridge`` is the bridge's index in the configuration."""
     return f"{bridge}:{topic}"
 
 
 class RecordImporter:
-    """Of one source of the bridge number ``bridge``."""
+    """Delivers the records of one source into relay. ``bridge`` is the bridge's index in the configuration."""
 
     def __init__(self, config: Source, bridge: int, kind: BrokerType, hub: Hub, node: NodeApi, queues: Queues) -> None:
         self._config = config
@@ -50,8 +50,10 @@ class RecordImporter:
         self._user = Template(config.user, IN_SOURCES)
 
     def take(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
-        """Pass it on; a Deferred where it has to be stored. ``keyed``: only once for its id. Raises, or fails with,
-        ``RelayError``."""
+        """Deliver a record, deduplicating by its ID if ``keyed`` is true.
+
+        Return a Deferred if the message has to be stored, otherwise None. Raises, or fails with, ``RelayError``.
+        """
         config = self._config
         facts = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
         fields = self._fields(record)
@@ -100,7 +102,11 @@ class RecordImporter:
         return fields
 
     def _key(self, record: BrokerRecord) -> str:
-        """Two sources may lead the same record to the same place. No client's key in a queue is without a newline."""
+        """Derive an idempotency key from the source name and record ID.
+
+        Two sources may route the same record to one destination. Clients' queue keys always contain a newline, so these
+        cannot collide with them.
+        """
         return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
 
     def _codec(self, record: BrokerRecord) -> int:
@@ -120,13 +126,13 @@ class RecordImporter:
 
 
 def _open(name: str) -> str:
-    """``name``, if clients may use it, too."""
+    """Check that ``name`` is valid and not reserved for relay, and return it."""
     names.check_name(name)
     names.refuse_own(name)
     return name
 
 
 def _short(key: str) -> str:
-    """``key``, or its digest when it is too long for relay."""
+    """Return ``key``, or its digest if it exceeds relay's key length limit."""
     written = key.encode()
     return key if len(written) <= KEY_BYTES_MAX else blake2b(written, digest_size=16).hexdigest()

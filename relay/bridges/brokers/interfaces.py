@@ -1,4 +1,4 @@
-"""What the module of a broker provides, and the records that pass through it."""
+"""The interfaces that each broker module implements, and the record types that they exchange."""
 # ruff: noqa: N805 - interfaces have no self
 
 from __future__ import annotations
@@ -15,23 +15,29 @@ from relay.config.addresses import host_and_port
 from relay.config.bridges import Broker
 
 IDLE_S: Final = 1.0
-"""The longest that ``IReader.read`` waits when there is nothing."""
+"""Maximum time that ``IReader.read`` waits for a record."""
 ALL: Final = 0
-"""On a bus, the number that all nodes hear."""
+"""The broadcast address on a bus."""
 ORIGIN: Final = "relay-origin"
-"""The header with the ``group`` of who has written a record."""
+"""The header that carries the ``group`` of the bridge that wrote a record."""
 ID: Final = "relay-id"
-"""The header with a record's id, the same in every attempt."""
+"""The header that carries a record's ID, which stays the same across retries."""
 CONTENT_TYPE: Final = "content-type"
 
 
 class BrokerError(Exception):
-    """The connection is of no more use; what was under way may have arrived or not."""
+    """The broker connection has failed. Records in flight may or may not have arrived."""
 
 
 class BrokerRecord(msgspec.Struct, array_like=True):
-    """A message of a broker. ``id``: the same when it comes again, '' where the broker has none. ``place``: what its
-    reader knows it by. Outboxes store it as MessagePack, so fields are added at the end."""
+    """A message read from or written to a broker.
+
+    Outboxes store it as a MessagePack array, so add new fields at the end.
+
+    Attributes:
+        id: An ID that stays the same on redelivery, or "" if the broker provides none.
+        place: The reader's handle for acknowledging the record.
+    """
 
     topic: str
     value: bytes
@@ -44,7 +50,7 @@ class BrokerRecord(msgspec.Struct, array_like=True):
 
 @attrs.frozen
 class RecordRejection:
-    """A broker does not take a record. ``final``: it never will, whatever an operator mends."""
+    """The broker's rejection of a record. ``final`` means that no retry or operator action can help."""
 
     why: str
     final: bool = False
@@ -52,8 +58,14 @@ class RecordRejection:
 
 @attrs.frozen
 class ConnectionParams:
-    """What a connection is made with. ``name``: of the route, or the bus; ``node``: the same at each start of this
-    node, and no other's; ``several``: other nodes have the same routes; ``attempt``: connections before this one."""
+    """The parameters for one broker connection.
+
+    Attributes:
+        name: The name of the route or the bus.
+        node: An ID that is unique to this node and stable across restarts.
+        several: Whether other nodes run the same routes.
+        attempt: The number of earlier connection attempts.
+    """
 
     reactor: Any
     broker: Broker
@@ -64,57 +76,63 @@ class ConnectionParams:
 
     @property
     def shared_name(self) -> str:
-        """What the nodes' route is called in the broker."""
+        """The route's name in the broker, shared by all nodes."""
         return f"{self.broker.group}-{self.name}"
 
     @property
     def own_name(self) -> str:
-        """What this node's is."""
+        """The route's name in the broker for this node alone."""
         return f"{self.shared_name}-{self.node}"
 
     @property
     def server(self) -> tuple[str, int]:
-        """Host and port of the one whose turn it is."""
+        """The host and port for this attempt. Attempts rotate through the configured servers."""
         return host_and_port(self.broker.servers[self.attempt % len(self.broker.servers)])
 
 
 class IBrokerConnection(Interface):
-    """One connection to a broker. Its methods are awaited one at a time, and fail with ``BrokerError``."""
+    """One connection to a broker. Await its methods one at a time; they fail with ``BrokerError``."""
 
     def open() -> Awaitable[None]:
-        """Connect, and make what is needed in the broker."""
+        """Connect, and create any resources needed in the broker."""
 
     def close() -> Awaitable[None]:
-        """The end, in whatever state; it does not fail."""
+        """Close the connection, whatever its state. This never fails."""
 
 
 class IReader(IBrokerConnection):
-    """``Reader(site, source)``. Promise: what was read and is not ``done`` comes again, on this node or another, where
-    the broker keeps anything."""
+    """Reads records from a broker. Constructed as ``Reader(site, source)``.
+
+    If the broker stores messages, records that were read but not passed to ``done`` are redelivered to this node or
+    another.
+    """
 
     def read() -> Awaitable[list[BrokerRecord]]:
-        """The next records, at most ``batch_max``; none after ``IDLE_S``."""
+        """Return up to ``batch_max`` records, or an empty list after ``IDLE_S``."""
 
     def done(records: Sequence[BrokerRecord]) -> Awaitable[None]:
-        """All that the last ``read`` gave need not come again."""
+        """Acknowledge all records from the last ``read``."""
 
 
 class IWriter(IBrokerConnection):
-    """``Writer(site, route)``. Promise: records of one topic and key are stored in their order."""
+    """Writes records to a broker, in order per topic and key. Constructed as ``Writer(site, route)``."""
 
     def write(records: Sequence[BrokerRecord]) -> Awaitable[list[RecordRejection | None]]:
-        """For each, None when the broker has confirmed it. Without records it only fails if the connection is lost."""
+        """Write records, returning None for each one confirmed. An empty batch only checks the connection."""
 
 
 class IBus(IBrokerConnection):
-    """``Bus(site, number, heard)``: ``heard(packet)`` gets what is said to ``number`` or to ``ALL``. Packets may be
-    lost or doubled; those of one sender mostly keep their order."""
+    """Carries packets between nodes. Constructed as ``Bus(site, number, heard)``.
+
+    ``heard(packet)`` receives packets addressed to ``number`` or ``ALL``. Packets may be lost or duplicated, and those
+    from one sender are usually in order.
+    """
 
     def say(to: int, packet: bytes) -> None:
-        """Send at most ``links.PACKET_BYTES_MAX``, between ``open`` and ``close``; it does not fail."""
+        """Send a packet of up to ``bus_transport.PACKET_BYTES_MAX`` while the bus is open. This never fails."""
 
     def check() -> None:
-        """Raises ``BrokerError`` when the connection is known to be lost."""
+        """Raise ``BrokerError`` if the connection is known to be lost."""
 
 
 Heard = Callable[[bytes], None]
@@ -122,7 +140,14 @@ Heard = Callable[[bytes], None]
 
 @attrs.frozen
 class BrokerType:
-    """A broker: what has to be installed for it, by which extra, and how it writes names."""
+    """Describes a kind of broker.
+
+    Attributes:
+        needs: The module that must be importable.
+        extra: The package extra that installs it.
+        separator: The separator between segments of a topic.
+        forbidden: Characters that may not appear in a topic.
+    """
 
     needs: str
     extra: str
@@ -140,5 +165,5 @@ KINDS: Final = {
 
 
 def module_of(kind: str) -> Any:
-    """The module of a broker, loaded with its library when it is wanted first."""
+    """Import a broker's module, and with it the client library, on first use."""
     return import_module(f"relay.bridges.brokers.{kind}")

@@ -1,4 +1,4 @@
-"""Kafka, by confluent-kafka (librdkafka). Its calls block, so each connection has a thread."""
+"""The Kafka bridge, built on confluent-kafka (librdkafka). Its calls block, so each connection has a thread."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ from relay.util.backoff import Backoff
 T = TypeVar("T")
 
 POLL_S: Final = 0.2
-"""The longest that a thread does not notice that its connection is closed."""
+"""Maximum time before a thread notices that its connection has been closed."""
 SESSION_MS_MIN: Final = 6000
-"""Brokers refuse less."""
+"""The shortest session timeout that brokers accept."""
 BUS_RETENTION_MS: Final = 600_000
 NEVER: Final = frozenset((KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD))
 NOT_NOW: Final = frozenset(
     (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 )
-"""Of one topic; any other error is taken to be the connection's."""
+"""Errors that affect a single topic. Errors in neither set are treated as connection failures."""
 LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
 REBALANCED: Final = frozenset(
     (
@@ -49,7 +49,7 @@ REBALANCED: Final = frozenset(
 
 
 class _Client:
-    """What readers, writers and the bus have in common. Methods whose names end in ``_there`` run in the thread."""
+    """Base class for the reader, writer and bus. Methods ending in ``_there`` run in the worker thread."""
 
     def __init__(self, site: ConnectionParams) -> None:
         self._site = site
@@ -59,7 +59,7 @@ class _Client:
         self._closed = threading.Event()
 
     def check(self) -> None:
-        """Raises ``BrokerError`` when librdkafka has said that the brokers are away."""
+        """Raise ``BrokerError`` if librdkafka has reported that the brokers are unreachable."""
         if self._error:
             raise BrokerError(self._error)
 
@@ -85,7 +85,7 @@ class _Client:
             self._error = self._error or self._cause or error.str()
 
     def _reach_there(self, client: Any) -> None:
-        """Until a broker answers."""
+        """Block until a broker responds or the connection is closed."""
         backoff = Backoff(POLL_S, self._site.broker.timeout_s)
         while not self._closed.is_set():
             try:
@@ -104,7 +104,7 @@ class _Client:
             raise BrokerError(error.args[0].str()) from None
 
     async def close(self) -> None:
-        """As ``IConnection``."""
+        """Close the client and stop its thread."""
         self._closed.set()
         with suppress(KafkaException):
             await self._aside.call(self._close_there, last=True)
@@ -114,7 +114,7 @@ class _Client:
 
 
 def wrong_options(options: dict[str, str]) -> str:
-    """What librdkafka says against a name or a value of ``options``; '': nothing."""
+    """Return librdkafka's error message for an invalid name or value in ``options``, or ""."""
     for name, value in options.items():
         try:
             Producer({"log_level": 0, name: value, "bootstrap.servers": ""})
@@ -125,14 +125,17 @@ def wrong_options(options: dict[str, str]) -> str:
 
 
 def _end(producer: Any) -> None:
-    """With its threads, which would go on dialling until the garbage is collected. Nothing of it may arrive behind
-    what the next connection writes."""
+    """Discard a producer's pending messages and stop its threads.
+
+    Otherwise it would keep reconnecting until garbage collection, and its messages could arrive after those of the next
+    connection.
+    """
     producer.purge()
     producer.close()
 
 
 def _batch(consumer: Any, batch_max: int) -> list[Any]:
-    """What there is as soon as there is anything: ``consume`` alone would wait for a full batch."""
+    """Return the available messages as soon as there is one. ``consume`` alone would wait for a full batch."""
     first = consumer.poll(POLL_S)
     if first is None:
         return []
@@ -145,8 +148,10 @@ def _batch(consumer: Any, batch_max: int) -> list[Any]:
 
 @implementer(IReader)
 class Reader(_Client):
-    """A member of the consumer group ``GROUP-SOURCE``. Partitions move only while it reads, so a batch is committed
-    before its partitions are given up."""
+    """Reads as a member of the consumer group ``GROUP-SOURCE``.
+
+    Rebalancing happens only during a read, so each batch is committed before its partitions are revoked.
+    """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         super().__init__(site)
@@ -183,7 +188,8 @@ class Reader(_Client):
         try:
             self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
-            if error.args[0].code() not in REBALANCED:  # then the next owner reads them again, under the same ids
+            # after a rebalance, the new owner rereads them with the same IDs
+            if error.args[0].code() not in REBALANCED:
                 raise
 
     def _close_there(self) -> None:
@@ -195,7 +201,7 @@ def _record(message: Any) -> BrokerRecord:
     topic, place = message.topic(), (message.partition(), message.offset())
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
-    except (UnicodeDecodeError, SystemError):  # a name that is no UTF-8: the library gives none of them then
+    except (UnicodeDecodeError, SystemError):  # a header name is not UTF-8, and the library then returns none
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
     return BrokerRecord(topic, message.value() or b"", key, headers, f"{topic}/{place[0]}/{place[1]}", place=place)
@@ -203,7 +209,7 @@ def _record(message: Any) -> BrokerRecord:
 
 @implementer(IWriter)
 class Writer(_Client):
-    """An idempotent producer with ``acks=all``; keys go to the partitions that Java's clients choose."""
+    """An idempotent producer with ``acks=all``. It partitions keys in the same way as the Java client."""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         super().__init__(site)
@@ -276,7 +282,7 @@ class Writer(_Client):
 
 @implementer(IBus)
 class Bus(_Client):
-    """One partition of the topic ``GROUP-bus``, which all nodes read from its end; the key says whom it is for."""
+    """A bus on the single-partition topic ``GROUP-bus``. All nodes tail it, and the key names the recipient."""
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         super().__init__(site)
@@ -311,7 +317,7 @@ class Bus(_Client):
 
     def _open_there(self) -> None:
         topic, timeout_s = self._site.shared_name, self._site.broker.timeout_s
-        # The links send again what is lost, so one copy is enough.
+        # BusTransport retransmits lost packets, so one replica is enough.
         self._producer = Producer(self._settings({"acks": 1, "linger.ms": 0}))
         self._reach_there(self._producer)
         if topic not in self._producer.list_topics(timeout=timeout_s).topics:
@@ -335,7 +341,7 @@ class Bus(_Client):
 
     def _close_there(self) -> None:
         if self._producer is not None:
-            self._producer.flush(POLL_S)  # the goodbye
+            self._producer.flush(POLL_S)  # deliver the BYE packet
             _end(self._producer)
         if self._consumer is not None:
             self._consumer.close()

@@ -1,4 +1,4 @@
-"""Another broker of MQTT 5, by paho-mqtt. Its thread does the I/O; what it learns is handed to the reactor."""
+"""The bridge to an external MQTT 5 broker, built on paho-mqtt. Its I/O thread passes events to the reactor."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ from relay.bridges.brokers.reconnect import ReceiveBuffer
 from relay.config.bridges import Route, Source
 
 SESSION_S: Final = 7 * 24 * 3600
-"""So long the broker keeps a source's subscription, and what comes for it, while relay is away."""
+"""How long the broker keeps a source's subscription and queued messages while relay is disconnected."""
 PACKET_BYTES_MAX: Final = 1 << 28
 FRAMING_BYTES: Final = 16
-"""More than a packet takes beside its topic, properties and payload."""
+"""An upper bound on a packet's size, excluding its topic, properties and payload."""
 NEVER: Final = (0x90, 0x99)
-"""Reason codes: the topic, or the payload, is invalid."""
+"""The reason codes for an invalid topic and an invalid payload."""
 
 
 class _Client(Client):
-    """Has ``tell`` call the other functions in the reactor's thread."""
+    """A paho client that uses ``tell`` to run its callbacks in the reactor thread."""
 
     def __init__(
         self, name: str, tell: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
@@ -56,7 +56,7 @@ class _Client(Client):
 
 
 class _Line:
-    """One connection. ``came`` gets messages; ``answers``: the reason codes of requests, by their numbers."""
+    """One MQTT connection. ``came`` receives messages, and ``answers`` maps packet IDs to their reason codes."""
 
     def __init__(
         self, site: ConnectionParams, name: str, lost: Callable[[str], None] = lambda why: None,
@@ -72,7 +72,7 @@ class _Line:
         self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
 
     async def open(self, wishes: Any) -> None:
-        """``wishes``: the properties of CONNECT; with them the last session goes on."""
+        """Connect. With CONNECT properties in ``wishes``, resume the previous session; with None, start clean."""
         client, broker = self.client, self._site.broker
         if broker.username:
             client.username_pw_set(broker.username, str(broker.password))
@@ -82,11 +82,11 @@ class _Line:
         except (OSError, ValueError) as error:
             raise BrokerError(str(error)) from None
         await self.until(lambda: self.welcome is not None)
-        # paho reads the limit where it sends, but its setter is for the time before a connection.
+        # paho reads this limit when sending, but its setter works only before connecting.
         client._max_inflight_messages = getattr(self.welcome, "ReceiveMaximum", 0xFFFF)
 
     async def until(self, so: Callable[[], bool]) -> None:
-        """Wait for answers until ``so`` holds."""
+        """Wait until the predicate is true, checking it after each response."""
         self.check()
         if not so():
             self._waiting = so, (waiting := Deferred[None]())
@@ -141,7 +141,7 @@ class _Line:
 
 @implementer(IReader)
 class Reader:
-    """A subscription with QoS 1 in a session that lasts; a shared one, where there are several nodes."""
+    """Subscribes with QoS 1 in a persistent session, using a shared subscription if there are several nodes."""
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._topic = f"$share/{site.shared_name}/{config.topic}" if site.several else config.topic
@@ -186,7 +186,7 @@ class Reader:
 
 @implementer(IWriter)
 class Writer:
-    """Publications with QoS 1."""
+    """Publishes records with QoS 1."""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._line = _Line(site, f"{site.own_name}-out")
@@ -206,7 +206,7 @@ class Writer:
         await self._line.close()
 
     def _send(self, record: BrokerRecord) -> int | RecordRejection:
-        """The number of its packet."""
+        """Publish a record and return its packet ID, or a rejection."""
         welcome, headers = self._line.welcome, dict(record.headers)
         properties = Properties(PacketTypes.PUBLISH)
         if CONTENT_TYPE in headers:

@@ -1,4 +1,4 @@
-"""NATS: core subjects, and JetStream by the requests of its API (``$JS.API.…``)."""
+"""The NATS bridge, for core subjects and for JetStream through its request API (``$JS.API.…``)."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from relay.bridges.brokers.reconnect import ReceiveBuffer
 from relay.config.bridges import Route, Source
 
 KEY: Final = "relay-key"
-"""The header with a record's key: NATS has no place for one."""
+"""The header that carries a record's key, since NATS messages have no key."""
 TOO_LARGE: Final = frozenset((10054, 10097))
-"""JetStream's codes for a message, or its headers, beyond the stream's limit."""
+"""JetStream's error codes for a message, or its headers, exceeding the stream's limit."""
 EMPTY: Final = ("404", "408")
-"""The statuses that end a request for messages when there are no more."""
+"""The statuses that end a pull request when no more messages are available."""
 NS: Final = 1_000_000_000
 
 
@@ -40,7 +40,7 @@ class _Trouble(msgspec.Struct):
 
 
 class _Answer(msgspec.Struct):
-    """What relay looks at in any answer of JetStream."""
+    """The fields of a JetStream response that relay uses."""
 
     error: _Trouble | None = None
     stream: str = ""
@@ -48,7 +48,7 @@ class _Answer(msgspec.Struct):
 
 
 def _answer(came: NatsMessage, nobody: str) -> _Answer:
-    """``nobody``: what it means when nobody listens."""
+    """Parse a JetStream response. ``nobody`` is the error description to use if there are no responders."""
     if came.status:
         return _Answer(_Trouble(0, nobody if came.status.startswith("503") else came.status))
     try:
@@ -59,8 +59,7 @@ def _answer(came: NatsMessage, nobody: str) -> _Answer:
 
 @implementer(IReader)
 class Reader:
-    """The durable pull consumer ``GROUP-SOURCE`` of the stream that has the subject; or a member of the queue group of
-    that name."""
+    """Reads through the durable JetStream pull consumer ``GROUP-SOURCE``, or a core queue group of that name."""
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._site = site
@@ -69,7 +68,7 @@ class Reader:
         self._nats = NatsProtocol(site, self._arrivals.lost)
         self._next = ""
         self._wanted = 0
-        """Messages that the open request may still bring."""
+        """Messages that the outstanding pull request may still deliver."""
         self._asked_at = 0.0
 
     async def open(self) -> None:
@@ -138,7 +137,7 @@ class Reader:
 
 @implementer(IWriter)
 class Writer:
-    """JetStream stores a record once for its id, within the stream's ``duplicate_window``."""
+    """Publishes to NATS. JetStream deduplicates records by ID within the stream's ``duplicate_window``."""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._jetstream = config.jetstream
@@ -154,7 +153,7 @@ class Writer:
         self._nats.denied.clear()
         sent = [self._send(each) for each in records]
         try:
-            await self._nats.flush()  # by now it has said what is not allowed, and will not answer that
+            await self._nats.flush()  # this collects any permission errors; denied requests get no response
             return [await self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
         finally:
             for each in sent:
@@ -193,7 +192,7 @@ class Writer:
 
 @implementer(IBus)
 class Bus:
-    """The subjects ``GROUP-bus.NUMBER`` of core NATS."""
+    """A bus on the core NATS subjects ``GROUP-bus.NUMBER``."""
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name

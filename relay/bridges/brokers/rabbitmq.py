@@ -1,4 +1,4 @@
-"""RabbitMQ (AMQP 0-9-1), by pika's connection for Twisted: one channel on each connection."""
+"""The RabbitMQ (AMQP 0-9-1) bridge, built on pika's Twisted adapter, with one channel per connection."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ from relay.bridges.brokers.reconnect import ReceiveBuffer
 from relay.config.bridges import Route, Sink, Source
 
 KEY: Final = "relay-key"
-"""The header with a record's key: the routing key is its topic."""
+"""The header that carries a record's key. The routing key carries its topic."""
 SHORT_BYTES_MAX: Final = 255
-"""Of a routing key or an id."""
+"""Maximum length of a routing key or message ID."""
 PERSISTENT: Final = 2
 BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
-"""A node that reads nothing does not fill the broker; the links send again what it misses."""
+"""Caps the queue so that a stalled node cannot fill the broker. ``BusTransport`` retransmits what is dropped."""
 
 
 class _Line(Protocol):
-    """One connection with one channel. ``lost(why)`` is called at the end of either."""
+    """One AMQP connection with one channel. ``lost(why)`` is called when either closes."""
 
     def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
         self.channel: Any = None
@@ -62,7 +62,7 @@ class _Line(Protocol):
         self.channel = await self.wait(lambda callback: None)
 
     async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:
-        """The answer to a method of pika's that takes a ``callback``."""
+        """Call a pika method that takes a ``callback``, and return its result."""
         self.check()
         self._waiting = waiting = Deferred[Any]()
         request(*given, callback=self.answered, **more)
@@ -85,7 +85,7 @@ class _Line(Protocol):
             self._site.reactor.callLater(0.1, self._abort)
 
     def _abort(self) -> None:
-        """A server that reads nothing. Twisted's TLS cannot abort what is closed."""
+        """Abort if still open, in case the server has stopped reading. Twisted cannot abort a closed TLS transport."""
         line: Any = self.transport
         if line is not None:
             line.abortConnection()
@@ -96,7 +96,7 @@ class _Line(Protocol):
     def _ended(self, what: object, why: object) -> None:
         if not self.error:
             text = str(getattr(why, "reply_text", "") or why) or repr(why)
-            self.error = text.partition(" (host=")[0]  # pika names its default, not where Twisted has connected
+            self.error = text.partition(" (host=")[0]  # pika reports its default host, not the one in use
             self._lost(self.error)
             self.answered(Failure(BrokerError(self.error)))
 
@@ -118,7 +118,7 @@ class _Line(Protocol):
 
 @implementer(IReader)
 class Reader:
-    """A consumer of the queue ``topic``; with an exchange, of the durable queue ``GROUP-SOURCE``, bound to it."""
+    """Consumes the queue ``topic`` or, with an exchange, the durable queue ``GROUP-SOURCE`` bound to it."""
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._name = site.shared_name
@@ -157,23 +157,23 @@ class Reader:
 
 
 def _text(value: str | bytes | int) -> str:
-    """pika gives bytes for what is no UTF-8."""
+    """Convert a value to text. pika returns bytes for values that are not valid UTF-8."""
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
 @implementer(IWriter)
 class Writer:
-    """Persistent messages, confirmed. One that is for a queue, or comes from one, has to reach a queue."""
+    """Publishes persistent messages with confirms. Messages to or from a queue are marked mandatory."""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._config = config
         self._line = _Line(site)
         self._count = 0
         self._open: set[int] = set()
-        """Numbers that are not confirmed yet."""
+        """Delivery tags awaiting confirmation."""
         self._rejected: set[int] = set()
         self._returned: set[str] = set()
-        """Routing keys that lead nowhere."""
+        """Routing keys of messages returned as unroutable."""
 
     async def open(self) -> None:
         line = self._line
@@ -194,7 +194,7 @@ class Writer:
         self._line.close()
 
     def _send(self, record: BrokerRecord) -> int:
-        """Its number; 0: it cannot be sent."""
+        """Publish a record and return its delivery tag, or 0 if its routing key is too long."""
         if len(record.topic.encode()) > SHORT_BYTES_MAX:
             return 0
         config = self._config
@@ -229,7 +229,7 @@ class Writer:
 
 @implementer(IBus)
 class Bus:
-    """The direct exchange ``GROUP-bus``; each node has a queue that ends with its connection."""
+    """A bus on the direct exchange ``GROUP-bus``, with an exclusive queue for each node's connection."""
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name

@@ -1,4 +1,4 @@
-"""A service that stays connected to a broker, and what connections of all brokers wait with."""
+"""Reconnection, timeouts and receive buffering shared by all broker bridges."""
 
 from __future__ import annotations
 
@@ -24,13 +24,19 @@ log = Logger(namespace="relay.bridges.brokers")
 T = TypeVar("T")
 
 CLOSE_S: Final = 2.0
-"""A goodbye to a broker is a courtesy: neither the next connection nor the node's end waits longer for it."""
+"""Time limit for closing a connection gracefully, so that neither reconnection nor shutdown is held up."""
 REPORT_S: Final = 10.0
-"""Between two lines in the log about the same."""
+"""Minimum interval between log messages about the same problem."""
 
 
 class ReconnectingService(Service):
-    """Runs ``serve`` again and again. ``label``: for the log. ``up``: it is connected; ``error``: why it was not."""
+    """Keeps a broker connection open, reconnecting with exponential backoff. Subclasses implement ``serve``.
+
+    Attributes:
+        label: Prefix for log messages.
+        up: Whether the connection is working.
+        error: The most recent connection error, or "" after a success.
+    """
 
     def __init__(self, site: ConnectionParams, label: str, retry_s_min: float, retry_s_max: float) -> None:
         self.site = site
@@ -44,12 +50,12 @@ class ReconnectingService(Service):
         self._staying: Deferred[None] | None = None
 
     async def serve(self) -> None:
-        """Connect and work, until that fails with ``BrokerError``."""
+        """Connect and process messages until a ``BrokerError`` is raised."""
         raise NotImplementedError
 
     @asynccontextmanager
     async def connected(self, make: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:
-        """An open connection for the length of a block."""
+        """Open the connection created by ``make`` for the duration of an ``async with`` block."""
         connection = make(self.site)
         try:
             await self.in_time(connection.open())
@@ -59,7 +65,7 @@ class ReconnectingService(Service):
                 await self.in_time(connection.close(), CLOSE_S)
 
     def in_time(self, answer: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
-        """``answer``, or ``BrokerError`` after ``limit_s``, by default the broker's ``timeout_s``."""
+        """Await ``answer``, failing with ``BrokerError`` after ``limit_s`` (default: the broker's ``timeout_s``)."""
         limit_s = limit_s or self.site.broker.timeout_s
 
         def late(result: object, after_s: float) -> T:
@@ -71,17 +77,17 @@ class ReconnectingService(Service):
         return Deferred.fromCoroutine(wait()).addTimeout(limit_s, self.site.reactor, late)
 
     def works(self) -> None:
-        """The connection has done what it is for."""
+        """Mark the connection as healthy and reset the backoff."""
         if self.error:
             log.info("{label}: connected again", label=self.label)
         self.up, self.error, self._failures = True, "", 0
 
     def pause(self, failures: int) -> Deferred[None]:
-        """Wait after so many failures in a row."""
+        """Wait for the backoff delay after ``failures`` consecutive failures."""
         return deferLater(self.site.reactor, equal_jitter(backoff_s(*self._retry_s, failures - 1), random.random()))
 
     def report(self, about: str, text: str) -> None:
-        """Say what is wrong, seldom for each ``about``."""
+        """Log a warning, rate-limited separately for each value of ``about``."""
         others = self._seldom.due(about)
         if others is not None:
             log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(others))
@@ -96,7 +102,7 @@ class ReconnectingService(Service):
                     self.report("connection", f"{', '.join(self.site.broker.servers)}: {error}; trying again")
             except CancelledError:
                 return
-            except Exception:  # noqa: BLE001 - our mistake or a library's: it costs this connection
+            except Exception:  # noqa: BLE001 - a bug here or in a library only costs this connection
                 self.error = "internal error"
                 log.failure("{label} has failed", label=self.label)
             finally:
@@ -111,12 +117,12 @@ class ReconnectingService(Service):
     # --- IService
 
     def startService(self) -> None:
-        """Connect, and go on doing so."""
+        """Start connecting, and reconnect after every failure."""
         Service.startService(self)
         self._staying = Deferred.fromCoroutine(self._stay())
 
     def stopService(self) -> Deferred[None]:
-        """Give up what is under way; fires when the connection is closed."""
+        """Cancel work in flight. The Deferred fires when the connection is closed."""
         Service.stopService(self)
         staying, self._staying = self._staying, None
         if staying is None:
@@ -126,7 +132,7 @@ class ReconnectingService(Service):
 
 
 class Wakeup:
-    """Wakes one who waits, in a later turn: so who rings is never entered again, and a turn's work is one batch."""
+    """Wakes one waiter in a later reactor iteration, which avoids reentrancy and batches each iteration's work."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
@@ -134,28 +140,28 @@ class Wakeup:
         self._rung = False
 
     def ring(self) -> None:
-        """There is something to look at."""
+        """Signal that there is work to do."""
         if not self._rung:
             self._rung = True
             if self._call is not None and self._call.active():
                 self._call.reset(0)
 
     def clear(self) -> None:
-        """All that it has rung for is looked at now."""
+        """Reset the signal, before processing the pending work."""
         self._rung = False
 
     def wait(self) -> Deferred[None]:
-        """Fires when it has rung since ``clear``, or after ``IDLE_S``."""
+        """Return a Deferred that fires once ``ring`` has been called since ``clear``, or after ``IDLE_S``."""
         waiting: Deferred[None] = Deferred(lambda _: call.cancel())
         call = self._call = self._clock.callLater(0 if self._rung else IDLE_S, waiting.callback, None)
         return waiting
 
 
 class ReceiveBuffer:
-    """What a broker sends unasked, until it is read. ``error``: why the connection is lost."""
+    """Buffers the records that a broker pushes until they are read. ``error`` is set when the connection is lost."""
 
     WAITING_BATCHES_MAX: Final = 50
-    """Brokers hold back what has to be acknowledged. Of the rest so much waits; more is lost, as they allow."""
+    """The buffer limit, in batches. Brokers throttle acknowledged deliveries; any others may be dropped beyond this."""
 
     def __init__(self, clock: IReactorTime, batch_max: int) -> None:
         self.error = ""
@@ -164,7 +170,7 @@ class ReceiveBuffer:
         self._bell = Wakeup(clock)
 
     def add(self, record: BrokerRecord) -> None:
-        """One more. When too many wait the connection is given up, so that the loss is counted and in the log."""
+        """Buffer a record. On overflow, fail the connection, so that the loss is counted and logged."""
         if len(self._records) >= self._batch_max * self.WAITING_BATCHES_MAX:
             self.lost(f"more than {len(self._records)} messages wait (batch_max); some of them are lost")
         elif not self.error:
@@ -172,21 +178,21 @@ class ReceiveBuffer:
             self._bell.ring()
 
     def lost(self, why: str) -> None:
-        """Nothing comes any more; the first reason counts."""
+        """Mark the connection as lost. Only the first reason is kept."""
         self.error = self.error or why
         self._bell.ring()
 
     def wake(self) -> None:
-        """Let ``read`` return, also without records."""
+        """Make ``read`` return, even if there are no records."""
         self._bell.ring()
 
     def check(self) -> None:
-        """Raises ``BrokerError`` when the connection is lost."""
+        """Raise ``BrokerError`` if the connection is lost."""
         if self.error:
             raise BrokerError(self.error)
 
     async def read(self) -> list[BrokerRecord]:
-        """As ``IReader``."""
+        """Return up to ``batch_max`` records, waiting up to ``IDLE_S`` if there are none."""
         if not self._records and not self.error:
             await self._bell.wait()
         self.check()

@@ -1,4 +1,4 @@
-"""Redis as a bus: its channels ``GROUP-bus:NUMBER``. For histories in it, see the section ``redis``."""
+"""A bus on the Redis pub/sub channels ``GROUP-bus:NUMBER``. For shared history, see ``relay.bridges.redis``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCred
 
 
 class _Once(OutageLog):
-    """Keeps the first failure, in place of the log: the next connection is not this one's to make."""
+    """Records the first failure instead of logging it, because ``ReconnectingService`` handles reconnection."""
 
     def __init__(self) -> None:
         super().__init__("")
@@ -32,7 +32,7 @@ class _Once(OutageLog):
 
 @implementer(IBus)
 class Bus:
-    """One connection publishes, the other is subscribed."""
+    """A bus that uses one Redis connection to publish and another to subscribe."""
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._site = site
@@ -55,7 +55,7 @@ class Bus:
 
     async def close(self) -> None:
         for each in self._connections:
-            self._site.reactor.callLater(0.1, each.abort)  # a server that reads nothing
+            self._site.reactor.callLater(0.1, each.abort)  # in case the server has stopped reading
             each.stop().addErrback(self._failed)
 
     def _connect(self, up: Any, message: Any) -> None:

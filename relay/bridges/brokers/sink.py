@@ -1,4 +1,4 @@
-"""From relay to a broker: take a batch from a feed, write it, and tell the feed what became of each record."""
+"""Sends messages from relay to a broker: takes batches from a feed, writes them and reports each result."""
 
 from __future__ import annotations
 
@@ -14,26 +14,34 @@ from relay.core.metrics import DeliveryCounts
 WHY_CHARS_MAX: Final = 500
 TOPIC_CHARS_MAX: Final = 1000
 UNSENDABLE: Final = "relay-error"
-"""The header that says why a record is a dead letter. A record without a topic has it from the start."""
+"""The header that explains why a record is a dead letter. It is set in advance on records that have no topic."""
 _PLAIN: Final = re.compile(r"(?i)(?!nats-|x-|b?cc\Z)[a-z0-9_.-]{1,128}", re.ASCII).fullmatch
-"""NATS obeys headers such as ``Nats-Rollup``, which empties a stream; RabbitMQ routes by ``CC`` and others."""
+"""Matches harmless header names. NATS acts on headers such as ``Nats-Rollup``, which empties a stream, and RabbitMQ
+routes by ``CC`` and others.
+"""
 
 
 class Feed(Protocol):
-    """Where a sink's records wait. One batch is out at a time."""
+    """The source of a sink's records. Only one batch is in flight at a time."""
 
     def next(self) -> list[BrokerRecord]:
-        """The next batch; it may be empty."""
+        """Return the next batch, which may be empty."""
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
-        """What became of each record of the batch, and whether the dead-letter topic has it."""
+        """Record each record's rejection (None for success), and whether it went to the dead-letter topic."""
 
     def interrupt(self) -> None:
-        """The broker is away: a batch that is out comes again, and that does not count against it."""
+        """Requeue the in-flight batch after a lost connection, without counting it as a failed attempt."""
 
 
 class Sink(ReconnectingService):
-    """``module``: of the broker. ``bell`` rings when ``feed`` may have something; ``counts`` are the feed's, too."""
+    """Writes the records from a feed to a broker.
+
+    Args:
+        module: The broker's module, which provides ``Writer``.
+        bell: Signalled when ``feed`` may have new records.
+        counts: Delivery counters, shared with the feed.
+    """
 
     def __init__(
         self, config: SinkConfig, site: ConnectionParams, module: Any, feed: Feed, bell: Wakeup, counts: DeliveryCounts
@@ -77,7 +85,7 @@ class Sink(ReconnectingService):
     async def _bury(
         self, writer: IWriter, records: Sequence[BrokerRecord], refusals: list[RecordRejection | None]
     ) -> list[bool]:
-        """Write what can never be sent to the dead-letter topic; while that refuses it, it is not given up."""
+        """Write unsendable records to the dead-letter topic. If that fails temporarily, they are retried later."""
         buried = [False] * len(records)
         topic, group = self.config.dead_topic, self.site.broker.group
         dead = {at: each.why for at, each in enumerate(refusals) if each is not None and each.final}
@@ -92,7 +100,7 @@ class Sink(ReconnectingService):
 
 
 def dead_letter(topic: str, record: BrokerRecord, why: str, group: str) -> BrokerRecord:
-    """``record`` for the dead-letter ``topic``, with where it belonged and why it is here."""
+    """Copy ``record`` for the dead-letter ``topic``, adding headers with its original topic and the reason."""
     more = {
         UNSENDABLE: ascii(why[:WHY_CHARS_MAX])[1:-1], "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
         ORIGIN: group,
@@ -101,5 +109,5 @@ def dead_letter(topic: str, record: BrokerRecord, why: str, group: str) -> Broke
 
 
 def plain_headers(headers: dict[str, str]) -> dict[str, str]:
-    """Those that every broker takes, and none obeys."""
+    """Return the headers that every broker accepts and none interprets as a command."""
     return {name: value for name, value in headers.items() if _PLAIN(name) and value.isprintable()}

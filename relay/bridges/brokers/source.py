@@ -1,8 +1,8 @@
-"""From a broker into relay: read a batch, pass it on, and tell the broker when relay has stored all of it.
+"""Reads messages from a broker into relay, and acknowledges each batch once relay has stored all of it.
 
-relay takes it          done
-not now (full, away)    again after a wait, for as long as it takes; the broker keeps the rest
-never (name, size, …)   to the dead-letter topic, or counted and dropped
+A record that fails temporarily (a full or unavailable store) is retried with backoff indefinitely, while the broker
+holds the rest. One that fails permanently (a bad name or size) goes to the dead-letter topic, or is counted and
+dropped.
 """
 
 from __future__ import annotations
@@ -20,14 +20,20 @@ from relay.bridges.brokers.sink import dead_letter
 from relay.config.bridges import Source as SourceConfig
 
 RECENT_BATCHES: Final = 4
-"""So many are remembered: a broker sends the last ones again when it has not heard that they are done, and a channel
-without a history knows no idempotency keys."""
+"""Number of batches remembered for deduplication. A broker redelivers batches whose acknowledgement was lost, and
+channels without history do not support idempotency keys.
+"""
 
 Take = Callable[[BrokerRecord, bool], Deferred[object] | None]
 
 
 class Source(ReconnectingService):
-    """``module``: of the broker. ``take``: as ``Intake.take``."""
+    """Reads records from a broker and delivers them to relay.
+
+    Args:
+        module: The broker's module, which provides ``Reader``.
+        take: Delivers one record; see ``RecordImporter.take``.
+    """
 
     def __init__(
         self, config: SourceConfig, site: ConnectionParams, module: Any, take: Take
@@ -55,7 +61,7 @@ class Source(ReconnectingService):
         return not record.id or _mark(record) not in self._recent
 
     async def _pass_on(self, records: list[BrokerRecord]) -> None:
-        """Until each is stored, or buried."""
+        """Deliver the records, retrying until each is stored or dead-lettered."""
         dead: list[tuple[BrokerRecord, str]] = []
         failures = 0
         while records:
@@ -91,7 +97,7 @@ class Source(ReconnectingService):
             stored = fail(error)
 
         def other_content(failure: Failure) -> Deferred[object]:
-            """Its id was another record's: a topic was made anew, or a sender repeats its ids."""
+            """Retry without deduplication: the ID was reused, by a recreated topic or by the sender."""
             failure.trap(errors.Conflict)
             return self._one(record, keyed=False)
 

@@ -1,7 +1,7 @@
-"""Names made of a message: ``orders.{key}``, ``{header.tenant}.{json.user.id}``.
+"""Templates that build names from a message, such as ``orders.{key}`` or ``{header.tenant}.{json.user.id}``.
 
-What comes from a message is one segment of a name, whatever it holds: nobody reaches another channel or topic by a dot
-or a wildcard in a key. ``{topic}`` and ``{name}`` keep their segments.
+A substituted value always becomes a single name segment, so a dot or wildcard in a key cannot reach another channel or
+topic. Only ``{topic}`` and ``{name}`` keep their segments.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _PLACE: Final = re.compile(r"\{([^{}]*)\}")
 
 
 class TemplateContext:
-    """What templates may name of one message."""
+    """The values of one message that templates can refer to."""
 
     __slots__ = ("_body", "_headers", "_parsed", "_words")
 
@@ -32,7 +32,7 @@ class TemplateContext:
         self._parsed: Any = None
 
     def get(self, place: str) -> str:
-        """Raises ``BadBody`` when the message has nothing there."""
+        """Return the value of a placeholder. Raises ``BadBody`` if the message has none."""
         kind, _, rest = place.partition(".")
         found = self._json(rest) if kind == "json" else self._headers.get(rest) if rest else self._words.get(kind)
         if not found:
@@ -52,8 +52,13 @@ class TemplateContext:
 
 
 class Template:
-    """``words``: what it may name beside headers and JSON. ``part`` and ``whole`` make what is filled in fit for its
-    place. Raises ``BadName``."""
+    """A parsed name template. The constructor raises ``BadName`` for invalid syntax.
+
+    Args:
+        words: The allowed placeholders, in addition to ``header.*`` and ``json.*``.
+        part: Escapes a value as a single segment.
+        whole: Converts a multi-segment value (``{topic}`` or ``{name}``).
+    """
 
     def __init__(
         self, text: str, words: Collection[str], part: Callable[[str], str] = str, whole: Callable[[str], str] = str
@@ -73,9 +78,9 @@ class Template:
         ]
 
     def fill(self, facts: TemplateContext) -> str:
-        """Raises ``BadBody``."""
+        """Substitute a message's values. Raises ``BadBody`` if one is missing."""
         return self._first + "".join([fit(facts.get(place)) + after for place, fit, after in self._rest])
 
     def example(self) -> str:
-        """With a letter in each place."""
+        """Return the template with each placeholder replaced by "x"."""
         return _PLACE.sub("x", self.text)

@@ -1,4 +1,4 @@
-"""A publication, a message in a queue, or an event of the node as a record for a broker."""
+"""Converts publications, queue messages and lifecycle events into broker records."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 TYPES: Final = {kinds.JSON: "application/json", kinds.TEXT: "text/plain"}
 KEY_CHARS_MAX: Final = 1000
 TOPIC_BYTES_MAX: Final = 1000
-"""Less than the line of a command in NATS."""
+"""Short enough to fit in a NATS control line."""
 ID_BYTES: Final = 9
 
 
 class RecordExporter:
-    """Of one sink of the bridge ``number``."""
+    """Builds the records for one sink. ``number`` is its bridge's index in the configuration."""
 
     def __init__(self, config: Sink, bridge: Bridge, number: int, hub: Hub) -> None:
         self._config = config
@@ -44,25 +44,28 @@ class RecordExporter:
         self._count = 0
 
     def published(self, realm: str, event: Message) -> BrokerRecord | None:
-        """None: it is not for this sink. What is for chosen receivers is not, nor what came from its very topic."""
+        """Convert a publication, or return None if this sink should skip it.
+
+        Publications with a restricted audience are skipped, as are those that came from the destination topic.
+        """
         config = self._config
         if realm != config.realm or event.name.startswith("$") or not names.matches(config.channel, event.name):
             return None
         if event.get(kinds.AUDIENCE) is not None:
             return None
         record = self._record(event, event.name, event.name, self._new_id())
-        # A client could say so, too, and keep its message out of the broker.
+        # Ignore this metadata from clients, which could use it to keep their messages out of the broker.
         came = None if event.sender is not None else event.get(kinds.METADATA, {}).get(CAME_FROM)
         return None if came == came_from(self._number, record.topic) else record
 
     def queued(self, message: Message, number: int, at_ms: int) -> BrokerRecord:
-        """Of the sink's queue, where it has that ``number`` since ``at_ms``."""
+        """Convert a message from the sink's queue. Its ``number`` and enqueue time ``at_ms`` form the record ID."""
         config = self._config
         id_ = f"{config.name}-{at_ms:x}-{number:x}"
         return self._record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
 
     def occurred(self, occurrence: LifecycleEvent) -> BrokerRecord | None:
-        """None: it is not for this sink. The value is the event as webhooks get it."""
+        """Convert a lifecycle event to the JSON that webhooks receive, or return None if this sink skips it."""
         topic = self._config.events.get(occurrence.event)
         if topic is None or occurrence.realm != self._config.realm:
             return None
@@ -76,7 +79,7 @@ class RecordExporter:
         return f"{self._prefix}-{self._count:x}"
 
     def _record(self, message: Message, name: str, key: str, id_: str) -> BrokerRecord:
-        """Without a topic when none can be made."""
+        """Build a record. On error, leave its topic empty and put the reason in the ``UNSENDABLE`` header."""
         metadata: dict[str, str] = message.get(kinds.METADATA, {})
         user = message.get(kinds.FROM_USER, "") if message.sender is None else message.sender.user
         headers = {
@@ -100,7 +103,7 @@ class RecordExporter:
         return record
 
     def _checked(self, topic: str) -> str:
-        """Brokers have their own names under ``$`` and ``_``: only the configuration may lead there."""
+        """Validate a topic. Brokers reserve the prefixes ``$`` and ``_``, so message data may not supply them."""
         if topic.startswith(("$", "_")) and self._config.topic.startswith("{"):
             raise errors.BadName(f"the topic {topic!r} is one of the broker's own")
         if not topic.isprintable() or len(topic.encode()) > TOPIC_BYTES_MAX:

@@ -1,9 +1,11 @@
-"""Where spans go: the SDK of OpenTelemetry, which sends them to a collector by OTLP over HTTP.
+"""Sends spans to a collector by OTLP over HTTP, using the OpenTelemetry SDK.
 
-    tracer ─▶ span ended ─▶ the SDK's queue (bounded) ─▶ its one thread ─▶ Exporter ─▶ POST url
+::
 
-The event loop only puts spans into the queue. When the collector does not take some, no new ones are made for a while
-(``resting``): a collector that is down costs nothing but a line in the log now and then.
+    tracer ─▶ span ended ─▶ the SDK's bounded queue ─▶ its thread ─▶ Exporter ─▶ POST url
+
+The reactor only enqueues spans. After a failed export, no new spans are created for a while (``resting``), so a
+collector outage costs only an occasional log message.
 """
 
 from __future__ import annotations
@@ -30,22 +32,28 @@ from relay.util.log_throttle import LogThrottle, and_others
 log = Logger(namespace="relay.bridges.otlp")
 
 LIBRARY: Final = "opentelemetry"
-"""The beginning of the names of its loggers."""
+"""The prefix of the SDK's logger names."""
 BATCH_MAX: Final = 256
-"""Spans in one request."""
+"""Maximum spans per request."""
 SWITCH_INTERVAL_S: Final = 0.0005
-"""The SDK's thread writes a request in some milliseconds; the event loop gets the interpreter back after this, not
-after Python's own 5 ms."""
+"""The GIL switch interval. The SDK's thread needs a few milliseconds to encode a request, and this returns control to
+the reactor sooner than Python's default of 5 ms.
+"""
 DELAY_MS: Final = 1000
 SAID_S: Final = 60.0
-"""The log hears of a collector that is down once in so long."""
+"""Minimum interval between log messages about a collector outage."""
 END_S: Final = 2.0
-"""So long a node that stops waits for the last spans to go."""
+"""How long shutdown waits for the remaining spans to be sent."""
 
 
 class Exporter(SpanExporter):
-    """The SDK's exporter, with a look at what becomes of the spans. ``begun``: those that wait no more; ``taken``,
-    ``lost``: what became of them."""
+    """Wraps the SDK's OTLP exporter to count results and pause after failures.
+
+    Attributes:
+        begun: Spans that have left the queue.
+        taken: Spans that the collector accepted.
+        lost: Spans whose export failed.
+    """
 
     def __init__(self, config: Tracing) -> None:
         self._exporter = OTLPSpanExporter(endpoint=config.url, timeout=config.timeout_s)
@@ -56,7 +64,7 @@ class Exporter(SpanExporter):
         self.lost = 0
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        """In the SDK's thread."""
+        """Export a batch. This runs in the SDK's thread."""
         self.begun += len(spans)
         result = self._exporter.export(spans)
         if result is SpanExportResult.SUCCESS:
@@ -68,13 +76,15 @@ class Exporter(SpanExporter):
         return result
 
     def shutdown(self) -> None:
-        """Give up what is under way."""
+        """Abandon any export in progress."""
         self._exporter.shutdown()  # type: ignore[no-untyped-call]  # the SDK's is untyped
 
 
 class BoundedSpanProcessor(BatchSpanProcessor):
-    """The SDK's queue and thread. What has no room in the queue is left out and counted here: the SDK would write a
-    line for each. ``full`` hears of it."""
+    """A batch processor that drops and counts spans when its queue is full, calling ``full`` for each.
+
+    The SDK's own processor would log every dropped span.
+    """
 
     def __init__(self, exporter: Exporter, spans_max: int, full: Callable[[], None]) -> None:
         super().__init__(
@@ -88,7 +98,7 @@ class BoundedSpanProcessor(BatchSpanProcessor):
         self.lost = 0
 
     def on_end(self, span: ReadableSpan) -> None:
-        """In the event loop."""
+        """Queue a finished span, or drop it if the queue is full. This runs in the reactor thread."""
         if self._ended - self._taker.begun >= self._spans_max:
             self.lost += 1
             self._full()
@@ -98,7 +108,7 @@ class BoundedSpanProcessor(BatchSpanProcessor):
 
 
 class SdkLogHandler(logging.Handler):
-    """What the SDK says, from any thread, goes to ``say`` in the event loop."""
+    """Forwards the SDK's log records from any thread to ``say`` in the reactor thread."""
 
     def __init__(self, reactor: IReactorFromThreads, say: Callable[[str, str], None]) -> None:
         super().__init__(logging.WARNING)
@@ -106,12 +116,12 @@ class SdkLogHandler(logging.Handler):
         self._say = say
 
     def emit(self, record: logging.LogRecord) -> None:
-        """One line."""
+        """Forward one record."""
         self._reactor.callFromThread(self._say, record.name, record.getMessage())
 
 
 class OtlpPipeline:
-    """The way to one collector, from now on. ``reactor``: with threads and time; ``node``: what tells nodes apart."""
+    """A tracer with its export pipeline to one collector. ``node`` becomes the ``service.instance.id``."""
 
     def __init__(self, config: Tracing, reactor: IReactorFromThreads, clock: IReactorTime, node: str, release: str):
         self.exporter = Exporter(config)
@@ -126,25 +136,24 @@ class OtlpPipeline:
         resource = Resource.create(
             {"service.name": config.service, "service.instance.id": node, "service.version": release}
         )
-        # Whether a message is recorded was decided before (``relay.bridges.otel.spans``); nothing is left for exit
-        # handlers.
+        # Sampling is decided in ``relay.bridges.otel.spans``, and ``close`` makes an exit handler unnecessary.
         provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False)
         provider.add_span_processor(self._processor)
         self.tracer = provider.get_tracer("relay", release)
 
     @property
     def resting(self) -> bool:
-        """Whether the collector did not take spans a short time ago."""
+        """Whether tracing is paused after a recent export failure."""
         until = self.exporter.rests_until
         return until != 0.0 and time.monotonic() < until
 
     @property
     def counts(self) -> tuple[int, int]:
-        """Spans that were taken, and those that were lost."""
+        """The numbers of exported and lost spans."""
         return self.exporter.taken, self.exporter.lost + self._processor.lost
 
     def close(self) -> Deferred[None]:
-        """Send what waits; fires when that is done, or has taken ``END_S``."""
+        """Flush the queued spans. The Deferred fires when that finishes, or after ``END_S``."""
         closed: Deferred[None] = Deferred()
 
         def over() -> None:
@@ -159,7 +168,7 @@ class OtlpPipeline:
             self._reactor.callFromThread(over)
 
         late = self._clock.callLater(END_S, over)
-        # A thread that nobody waits for: the SDK may take as long as its time-outs.
+        # A daemon thread, because the SDK may block for the length of its timeouts.
         Thread(target=shut_down, name="relay-spans-end", daemon=True).start()
         return closed
 

@@ -1,13 +1,15 @@
-"""Spans of OpenTelemetry for messages on their way through the node.
+"""Creates OpenTelemetry spans for messages as they pass through the node.
 
-    who sent it (traceparent) ─▶ accept ─┬─ hook, store, link, deliver        in this node
-                                         ├─ handler ─▶ what it sends          in this node
-                                         ├─ deliver                           in others, and later from a queue
-                                         └─ the receivers' own spans
+::
 
-``accept`` lasts until the sender is answered. A message that is recorded goes on with the ``traceparent`` of that span,
-so everything that follows from it, wherever it happens, finds its place. Who began a trace decides whether it is
-recorded; of messages without one a part begins some (``tracing.one_in``). The others go on as they came.
+    sender (traceparent) ─▶ accept ─┬─ hook, store, link, deliver          on this node
+                                    ├─ handler ─▶ the messages it sends    on this node
+                                    ├─ deliver                             on other nodes, or later from a queue
+                                    └─ the receivers' own spans
+
+The ``accept`` span lasts until the sender receives a response. A sampled message carries that span's ``traceparent``
+onward, so all resulting work joins the trace, on any node. The originator of a trace decides whether it is sampled. Of
+the messages without a trace, one in ``tracing.one_in`` starts one. Unsampled messages pass through unchanged.
 """
 
 from __future__ import annotations
@@ -48,20 +50,25 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
-"""Parts of what they answer."""
+"""Frame kinds that belong to the trace of the request that they answer."""
 ROOTS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
-"""What begins a trace by itself."""
+"""Frame kinds that can start a trace."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 PATIENCE_S: Final = 60.0
-"""An ``accept`` without an answer ends after this."""
+"""Timeout for an ``accept`` span whose message receives no response."""
 TRACE_FIELDS: Final = (kinds.TRACEPARENT, kinds.TRACESTATE)
 
 Attributes = dict[str, str | int]
 
 
 class MessageSpan:
-    """One recorded message, while it is under way here. ``last``: the time of its last step, as Unix time in ns;
-    ``began``: in which second of ``SpanRecorder``."""
+    """The open ``accept`` span of a sampled message.
+
+    Attributes:
+        last: When its latest step ended, as Unix time in nanoseconds.
+        began: The ``SpanRecorder`` tick in which it started.
+        asked: The session and ``seq`` of the request, if it expects a response.
+    """
 
     __slots__ = ("asked", "began", "context", "last", "span")
 
@@ -74,7 +81,7 @@ class MessageSpan:
 
 
 class SpanRecorder(MessageObserver):
-    """One per node, while it is traced."""
+    """Observes a node's messages and records spans for the sampled ones. There is one per node."""
 
     def __init__(
         self, config: Tracing, collector: OtlpPipeline, hub: Hub, random: Callable[[], float],
@@ -86,19 +93,19 @@ class SpanRecorder(MessageObserver):
         self._random = random
         self._now = now
         self._second = 0
-        """Counted, as clocks are set."""
+        """A tick counter, which unlike the wall clock cannot jump."""
         self._left = config.traced_per_s_max
         self._gap = self._next_gap()
-        """How many messages without a ``traceparent`` are left until one begins a trace."""
+        """Messages without a ``traceparent`` remaining until one starts a trace."""
         self._open: dict[str, MessageSpan] = {}
-        """By the ``traceparent`` that the message goes on with; the oldest first."""
+        """Open spans by the ``traceparent`` that their message carries, oldest first."""
         self._asked: dict[tuple[Session, int], str] = {}
-        """Those that wait for an answer, by who asked and its ``seq``."""
+        """The ``traceparent`` of each span that awaits a response, by session and ``seq``."""
         self._untold: deque[str] = deque()
-        """Those that get none."""
+        """The ``traceparent`` of each span that expects no response."""
 
     def begin(self) -> None:
-        """From now on. All procedures of the node are there."""
+        """Start tracing. Call this after all local procedures have been registered."""
         hub = self._hub
         hub.witnesses.add(self)
         for name, provider in hub.local.items():
@@ -107,7 +114,7 @@ class SpanRecorder(MessageObserver):
             hub.local_unknown = TracedProvider("unknown", hub.local_unknown, self)
 
     def end(self) -> None:
-        """No more."""
+        """Stop tracing and end all open spans."""
         hub = self._hub
         hub.witnesses.remove(self)
         for name, provider in hub.local.items():
@@ -119,7 +126,7 @@ class SpanRecorder(MessageObserver):
             self._over(each)
 
     def tick(self) -> None:
-        """A second has passed: others may be recorded, and what has no end gets one."""
+        """Reset the sampling budget and end spans that will get no response. Called once a second."""
         self._left = self._config.traced_per_s_max
         while self._untold:
             self._over(self._untold.popleft())
@@ -130,7 +137,7 @@ class SpanRecorder(MessageObserver):
                 return
             self._over(first)
 
-    # --- Witness --------------------------------------------------------------------------------------------------
+    # --- MessageObserver ------------------------------------------------------------------------------------------
 
     def wants(self, message: Message) -> bool:
         if message.fields is not None and kinds.TRACEPARENT in message.fields:
@@ -162,14 +169,14 @@ class SpanRecorder(MessageObserver):
             "messaging.system": "relay", "messaging.operation.name": label, "messaging.destination.name": message.name,
             "messaging.message.body.size": len(message.body), "relay.realm": session.realm.name,
         }  # fmt: skip
-        if session.id:  # else it comes from the API, or from code in the node
+        if session.id:  # otherwise it comes from the API or from code in the node
             attributes |= {"relay.session": session.id, "enduser.id": session.user}
         span = self._collector.tracer.start_span(
             f"accept {label}", _context(parent, fields), SpanKind.SERVER, attributes, start_time=now
         )
         place = span.get_span_context()
         if not span.is_recording():
-            return  # the SDK's own variables have switched it off
+            return  # disabled by the SDK's environment variables
         text = _written(place)
         message.fields = {**fields, kinds.TRACEPARENT: text}
         CURRENT.set(text)
@@ -185,7 +192,7 @@ class SpanRecorder(MessageObserver):
             if fields and kinds.TRACEPARENT in fields:
                 self._step(fields, f"hook {label}", {}, self._now() - int(seconds * 1e9))
                 if isinstance(result, Message) and (result.fields is None or kinds.TRACEPARENT not in result.fields):
-                    # The hook has made another message of it.
+                    # The hook returned a new message, so carry the trace over to it.
                     result.fields = continued(result.fields, fields)
 
     def stored(self, event: Message) -> None:
@@ -213,8 +220,11 @@ class SpanRecorder(MessageObserver):
     # --- others ---------------------------------------------------------------------------------------------------
 
     def start(self, name: str, fields: Fields, kind: SpanKind, attributes: Attributes) -> tuple[Span, str] | None:
-        """A span that the caller ends, as a part of what ``fields`` say, and the ``traceparent`` of what follows from
-        it; None: it is not recorded."""
+        """Start a child span of the trace in ``fields``. The caller must end it.
+
+        Returns:
+            The span and its ``traceparent``, or None if it is not sampled.
+        """
         context = self._within(fields)
         if context is None:
             return None
@@ -223,8 +233,7 @@ class SpanRecorder(MessageObserver):
         return (span, _written(place)) if span.is_recording() else None
 
     def posting(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
-        """A request that tells a webhook of ``events``: a part of what the first caused that was recorded, with links
-        to the others."""
+        """Start a span for a webhook request, as a child of the first sampled event with links to the others."""
         found = dict.fromkeys(msgspec.json.decode(each, type=WebhookTraceContext).traceparent for each in events)
         parents = [each for each in map(read_parent, found) if each is not None and each.sampled]
         if not parents or not self._may():
@@ -239,26 +248,26 @@ class SpanRecorder(MessageObserver):
     # --- inside ---------------------------------------------------------------------------------------------------
 
     def _begins(self) -> bool:
-        """Whether a message without a ``traceparent`` begins a trace: one in so many."""
+        """Return whether this untraced message should start a trace, counting down to the next one."""
         if self._gap > 1:
             self._gap -= 1
             return False
         return True
 
     def _next_gap(self) -> float:
-        """On average ``one_in``, by chance: of what comes at a steady pace some is recorded, too."""
+        """Pick a random gap that averages ``one_in``, so that periodic traffic is sampled too."""
         one_in = self._config.one_in
         return 1 + int(self._random() * (2 * one_in - 1)) if one_in else math.inf
 
     def _may(self) -> bool:
-        """Whether one more message of this second is recorded."""
+        """Spend one unit of this second's sampling budget. Return False if it is used up or export is paused."""
         if self._left <= 0 or self._collector.resting:
             return False
         self._left -= 1
         return True
 
     def _within(self, fields: Fields) -> Context | None:
-        """What a span of a message with ``fields`` is a part of; None: it is not recorded."""
+        """Return the parent context for a message with ``fields``, or None if it is not sampled."""
         text = fields[kinds.TRACEPARENT]
         passage = self._open.get(text)
         if passage is not None:
@@ -267,7 +276,7 @@ class SpanRecorder(MessageObserver):
         return _context(parent, fields) if parent is not None and parent.sampled and self._may() else None
 
     def _step(self, fields: Fields, name: str, attributes: Attributes, began: int = 0) -> None:
-        """One span that ends now. It began then, or when the step before it ended."""
+        """Record a span that ends now. It starts at ``began``, or by default at the end of the previous step."""
         context = self._within(fields)
         if context is None:
             return
@@ -285,7 +294,7 @@ class SpanRecorder(MessageObserver):
             span.set_attribute("error.type", answer.get(kinds.ERROR_NAME, "") or str(answer.get(kinds.ERROR_CODE, 0)))
             span.set_status(Status(StatusCode.ERROR, answer.body.decode("utf-8", "replace")))
         elif answer.fields is not None and kinds.OFFSET in answer.fields and kinds.EPOCH not in answer.fields:
-            # A queue has it: no history, which would have said so.
+            # An offset without an epoch comes from a queue. A history would have called ``stored``.
             self._step({kinds.TRACEPARENT: text}, "store", {"relay.offset": answer.fields[kinds.OFFSET]})
         self._open[text].last = self._now()
         self._over(text)
@@ -299,7 +308,7 @@ class SpanRecorder(MessageObserver):
 
 
 def _context(parent: TraceParent | None, fields: Fields) -> Context:
-    """A place in a trace that somebody else has begun; None: none."""
+    """Return a context for a remote parent span, or an empty context for None."""
     if parent is None:
         return Context()
     return set_span_in_context(NonRecordingSpan(_place(parent, fields)), Context())
@@ -318,13 +327,13 @@ def _place(parent: TraceParent, fields: Fields) -> SpanContext:
 
 
 class WebhookTraceContext(msgspec.Struct, frozen=True):
-    """What an event of a webhook says of its trace."""
+    """The trace field of a webhook event."""
 
     traceparent: str = ""
 
 
 class WebhookSpan:
-    """A request to a webhook."""
+    """The span of one webhook request."""
 
     def __init__(self, span: Span) -> None:
         place = span.get_span_context()
@@ -332,7 +341,7 @@ class WebhookSpan:
         self.traceparent = _written(place)
 
     def over(self, status: int, why: str = "") -> None:
-        """It was answered, or there is no answer (0)."""
+        """End the span with the HTTP status, or with 0 if there was no response."""
         if status:
             self._span.set_attribute("http.response.status_code", status)
         if not 200 <= status <= 299:
@@ -342,7 +351,7 @@ class WebhookSpan:
 
 @implementer(ILocalProvider)
 class TracedProvider:
-    """A procedure that is code in this node, with a span for each call."""
+    """Wraps a local procedure to record a span for each call."""
 
     def __init__(self, name: str, provider: ILocalProvider, spans: SpanRecorder) -> None:
         self._name = f"handler {name}"
@@ -350,7 +359,7 @@ class TracedProvider:
         self.provider = provider
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """As ``ILocalProvider.pull``."""
+        """Handle a call in a span that ends with the final reply."""
         found = self._start(message)
         if found is None:
             self.provider.pull(session, message, answer)
@@ -358,7 +367,7 @@ class TracedProvider:
             self.provider.pull(session, found[1], TracedResponder(answer, found[0]))
 
     def push(self, session: Session, message: Message) -> None:
-        """As ``ILocalProvider.push``."""
+        """Handle a one-way message in a span."""
         found = self._start(message)
         if found is None:
             self.provider.push(session, message)
@@ -384,7 +393,7 @@ class TracedProvider:
 
 @implementer(IResponder)
 class TracedResponder:
-    """The way back for a call, which ends its span."""
+    """Wraps an ``IResponder`` to end the call's span when the call completes."""
 
     __slots__ = ("_answer", "_span")
 
@@ -394,12 +403,12 @@ class TracedResponder:
 
     @property
     def done(self) -> bool:
-        """As ``IResponder.done``."""
+        """Whether the call has finished."""
         return bool(self._answer.done)
 
     @property
     def on_cancel(self) -> Callable[[], None] | None:
-        """As ``IResponder.on_cancel``."""
+        """The function to call if the caller cancels."""
         found: Callable[[], None] | None = self._answer.on_cancel
         return found
 
@@ -408,13 +417,13 @@ class TracedResponder:
         self._answer.on_cancel = function
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
-        """As ``IResponder.reply``."""
+        """Send a reply, ending the span if it is the last one."""
         if not more and self._span.is_recording():
             self._span.end()
         self._answer.reply(body, codec, more, fields)
 
     def fail(self, error: RelayError) -> None:
-        """As ``IResponder.fail``."""
+        """Fail the call and record the error on the span."""
         if self._span.is_recording():
             _failed(self._span, error)
             self._span.end()

@@ -1,7 +1,7 @@
-"""Room that many clients use, of which none may take all.
+"""Divides a shared capacity among clients, so that no single client can use all of it.
 
-Each may hold a share of what the others leave: at 90 % one client leaves a tenth, two leave a hundredth. Equal parts
-would idle most of the room where one client, a back end, is all that there is.
+Each client may use a percentage of what the others leave free. At 90%, one client leaves a tenth and two leave a
+hundredth. Equal shares would waste most of the capacity when the only client is a single back end.
 """
 
 from __future__ import annotations
@@ -10,17 +10,20 @@ from relay.wire.message import Message
 
 
 def client_of(user: str, session: str) -> str:
-    """Whose share it is: all sessions of a user have one. '': nobody's, which only the whole room limits."""
+    """Return the key of a client's share, which all of a user's sessions have in common.
+
+    An empty key means no client; only the total capacity limits it.
+    """
     return f"user {user}" if user else session
 
 
 def sender_of(message: Message) -> str:
-    """The client that has sent it."""
+    """Return the share key of the client that sent ``message``."""
     return "" if message.sender is None else client_of(message.sender.user, message.sender.session)
 
 
 class FairShare:
-    """``held``: by all together."""
+    """Tracks each client's usage of a shared capacity. ``held`` is the total."""
 
     def __init__(self, percent: int) -> None:
         self.held = 0
@@ -28,12 +31,12 @@ class FairShare:
         self._clients: dict[str, int] = {}
 
     def is_used_up(self, client: str, room: int) -> bool:
-        """Whether ``client`` has its share of ``room``."""
+        """Return whether ``client`` has used up its share of the capacity ``room``."""
         own = self._clients.get(client, 0)
         return own > 0 and 100 * own >= self._percent * (room - self.held + own)
 
     def add(self, client: str, amount: int) -> None:
-        """It holds so much more, or less."""
+        """Add ``amount``, which may be negative, to a client's usage."""
         self.held += amount
         own = self._clients.pop(client, 0) + amount
         if client and own:

@@ -1,14 +1,16 @@
-"""The durable outbox of one destination (a webhook, a bridge's sink): what waits, its order, what becomes of it.
+"""The durable outbox of one webhook or broker sink: stores, orders, batches and retries its events.
 
-    take ─▶ store.put ─▶ lane (one for each channel) ─┐
-                                                      ├─▶ Group ─▶ delivered ─▶ store.settle(ACKED)
-    load ─▶ (what was there before the start) ────────┘     │
-                                                         failed ─▶ store.settle(RETRY) ─▶ again
+::
 
-What goes with what, and after what, is ``relay.bridges.outbox.partitions``. A group that the receiver refused is cut
-until the event that it was about is alone: that one waits and holds up its own lane, the others go on.
+    take ─▶ store.put ─▶ partition (one per channel) ─┐
+                                                      ├─▶ batch ─▶ delivered ─▶ store.settle(ACKED)
+    load ─▶ (events stored before start-up) ──────────┘     │
+                                                         failed ─▶ store.settle(RETRY) ─▶ retry
 
-Nothing here is lost by a crash once ``store.put`` has called back; what was sent and not settled is sent again.
+``relay.bridges.outbox.partitions`` handles ordering and batching. A batch that the receiver rejects is bisected until
+the offending event is isolated. That event is delayed and blocks only its own partition.
+
+An event survives a crash once ``store.put`` has called back. Events that were sent but not settled are sent again.
 """
 
 from __future__ import annotations
@@ -36,55 +38,55 @@ from relay.wire.message import Message
 log = Logger(namespace="relay.bridges.webhook_outbox")
 
 LOAD_MAX: Final = 500
-"""Events that are read from the store at once."""
+"""Events loaded from the store per read."""
 RELOAD_S: Final = 5.0
-"""After this a store that could not be read is asked again."""
+"""Delay before retrying a failed read from the store."""
 FAILURES_MAX: Final = 3
-"""After so many a group that nothing is known of is looked at in parts, if others were taken since the first."""
+"""A batch that fails this often without being rejected is split, if other batches have succeeded meanwhile."""
 
 
 class Destination(Protocol):
-    """What an outbox has to know of where its events go; the settings are described in ``relay.config.webhooks``."""
+    """The destination settings that an outbox needs. They are described in ``relay.config.webhooks``."""
 
     @property
     def name(self) -> str:
-        """Events are stored under it."""
+        """The name under which events are stored."""
 
     @property
     def realm(self) -> str:
-        """And in this realm."""
+        """The realm in which events are stored."""
 
     @property
     def batch_max(self) -> int:
-        """Events in a group."""
+        """Maximum events per batch."""
 
     @property
     def pending_max(self) -> int:
-        """Events that wait."""
+        """Maximum number of pending events."""
 
     @property
     def pending_bytes_max(self) -> int:
-        """And their bytes."""
+        """Maximum total size of pending events."""
 
     @property
     def attempts_max(self) -> int:
-        """For an event; 0: no limit."""
+        """Maximum delivery attempts per event, or 0 for no limit."""
 
     @property
     def age_s_max(self) -> float:
-        """Longest wait of an event."""
+        """Maximum age of an event before it is dropped."""
 
     @property
     def retry_s_min(self) -> float:
-        """Wait after the first failure."""
+        """Retry delay after the first failure."""
 
     @property
     def retry_s_max(self) -> float:
-        """Longest wait after one."""
+        """Maximum retry delay."""
 
 
 class OutboxUsage:
-    """How much waits in an outbox, and whose it is."""
+    """Tracks the count and size of an outbox's pending events, in total and per client."""
 
     def __init__(self, counts: DeliveryCounts, client_percent: int) -> None:
         self.bytes = FairShare(client_percent)
@@ -92,7 +94,7 @@ class OutboxUsage:
         self._counts = counts
 
     def takes(self, entry: OutboxEntry, config: Destination) -> bool:
-        """Whether ``entry`` is within the limits, and within its client's share of them."""
+        """Return whether ``entry`` fits within the limits and within its client's share of them."""
         return not (
             self._counts.waiting >= config.pending_max
             or self.bytes.held + entry.size > config.pending_bytes_max
@@ -101,15 +103,21 @@ class OutboxUsage:
         )
 
     def count(self, entry: OutboxEntry, times: int) -> None:
-        """``times``: 1 when it comes, -1 when it goes."""
+        """Update the usage: ``times`` is 1 when ``entry`` is added and -1 when it is removed."""
         self._counts.waiting += times
         self._events.add(entry.client, times)
         self.bytes.add(entry.client, times * entry.size)
 
 
 class DurableOutbox:
-    """``changed`` is called when there may be something to send. ``random``: a number in [0, 1) for each call.
-    ``prefix``: of the store's queues for this kind of destination. ``client_percent``: as in ``FairShare``."""
+    """Stores events for one destination, and hands them out in batches until they are delivered or dropped.
+
+    Args:
+        random: Returns a number in [0, 1), for retry jitter.
+        changed: Called when there may be something to send.
+        prefix: The prefix of the store's queue names for this kind of destination.
+        client_percent: Each client's share of the capacity; see ``FairShare``.
+    """
 
     def __init__(
         self,
@@ -137,12 +145,12 @@ class DurableOutbox:
         self._changed = changed
         self._room = OutboxUsage(counts, client_percent)
         self._fresh: list[OutboxEntry] = []
-        """Not handed to the store yet: until the end of the turn, or until the store was read."""
+        """Events held until the end of this reactor iteration, or until the initial load has finished."""
         self._lanes = OutboxPartitions()
         self.refused: set[OutboxBatch] = set()
-        """Groups of one event that was refused, until they may go again."""
+        """Rejected single-event batches that are waiting out their retry delay."""
         self._due: deque[OutboxBatch] = deque()
-        """Groups that may go again."""
+        """Batches that are ready to be retried."""
         self._loaded = False
         self._stopped = False
         self._submitting = False
@@ -150,18 +158,18 @@ class DurableOutbox:
     # --- in -------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Read what the store has from before."""
+        """Load the events left in the store by an earlier run."""
         self._load(0)
 
     def stop(self) -> None:
-        """Nothing is sent any more; what is not in the store yet is handed to it."""
+        """Stop sending, and submit any unsaved events to the store."""
         for group in self.refused:
             group.cancel()
         self._submit()
         self._stopped = True
 
     def take(self, lane: str, event: bytes, at_ms: int, client: str = "") -> None:
-        """Keep ``event`` until it was told; over the limits, or over the share of ``client``, it is dropped."""
+        """Queue ``event`` for delivery, or drop it if it exceeds the limits or the share of ``client``."""
         entry = OutboxEntry(lane, event, at_ms, client=client)
         if not self._room.takes(entry, self.config):
             self._counts.dropped["full"] += 1
@@ -173,7 +181,7 @@ class DurableOutbox:
             self._later(self._submit)
 
     def _submit(self) -> None:
-        """Hand what came in this turn to the store."""
+        """Submit the buffered events to the store."""
         self._submitting = False
         fresh, self._fresh = self._fresh, []
         if fresh and not self._stopped:
@@ -229,7 +237,7 @@ class DurableOutbox:
     # --- out ------------------------------------------------------------------------------------------------------
 
     def next(self, new: bool = False) -> OutboxBatch | None:
-        """What is to be sent now: a group that has failed and may go again, or a new one; ``new``: that first."""
+        """Return the next batch to send, or None. Retries come first, unless ``new`` is true."""
         if self._stopped or not self._loaded:
             return None
         while self._due or self._lanes.ready:
@@ -242,13 +250,13 @@ class DurableOutbox:
         return None
 
     def delivered(self, group: OutboxBatch) -> None:
-        """The receiver has it."""
+        """Record that the receiver accepted the batch."""
         self._counts.delivered += len(group.entries)
         self._settle(group.entries)
         self._lanes.release(group.entries)
 
     def finished(self, group: OutboxBatch, entries: list[OutboxEntry], why: str = "") -> None:
-        """Some of a group are done with. ``why`` they are dropped; '': they were taken."""
+        """Remove ``entries`` from a batch. ``why`` is the reason for dropping them, or "" if they were delivered."""
         if entries:
             done = set(entries)
             group.entries = [each for each in group.entries if each not in done]
@@ -257,11 +265,11 @@ class DurableOutbox:
             self._lanes.release(entries, group.lanes())
 
     def failed(self, group: OutboxBatch, refused: bool) -> None:
-        """The receiver does not have it, as far as is known. ``refused``: it answered so to just this.
+        """Record a failed delivery. ``refused`` means that the receiver rejected this particular batch.
 
-        A group of several events that is refused is cut and told in parts, at once: which of them it was about shows
-        then. One event that is refused waits; what failed otherwise may go again when the receiver is there. When it
-        fails again and again while others are taken, it is cut as well.
+        A rejected batch of several events is split and retried at once, to find the event at fault. A single rejected
+        event is retried after a delay. Other failures are retried when the receiver is available, and a batch that
+        keeps failing while others succeed is split too.
         """
         delivered = self._counts.delivered
         if not group.failures:
@@ -285,15 +293,15 @@ class DurableOutbox:
             self.refused.add(group)
             self._wheel.add(group, self.wait_s(group.failures))
         else:
-            # Behind the others: it might be this one that the receiver does not answer in time.
+            # Retry it last, because this batch might be the one that makes the receiver time out.
             self._due.append(group)
 
     def again(self, group: OutboxBatch) -> None:
-        """It was not sent after all: send it as soon as may be."""
+        """Requeue a batch that was not sent, ahead of all others."""
         self._due.appendleft(group)
 
     def wait_s(self, failures: int) -> float:
-        """How long to wait after so many failures in a row, in seconds."""
+        """Return the retry delay in seconds after ``failures`` consecutive failures."""
         return equal_jitter(backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures - 1), self._random())
 
     def _over(self, group: OutboxBatch) -> None:
@@ -302,15 +310,15 @@ class DurableOutbox:
         self._changed()
 
     def _drop_old(self, group: OutboxBatch) -> bool:
-        """Drop what has waited too long; whether anything is left."""
+        """Drop the batch's expired events, and return whether any remain."""
         oldest_ms = self._now_ms() - int(self.config.age_s_max * 1000)
         self.finished(group, [each for each in group.entries if each.at_ms <= oldest_ms], "age")
         return bool(group.entries)
 
-    # --- the end of an event --------------------------------------------------------------------------------------
+    # --- removing events ------------------------------------------------------------------------------------------
 
     def _settle(self, entries: list[OutboxEntry], why: str = "") -> None:
-        """Out of the store; ``why`` it is dropped, '' when it was delivered."""
+        """Delete ``entries`` from the store. ``why`` is the reason for dropping them, or "" if delivered."""
         for each in entries:
             self._forget(each, why)
         self._store.settle(
@@ -332,7 +340,7 @@ class DurableOutbox:
 
 
 def _event_of(item: QueueItem) -> bytes:
-    """The text that was put into the store; nothing when it is damaged."""
+    """Return the payload of a stored event, or empty bytes if it is corrupt."""
     try:
         return decode_frame(item.frame).body
     except RemoteProtocolError as error:

@@ -1,11 +1,12 @@
-"""The order of an outbox's events: lanes, and groups of events that one request carries.
+"""Orders an outbox's events by partition and groups them into batches.
 
-A *lane* is what keeps its order: a channel, a user, a session. A *group* is what one request carries: the events at the
-head of some lanes, which it holds meanwhile; so a lane's events go one after the other, and lanes beside one another.
+A partition (a *lane* in the code) is the unit of ordering: a channel, a user or a session. A batch is the content of
+one request. It takes events from the front of several partitions and locks those until it finishes. Events in one
+partition are therefore delivered in order, while different partitions proceed concurrently::
 
-    append ─▶ lane ─gather─▶ Group ─release─▶ the lane goes on
-                ▲              │
-                └────cut───────┘ (what is not tried now)
+    append ─▶ partition ─gather─▶ batch ─release─▶ the partition continues
+                  ▲                 │
+                  └───────cut───────┘ (events postponed to a later batch)
 """
 
 from __future__ import annotations
@@ -18,12 +19,17 @@ from typing import Final
 from relay.util.timer_wheel import TimerEntry
 
 OVERHEAD_BYTES: Final = 400
-"""What an event is taken to cost in memory beside its text."""
+"""Estimated memory cost of an event in addition to its payload."""
 
 
 class OutboxEntry:
-    """One event. ``number``: the store's, 0 before it is there; ``attempts``: how often it was sent in vain;
-    ``client``: whose share it takes, which is not stored."""
+    """One event in an outbox.
+
+    Attributes:
+        number: Its message number in the store, or 0 until it is stored.
+        attempts: The number of failed deliveries.
+        client: The client whose share it counts against. This is not persisted.
+    """
 
     __slots__ = ("at_ms", "attempts", "client", "event", "lane", "number")
 
@@ -39,12 +45,17 @@ class OutboxEntry:
 
     @property
     def size(self) -> int:
-        """What it costs, in bytes."""
+        """The estimated memory cost in bytes."""
         return len(self.event) + OVERHEAD_BYTES
 
 
 class OutboxBatch(TimerEntry):
-    """What one request carries. ``failures``: since it is as it is; ``mark``: what was delivered at the first."""
+    """The events sent in one request. It is also the timer for their retry.
+
+    Attributes:
+        failures: Failed attempts since the batch was formed.
+        mark: The outbox's count of delivered events at the first failure.
+    """
 
     __slots__ = ("_due", "entries", "failures", "mark")
 
@@ -56,36 +67,36 @@ class OutboxBatch(TimerEntry):
         self._due = due
 
     def expire(self) -> None:
-        """It has waited long enough."""
+        """Make the batch available again after its retry delay."""
         self._due(self)
 
     def lanes(self) -> dict[str, None]:
-        """The lanes that it holds."""
+        """Return the partitions that this batch locks."""
         return dict.fromkeys(each.lane for each in self.entries)
 
 
 class OutboxPartitions:
-    """The events that are in no group. Their number is the outbox's to limit."""
+    """The events that are not yet in a batch, by partition. The outbox limits their number."""
 
     __slots__ = ("_held", "_lanes", "_ready")
 
     def __init__(self) -> None:
         self._lanes: dict[str, deque[OutboxEntry]] = {}
         self._ready: dict[str, None] = {}
-        """Lanes that have something and are not held by a group, in the order in which they got it."""
+        """Non-empty, unlocked partitions, in the order in which they became ready."""
         self._held: set[str] = set()
 
     def __len__(self) -> int:
-        """How many there are, held or not; with nothing in them they are forgotten."""
+        """Return the number of partitions, locked or not. Empty ones are deleted on release."""
         return len(self._lanes)
 
     @property
     def ready(self) -> bool:
-        """Whether there is something to gather."""
+        """Whether ``gather`` would return any events."""
         return bool(self._ready)
 
     def append(self, entry: OutboxEntry) -> None:
-        """One more event, behind those of its lane."""
+        """Add an event to the end of its partition."""
         lane = self._lanes.get(entry.lane)
         if lane is None:
             lane = self._lanes[entry.lane] = deque()
@@ -94,7 +105,7 @@ class OutboxPartitions:
             self._ready[entry.lane] = None
 
     def gather(self, batch_max: int) -> list[OutboxEntry]:
-        """The heads of lanes that are ready, at most ``batch_max`` events; their lanes are held from now on."""
+        """Take up to ``batch_max`` events from the front of the ready partitions, and lock those partitions."""
         entries: list[OutboxEntry] = []
         left = batch_max
         for name in list(islice(self._ready, batch_max)):
@@ -109,8 +120,10 @@ class OutboxPartitions:
         return entries
 
     def cut(self, entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
-        """The events of a group in two parts, no lane in both; of a single lane the first half, the others are back in
-        it."""
+        """Split a batch's events into two parts that share no partition.
+
+        If all are in one partition, return only the first half and put the rest back.
+        """
         names = list(dict.fromkeys(each.lane for each in entries))
         if len(names) == 1:
             half = len(entries) // 2
@@ -123,7 +136,7 @@ class OutboxPartitions:
         return list(parts)
 
     def release(self, entries: Iterable[OutboxEntry], still: Collection[str] = ()) -> None:
-        """The lanes of ``entries`` may go on, but for those that are ``still`` held."""
+        """Unlock the partitions of ``entries``, except those in ``still``."""
         for name in dict.fromkeys(each.lane for each in entries):
             if name in still:
                 continue

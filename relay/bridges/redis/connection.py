@@ -1,10 +1,11 @@
-"""One connection to a Redis, made again whenever it is lost; on txredisapi.
+"""A Redis connection that reconnects automatically, built on txredisapi.
 
-    connecting ──▶ AUTH, SELECT ──▶ ``up(protocol)`` ──lost──▶ ``down()`` ──▶ connecting, with growing waits to 0.5 s
-                        │ refused: said in the log, and tried again, as passwords and users are corrected
-                        └──────────────────────────────────────────────────────────▶
+::
 
-txredisapi stops for good when a password is refused, so the password is not given to it but sent here.
+    connecting ──▶ AUTH, SELECT ──▶ ``up(protocol)`` ──lost──▶ ``down()`` ──▶ connecting, with backoff up to 0.5 s
+
+A rejected login is logged and retried, because the credentials may be corrected on the server. txredisapi gives up
+permanently in that case, so this module sends AUTH itself.
 """
 
 from __future__ import annotations
@@ -29,30 +30,30 @@ RETRY_S_MAX: Final = 0.5
 
 @attrs.frozen(kw_only=True)
 class RedisCredentials:
-    """What a Redis wants to know first, and how long it may take to answer."""
+    """The login settings and reply timeout for a Redis connection."""
 
     username: str = ""
     password: str = ""
     database: int = 0
     timeout_s: float = 5.0
-    primary: bool = False  # only one that says that it is
+    primary: bool = False  # require the server to report the primary role
 
 
 class OutageLog:
-    """What the log has of all connections to one Redis, ``where``: one line when the first fails, one when all work."""
+    """Logs outages of the Redis at ``where``: once when the first connection fails, and once when all recover."""
 
     def __init__(self, where: str) -> None:
         self.where = where
         self._failed: set[RedisConnection] = set()
 
     def failed(self, connection: RedisConnection, why: str) -> None:
-        """It is lost, or was not had."""
+        """Record that a connection was lost or could not be established."""
         if not self._failed:
             log.warn("redis {where}: {why}; trying again", where=self.where, why=why)
         self._failed.add(connection)
 
     def works(self, connection: RedisConnection) -> None:
-        """It is there."""
+        """Record that a connection is working."""
         if connection in self._failed:
             self._failed.discard(connection)
             if not self._failed:
@@ -60,10 +61,13 @@ class OutageLog:
 
 
 class RedisConnection:
-    """See the module. ``up`` gets txredisapi's protocol, with replies as bytes; nothing is sent on it before.
+    """One reconnecting, authenticated Redis connection.
 
-    ``message(channel, content)`` makes it one that is subscribed, which takes no other commands. ``answers``: each
-    command is to be answered within ``RedisCredentials.timeout_s``, else the connection is given up.
+    Args:
+        up: Called with txredisapi's protocol after login, before any other command is sent. Replies are bytes.
+        down: Called when the connection is lost.
+        message: If given, this is a subscriber-only connection that calls ``message(channel, content)``.
+        answers: Whether to drop the connection if a reply takes longer than ``login.timeout_s``.
     """
 
     def __init__(
@@ -88,36 +92,36 @@ class RedisConnection:
         self._endpoint = endpoint
         self._factory = _CommandFactory(None, None, 1) if message is None else _SubscriberFactory()
         self._factory.keeper = self
-        # Replies are bytes, not what they look like.
+        # Return replies as raw bytes, without guessing their type.
         self._factory.charset, self._factory.convertNumbers = None, False
         self._factory.replyTimeout = login.timeout_s if answers else None
 
     def start(self) -> None:
-        """Connect, and go on doing so."""
+        """Connect, and reconnect after every failure."""
         self._factory.startConnecting(_Noting(self._endpoint, self))
 
     def stop(self) -> Deferred[None]:
-        """The opposite; fires when the connection is closed."""
+        """Disconnect and stop reconnecting. The Deferred fires when the connection is closed."""
         self._stopped = True
         stopped: Deferred[None] = self._factory.disconnect()
         return stopped
 
     def ask(self, *words: str | bytes | int) -> Deferred[Any]:
-        """Send a command. Fails with txredisapi's ``RedisError``, also where no answer comes in time."""
+        """Send a command. Failures, including timeouts, are reported as txredisapi's ``RedisError``."""
         if self.protocol is None:
             return fail(NotConnected("not connected"))
         answer: Deferred[Any] = self.protocol.execute_command(*words)
         return answer
 
     def abort(self) -> None:
-        """It does not answer: begin anew."""
+        """Drop an unresponsive connection, so that it reconnects."""
         if self.protocol is not None:
             self.protocol.transport.abortConnection()
 
-    # --- of the protocol --------------------------------------------------------------------------------------------
+    # --- called by the protocol -------------------------------------------------------------------------------------
 
     def connected(self, protocol: Any) -> None:
-        """A connection is there: log in."""
+        """Log in on a new connection."""
         login = self._login
         steps = []
         if login.password:
@@ -144,7 +148,7 @@ class RedisConnection:
         protocol.transport.abortConnection()
 
     def lost(self, protocol: Any) -> None:
-        """The connection is gone."""
+        """Handle a lost connection."""
         if self.protocol is protocol:
             self.protocol = None
             if not self._stopped:
@@ -152,7 +156,7 @@ class RedisConnection:
             self._down()
 
     def failed(self, why: str) -> None:
-        """Say so in the log, unless that is known."""
+        """Log a failure, unless the outage has already been logged."""
         self._outages.failed(self, why)
 
 
@@ -162,20 +166,20 @@ def _check_role(role: list[Any]) -> None:
 
 
 class _Kept:
-    """A protocol of txredisapi that tells its ``RedisConnection`` what happens."""
+    """A mixin for txredisapi protocols that reports connection events to their ``RedisConnection``."""
 
     factory: Any
 
     def connectionMade(self) -> None:
-        """For Twisted: it is not ready for others yet."""
+        """Start the login, deferring txredisapi's own setup until ``begin``."""
         self.factory.keeper.connected(self)
 
     def begin(self) -> None:
-        """It is ready."""
+        """Run txredisapi's setup after a successful login."""
         super().connectionMade()  # type: ignore[misc]  # txredisapi's
 
     def connectionLost(self, why: Failure) -> None:
-        """For Twisted."""
+        """Report the lost connection."""
         super().connectionLost(why)  # type: ignore[misc]  # as above
         self.factory.keeper.lost(self)
 
@@ -201,7 +205,7 @@ class _SubscriberFactory(SubscriberFactory):  # type: ignore[misc]  # as above
 
 @implementer(IStreamClientEndpoint)
 class _Noting:
-    """An endpoint whose failures are said in the log: txredisapi tries again in silence."""
+    """Wraps an endpoint to log connection failures, which txredisapi retries silently."""
 
     def __init__(self, endpoint: IStreamClientEndpoint, keeper: RedisConnection) -> None:
         self._endpoint = endpoint

@@ -1,12 +1,13 @@
-"""Histories in a Redis that nodes share: ``IHistory``, with one log, one epoch and one order for all of them.
+"""Channel history stored in a shared Redis, so that all nodes see the same log, epoch and order.
 
-    append ─▶ one script for a turn's publications ─▶ stored, told to all nodes in the same step ─▶ ``done``
-                                                            │
-    each node ◀── ``told``: in the order of offsets ────────┘
+::
 
-Acknowledged is: in the memory of the primary. Whether a Redis that was started again, or a replica that took over, has
-all of it, nobody knows; so its run id is a part of every epoch, and who comes back to another one hears ``recovered:
-false``.
+    append ─▶ one script per batch ─▶ stored and published to all nodes atomically ─▶ ``done``
+                                                     │
+    each node ◀── publications in offset order ──────┘
+
+An acknowledged publication is in the primary's memory. A restarted Redis or a promoted replica may have lost some, so
+the server's run ID is part of every epoch. A client that resumes against a different run receives ``recovered: false``.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult,
 EPOCH_BYTES: Final = 6
 RUN_LETTERS: Final = 8
 READ_BYTES_MAX: Final = 8_388_608
-"""Of a page without a bound of its own, about."""
+"""Approximate size limit for a page when the query sets none."""
 FORGOTTEN_BITS: Final = 24
 AWAY: Final = "the redis with the histories is not connected"
 _TOLD: Final = Struct(">dddHHH")
@@ -41,7 +42,12 @@ _pack: Final = msgspec.msgpack.Encoder().encode
 
 @implementer(ISharedHistory)
 class RedisHistory:
-    """``names`` begins all keys. ``idle_ms``: an empty channel is forgotten after this."""
+    """The Redis implementation of ``ISharedHistory``.
+
+    Args:
+        names: The prefix of all keys.
+        idle_ms: How long an empty channel is kept before it is deleted.
+    """
 
     def __init__(
         self,
@@ -52,7 +58,7 @@ class RedisHistory:
         random_bytes: Callable[[int], bytes],
     ) -> None:
         self.run = ""
-        """Which life of which Redis it is; '': not connected."""
+        """The start of the server's run ID, or "" while disconnected."""
         self.told_at = f"{names}:history"
         self._connection = connection
         self._names = f"{names}:h:"
@@ -64,7 +70,7 @@ class RedisHistory:
     # --- the connection ---------------------------------------------------------------------------------------------
 
     def up(self, protocol: Any) -> None:
-        """It is connected: find out which one it is."""
+        """Fetch the server's run ID after connecting."""
 
         def found(info: bytes) -> None:
             lines = dict(line.partition(b":")[::2] for line in info.splitlines())
@@ -77,13 +83,13 @@ class RedisHistory:
         self._connection.ask("INFO", "server").addCallback(found).addErrback(failed)
 
     def down(self) -> None:
-        """The opposite."""
+        """Clear the run ID after a disconnect, so that operations fail immediately."""
         self.run = ""
 
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """One script for all."""
+        """Store and publish a batch with one script call."""
         if not self.run:
             for each in batch:
                 each.error = Unavailable(AWAY)
@@ -118,12 +124,12 @@ class RedisHistory:
         ).addCallbacks(stored, failed)
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """By a script, too."""
+        """Read a page of history with one script call."""
         if not self.run:
             done(HistoryResult("", 1, 0, error=Unavailable(AWAY)))
             return
         now_ms = self._now_ms()
-        # Redis forgets by itself, too, but no channel within this time.
+        # Redis also expires channels without counting them, but never within one such period.
         period = now_ms // (self._idle_ms + 1) << FORGOTTEN_BITS
 
         def found(answer: Sequence[Any]) -> None:
@@ -144,7 +150,7 @@ class RedisHistory:
         ).addCallbacks(found, failed)  # fmt: skip
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """The hash has the epoch, so the next publication begins another."""
+        """Delete a channel with its epoch, so that the next publication starts a new one."""
         name = f"{self._names}{realm}\0{channel}"
         self._connection.ask("EVAL", PURGE, 0, name, self._forgotten, _slot(realm, channel)).addCallbacks(
             lambda _: done(None), lambda failure: done(_error_of(failure))
@@ -152,7 +158,7 @@ class RedisHistory:
 
 
 def told(content: bytes) -> list[tuple[str, str, str, Publication]]:
-    """Realm, channel, epoch and publication of each that a script has told. Raises ``ValueError``."""
+    """Decode the append script's broadcast into (realm, channel, epoch, publication) tuples. Raises ``ValueError``."""
     found, at = [], 0
     while at < len(content):
         (length,) = _LENGTH.unpack_from(content, at)
@@ -172,7 +178,7 @@ def _slot(realm: str, channel: str) -> int:
 
 
 def _error_of(failure: Failure) -> RelayError:
-    """What became of a command: refused by redis, or nobody knows."""
+    """Convert a failed command into a ``RelayError``. The outcome is unknown unless Redis rejected the command."""
     text = failure.getErrorMessage()
     if failure.check(ResponseError):
         full = "OOM" in text

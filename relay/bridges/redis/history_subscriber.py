@@ -1,9 +1,8 @@
-"""What a node hears of the histories in a Redis, each publication once, also those that it could not hear.
+"""Delivers publications from Redis-backed histories to local subscribers, once each.
 
-    told by Redis ─▶ ``heard`` ─▶ the node's clients
-    subscribed anew ─▶ ``hears`` ─▶ reads what each channel got meanwhile ─▶ the same clients, then what was told since
-
-A client notices what it missed when the next event comes, and reads it. Where nothing comes, it would never know.
+After a reconnect, it fetches the publications that each channel missed, and then delivers those that arrived in the
+meantime. Clients detect a gap themselves when the next event arrives, but on a quiet channel they would never notice
+it.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ Place = tuple[str, str]
 """A realm and a channel."""
 
 CHANNELS_MAX: Final = 10_000
-"""Of which it is known what was told last; of others Redis is asked what it stored since the connection was lost."""
+"""Maximum channels whose last delivered offset is remembered. Others catch up by time, from the disconnect."""
 HELD_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500
 AGAIN_S: Final = 0.2
 SLACK_MS: Final = 10_000
-"""By which the clocks of nodes may differ."""
+"""Allowance for clock skew between nodes."""
 
 
 class ChannelCatchUp:
-    """One channel that is behind: ``after`` which offset, and what is told of it meanwhile."""
+    """The catch-up state of one channel: the offset to read ``after``, and live publications ``held`` meanwhile."""
 
     __slots__ = ("after", "epoch", "held", "more", "place", "since_ms")
 
@@ -47,8 +46,13 @@ class ChannelCatchUp:
 
 
 class RedisHistorySubscriber:
-    """See the module. ``tell`` gives a publication to this node's clients. ``followed`` names the channels, kept in
-    Redis, that they listen to now; it is given those that are known, as a pattern may stand for them."""
+    """Forwards Redis publications to this node's clients, and fills gaps after a reconnect.
+
+    Args:
+        tell: Delivers a publication to the local subscribers.
+        followed: Returns the Redis-backed channels that have local subscribers. It is passed the channels seen
+            so far, to match them against pattern subscriptions.
+    """
 
     def __init__(
         self, history: IHistory, tell: Tell, followed: Callable[[Iterable[Place]], Iterable[Place]],
@@ -67,7 +71,7 @@ class RedisHistorySubscriber:
         self._deaf_ms = now_ms()
 
     def heard(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
-        """Redis tells of one, in the order of offsets."""
+        """Handle a live publication. Redis sends them in offset order."""
         place = realm, channel
         reading = self._behind.get(place) if self._behind else None
         if reading is None:
@@ -75,7 +79,7 @@ class RedisHistorySubscriber:
         elif len(reading.held) < HELD_MAX:
             reading.held.append((epoch, publication))
         else:
-            reading.more = True  # it is read, too
+            reading.more = True  # the catch-up will read it instead
 
     def _give(self, place: Place, epoch: str, publication: Publication) -> None:
         newest = self._newest
@@ -84,16 +88,16 @@ class RedisHistorySubscriber:
         newest[place] = epoch, publication.offset
         self._tell(*place, epoch, publication)
 
-    # --- after a time in which nothing was heard ----------------------------------------------------------------------
+    # --- catching up after a disconnect -------------------------------------------------------------------------------
 
     def hears(self, so: bool) -> None:
-        """The connection is subscribed, or lost. Then find out what each channel has got meanwhile."""
+        """Record whether the connection is subscribed. On resubscribing, fetch what each channel missed."""
         self._hears = so
         if not so:
             self._deaf_ms = self._now_ms()
             return
         for reading in self._behind.values():
-            reading.more = True  # its last page may be from before
+            reading.more = True  # its last page may predate this outage
         for place in set(self._followed(self._newest)):
             if place not in self._behind:
                 epoch, after = self._newest.get(place, ("", 0))
@@ -115,12 +119,12 @@ class RedisHistorySubscriber:
         if page.error is not None:
             if self._hears:
                 self._clock.callLater(AGAIN_S, self._read, reading)
-            else:  # when it does again; never, where the node has stopped
+            else:  # retry after the next resubscribe, if there is one
                 self._reads -= 1
                 self._waiting.append(reading)
             return
         if reading.after and page.epoch and _log(page.epoch) != _log(reading.epoch):
-            # Redis has forgotten the channel, and begun again.
+            # Redis deleted the channel and has started a new log.
             reading.after, reading.epoch = 0, page.epoch
             self._read(reading)
             return
@@ -129,7 +133,7 @@ class RedisHistorySubscriber:
             reading.after, reading.epoch = each.offset, page.epoch
         if reading.more or (page.publications and reading.after < page.last):
             reading.more = False
-            reading.held.clear()  # as it is read now
+            reading.held.clear()  # the next read includes them
             self._read(reading)
             return
         del self._behind[reading.place]
@@ -141,5 +145,5 @@ class RedisHistorySubscriber:
 
 
 def _log(epoch: str) -> str:
-    """What is the same while Redis has not forgotten the channel, also when it was started again."""
+    """Return the part of an epoch that identifies the channel's log, which survives a Redis restart."""
     return epoch.partition(".")[0]

@@ -1,6 +1,6 @@
-"""When users were last here, in a Redis that nodes share: a sorted set for each realm, so that it outlives a node.
+"""Stores users' last-seen times in a shared Redis, as a sorted set per realm, so that they outlive any node.
 
-Each node writes it into its own store, too, and answers from there while Redis is away. The later time counts.
+Each node also writes them to its own store, and falls back to that while Redis is unavailable. The later time wins.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ log = Logger(namespace="relay.bridges.redis_presence")
 
 @implementer(IPresence)
 class RedisPresence:
-    """``own``: the node's. Of more than ``users_max`` users in a realm those longest away are forgotten."""
+    """The Redis implementation of ``IPresence``, for the ``users_max`` most recent users of each realm.
+
+    ``own`` is the node's local presence store, if it has one.
+    """
 
     def __init__(self, connection: RedisConnection, names: str, users_max: int, own: IPresence | None) -> None:
         self._connection = connection
@@ -30,7 +33,7 @@ class RedisPresence:
         self._own = own
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
-        """Written behind: what Redis does not take is in the node's store."""
+        """Record last-seen times locally, and in Redis on a best-effort basis."""
         if self._own is not None:
             self._own.seen(batch)
         realms: dict[str, list[str | int]] = {}
@@ -42,7 +45,7 @@ class RedisPresence:
             self._connection.ask("ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_not_written)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
-        """The later of both."""
+        """Call ``done`` with the later of the times in Redis and in the local store."""
 
         def found(score: bytes | None) -> None:
             here = int(float(score or 0))

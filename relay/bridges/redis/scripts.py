@@ -1,14 +1,14 @@
-"""What a Redis does with histories, in its own Lua: everything of one call happens at once, for all nodes.
+"""The Lua scripts that implement history in Redis. Each call is atomic for all nodes.
 
-::
+Keys::
 
-    PREFIX:DATABASE:h:REALM NUL CHANNEL    a hash: e epoch, l last offset, b bytes kept, u last used, its retention,
-                                           and the last value (ro, rf, rt, rx)
-    … NUL s                                a stream; a publication's id is its offset: f frame, t accepted, x ends
-    … NUL EPOCH NUL KEY                    an idempotency key: offset, digest, until when
-    PREFIX:DATABASE:forgotten              a hash: how many channels were forgotten, by 256 slots
+    PREFIX:DATABASE:h:REALM NUL CHANNEL    a hash: e epoch, l last offset, b bytes stored, u last used, the
+                                           retention limits, and the last value (ro, rf, rt, rx)
+    … NUL s                                a stream with offsets as IDs: f frame, t time stored, x expiry
+    … NUL EPOCH NUL KEY                    an idempotency key: offset, digest, expiry
+    PREFIX:DATABASE:forgotten              a hash that counts deleted channels, in 256 slots
 
-Numbers of time are Unix time in ms, and come from the node that asks.
+Times are Unix time in milliseconds, supplied by the calling node.
 """
 
 from __future__ import annotations
@@ -110,10 +110,11 @@ end
 if #told > 0 then redis.call('PUBLISH', ARGV[5], table.concat(told)) end
 return answers
 """
-"""The publications of a turn (MessagePack), prefix of keys, run id, idle time, where they are told, the key of what was
-forgotten, and the epoch of new channels; then the frames, as its MessagePack knows no bytes.
+"""Arguments: the batch (MessagePack), key prefix, run ID, idle time, pub/sub channel, purge counter key, and the epoch
+for new channels. The frames follow separately, because Redis's MessagePack has no binary type.
 
-Answers for each: offset, epoch, and 0: stored, 1: was stored before, 2: another one was stored under its key."""
+Returns the offset, epoch and status of each publication: 0 stored, 1 duplicate, 2 idempotency key conflict.
+"""
 
 READ: Final = COMMON + """
 local name, now, idle, run = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
@@ -146,7 +147,9 @@ if retained[1] then retained = {number(retained[1]), number(retained[2]), number
 else retained = {} end
 return {known.e .. '.' .. run, known.first, known.l, found, retained, forgotten}
 """
-"""Key, now, idle time, run id, lowest and highest id, since, limit, bytes, 1 for backwards, and what was forgotten."""
+"""Arguments: key, now, idle time, run ID, lowest and highest ID, since, limit, bytes, 1 for backwards, and the purge
+counter's key and slot.
+"""
 
 PURGE: Final = COMMON + "forget(ARGV[1], ARGV[2], ARGV[3])"
-"""Key, and what was forgotten."""
+"""Arguments: the channel's key, and the purge counter's key and slot."""

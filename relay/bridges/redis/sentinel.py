@@ -1,4 +1,4 @@
-"""Where the primary is, as Sentinels say at each attempt to connect."""
+"""Finds the Redis primary through Redis Sentinel on every connection attempt."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ from zope.interface import implementer
 
 @implementer(IStreamClientEndpoint)
 class SentinelEndpoint:
-    """An endpoint. ``sentinels``: ``(host, port)`` of each; ``endpoint(host, port)`` makes that of the primary."""
+    """A client endpoint that connects to whichever server the Sentinels report as the primary.
+
+    Args:
+        sentinels: The (host, port) of each Sentinel.
+        endpoint: Creates the endpoint for the primary's host and port.
+    """
 
     def __init__(
         self, sentinels: Sequence[tuple[str, int]], service: str, endpoint: Callable[[str, int], IStreamClientEndpoint]
@@ -23,10 +28,10 @@ class SentinelEndpoint:
         self._endpoint = endpoint
 
     def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name
-        """Ask, and connect there."""
+        """Look up the primary and connect to it."""
         found: Deferred[Any] = self._asked.discover_master(self._service)
         return found.addCallback(lambda address: self._endpoint(*address).connect(protocolFactory))
 
     def stop(self) -> None:
-        """Ask no more."""
+        """Disconnect from the Sentinels."""
         self._asked.disconnect()

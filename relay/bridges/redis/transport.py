@@ -1,16 +1,16 @@
-"""Links between nodes by the publish and subscribe of a Redis: ``IRaftTransport`` for ``relay.cluster.routing``.
+"""Links between nodes over Redis pub/sub: an ``IRaftTransport`` for ``relay.cluster.routing``.
 
 ::
 
-    PREFIX:DATABASE:nodes      every node says here, once a second, who it is and where it hears
-    PREFIX:DATABASE:to:EAR     frames for the node that hears there: ``node u64 · mouth u32 · frame``, big-endian
+    PREFIX:DATABASE:nodes      every node announces its number and inbox here, at least once a second
+    PREFIX:DATABASE:to:INBOX   frames for one node: ``node u64 · publisher generation u32 · frame``, big-endian
 
-A node has two connections: by one it publishes (its mouth), by the other it is subscribed (its ear). Each ear has a
-name of its own, drawn when the connection is made, so whoever goes on sending to one that was lost reaches nobody, and
-Redis says so. That is how frames keep the promise of a link: in order, at most once, and lost only together with all
-later ones. Frames of a mouth that was given up do not count once a later one has spoken.
+Each node has a publisher connection and a subscriber connection. Every subscriber connection gets a new random inbox
+name (``ear``), so a frame sent to a lost connection has no recipients, which Redis reports to the sender. Frames from
+an old publisher connection are ignored once a newer one has been seen. This gives the guarantees of a link: frames
+arrive in order, at most once, and after one is lost all later ones are too.
 
-A node hears what it says of itself, too: when that stays away, it makes both connections anew.
+A node also receives its own announcements. If they stop arriving, it reopens both connections.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _HEAD: Final = Struct(">QI")
 
 
 class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
-    """What a node says of itself. ``ear`` '': it stops. Later versions may add to it."""
+    """A node's heartbeat. ``ear`` is its inbox name, or "" on shutdown. Later versions may append fields."""
 
     version: int
     node: int
@@ -51,7 +51,7 @@ class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RedisPeer:
-    """Another node."""
+    """The state of the link to one peer node."""
 
     __slots__ = ("ear", "heard_at", "mouth", "up")
 
@@ -63,7 +63,11 @@ class RedisPeer:
 
 
 class RedisSubscription:
-    """The subscribed connection. ``name`` '': it hears nothing. ``hears(so)`` is called when that has changed."""
+    """The subscriber connection.
+
+    ``name`` is the current inbox name, or "" while unsubscribed. ``hears`` is called with True or False when that
+    changes.
+    """
 
     def __init__(
         self, connect: Callable[..., RedisConnection], names: str, random_bytes: Callable[[int], bytes],
@@ -98,11 +102,14 @@ class RedisSubscription:
 
 @implementer(IRaftTransport)
 class RedisTransport:
-    """See the module. ``node``: a number that no other node has, drawn for this life of the process.
+    """Implements ``IRaftTransport`` with Redis pub/sub.
 
-    ``connect(up, down, message)`` makes a ``RedisConnection``. At most ``queue_bytes_max`` bytes wait until Redis has
-    acknowledged them, for all nodes together. ``others``: what else is heard, by its channel; ``hears`` is told when
-    that begins and ends.
+    Args:
+        node: A unique number, chosen at random for each run of the process.
+        connect: Creates a ``RedisConnection`` from ``(up, down, message)``.
+        queue_bytes_max: The limit on bytes not yet acknowledged by Redis, for all peers together.
+        others: Additional Redis channels to subscribe to, with their handlers.
+        hears: Called with True when the subscription starts, and with False when it is lost.
     """
 
     def __init__(
@@ -121,7 +128,7 @@ class RedisTransport:
         self.node = node
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
-        self.strays = 0  # frames of links that were given up, or of nobody who is known
+        self.strays = 0  # ignored frames: malformed, or from stale links or unknown nodes
         self._mouth = connect(self._can_speak, self._cannot_speak)
         self._names = names
         self._others = others
@@ -145,20 +152,20 @@ class RedisTransport:
         self._looks.clock = clock
 
     def use(self, receiver: IRaftReceiver) -> None:
-        """Tell ``receiver`` of links and frames; before ``start``."""
+        """Set the receiver of link events and frames. Call this before ``start``."""
         self._receiver = receiver
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Connect."""
+        """Connect and start sending heartbeats."""
         self._mouth.start()
         self._ear.connection.start()
-        # More often than it may be silent, or one late word would be a silence.
+        # Send several heartbeats per timeout, so that one late heartbeat does not drop the link.
         self._looks.start(min(LOOK_S, self._silent_s / 4), now=False)
 
     def stop(self) -> None:
-        """Say goodbye, and end."""
+        """Announce the shutdown and disconnect."""
         if self._looks.running:
             self._looks.stop()
         self._stopped = True
@@ -169,7 +176,7 @@ class RedisTransport:
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """Publish ``frame`` for ``node``; False when there is no link, or too much waits."""
+        """Publish ``frame`` to ``node``. Return False if there is no link or the send buffer is full."""
         peer = self._peers.get(node)
         if peer is None or not peer.up or self.waiting + len(frame) > self._queue_bytes_max:
             return False
@@ -181,18 +188,18 @@ class RedisTransport:
         return True
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What Redis has not acknowledged, for all nodes: they share the connection."""
+        """Return the bytes not yet acknowledged by Redis, for all peers, since they share one connection."""
         peer = self._peers.get(node)
         return self.waiting if peer is not None and peer.up else 0
 
     def drop(self, node: int) -> None:
-        """Nobody is removed: who stops is forgotten."""
+        """Do nothing; peers are removed when they stop or time out."""
 
     def _publish(self, name: str, content: bytes) -> Any:
         return self._mouth.protocol.publish(f"{self._names}:{name}", content)
 
     def _taken(self, node: int, ear: str, size: int, heard: int) -> None:
-        """Redis says how many hear there."""
+        """Handle the reply to PUBLISH, dropping the link if the frame had no recipients."""
         self.waiting -= size
         if heard == 0:
             self._unlink(node, ear)
@@ -202,14 +209,14 @@ class RedisTransport:
         if not failure.check(NotConnected) and self._seldom.due("refused") is not None:
             log.error("redis does not publish: {why}", why=failure.getErrorMessage())
 
-    # --- the mouth --------------------------------------------------------------------------------------------------
+    # --- the publisher connection -----------------------------------------------------------------------------------
 
     def _can_speak(self, protocol: object) -> None:
         self._mouths += 1
         self._begin()
 
     def _begin(self) -> None:
-        """A connection works: once both do, there are links."""
+        """Announce this node and bring up the links, provided that both connections are ready."""
         self._heard_at = self._clock.seconds()
         self._say()
         for node in list(self._peers):
@@ -220,14 +227,14 @@ class RedisTransport:
             self._unlink(node, peer.ear)
 
     def _say(self) -> None:
-        """Who this node is, and where it hears."""
+        """Announce this node's number and inbox."""
         if self._mouth.protocol is not None and self._ear.name:
             content = msgspec.msgpack.encode(
                 NodeAnnouncement(VERSION, self.node, "" if self._stopped else self._ear.name)
             )
             self._publish("nodes", content).addErrback(partial(self._refused, 0))
 
-    # --- the ear ----------------------------------------------------------------------------------------------------
+    # --- the subscriber connection ----------------------------------------------------------------------------------
 
     def _received(self, channel: bytes, content: bytes) -> None:
         take = self._others.get(channel)
@@ -251,7 +258,7 @@ class RedisTransport:
         except RemoteProtocolError as error:
             if self._seldom.due("frame") is not None:
                 log.error("a node that shares the redis sent an unreadable message: {error}", error=error)
-            self._ear.connection.abort()  # another ear, another beginning
+            self._ear.connection.abort()  # a new inbox resets all links
 
     # --- the other nodes --------------------------------------------------------------------------------------------
 
@@ -273,13 +280,13 @@ class RedisTransport:
             self._unlink(here.node, peer.ear)
             peer.ear = here.ear
             if not here.ear:
-                del self._peers[here.node]  # it stops
+                del self._peers[here.node]  # the peer is shutting down
                 return
-            self._say()  # so that it need not wait until this node says so by itself
+            self._say()  # so that the peer need not wait for our next heartbeat
         self._link(here.node)
 
     def _peer(self, node: int) -> RedisPeer | None:
-        """Who says something; None: there are too many."""
+        """Find or create a peer and mark it as alive. Return None if there are too many."""
         peer = self._peers.get(node)
         if peer is None:
             if len(self._peers) >= self._nodes_max:
@@ -301,7 +308,7 @@ class RedisTransport:
             self._receiver.linked(node)
 
     def _unlink(self, node: int, ear: str) -> None:
-        """Nobody hears at ``ear`` any more."""
+        """Take the link down if the peer's inbox is still ``ear``."""
         peer = self._peers.get(node)
         if peer is not None and peer.ear == ear and peer.up:
             peer.up = False
@@ -310,7 +317,7 @@ class RedisTransport:
                 self._receiver.unlinked(node)
 
     def _look(self) -> None:
-        """Say that this node is there, and look who is not."""
+        """Send a heartbeat, reconnect if our own have stopped arriving, and drop silent peers."""
         now = self._clock.seconds()
         if now - self._heard_at > self._silent_s:
             for connection in (self._mouth, self._ear.connection):

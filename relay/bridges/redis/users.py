@@ -1,12 +1,12 @@
-"""Users as a back end keeps them in a Redis: the channels of each, with roles, and passwords.
+"""Reads users' passwords and channel memberships from a Redis that a back end maintains.
 
 ::
 
     JOIN_PREFIX:USER   a hash, channel → role      HSET cable-user-join::ann room.1 member
-    AUTH_PREFIX USER   a text, the password        SET cable-user-auth:ann secret
+    AUTH_PREFIX USER   a string, the password      SET cable-user-auth:ann secret
 
-A user's channels are read before the session begins, and looked at again while there is one: so the back end decides
-who is where, and relay only reads.
+A user's channels are read before the session starts, and polled while the user is online. The back end controls
+membership; relay never writes these keys.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ WRONG: Final = "wrong user or password"
 
 
 class CachedUser(msgspec.Struct):
-    """A user's channels with their roles, as Redis had them, and until when a user without sessions is remembered."""
+    """A user's channels and roles as last read from Redis. ``until`` is the earliest time for eviction."""
 
     channels: dict[str, str]
     until: float
@@ -53,7 +53,10 @@ class CachedUser(msgspec.Struct):
 
 @implementer(IAuthenticator)
 class RedisUserDirectory:
-    """One per node. ``online(user)``: whether there is a session."""
+    """Authenticates users against Redis and keeps their channel memberships in sync with it.
+
+    ``online(user)`` returns whether the user has a session.
+    """
 
     name = "redis"
 
@@ -73,7 +76,7 @@ class RedisUserDirectory:
         self._seldom = LogThrottle(clock, 60.0)
         self._known: dict[str, CachedUser] = {}
         self._next: list[str] = []
-        """Users who are to be looked at in this round."""
+        """Users still to be polled in this round."""
         self._looks = LoopingCall(self._look)
         self._looks.clock = clock
 
@@ -81,18 +84,18 @@ class RedisUserDirectory:
         return len(self._known)
 
     def start(self) -> None:
-        """Follow the users."""
+        """Start polling for membership changes."""
         self._looks.start(LOOK_S, now=False)
 
     def stop(self) -> None:
-        """The opposite."""
+        """Stop polling."""
         if self._looks.running:
             self._looks.stop()
 
     # --- passwords --------------------------------------------------------------------------------------------------
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity | None] | None:
-        """Takes every hello that names a user, unless it has a token."""
+        """Check the password of a hello that names a user. Return None if it has no user, or only a token."""
         if not self._config.auth_prefix or not hello.user or (hello.token and not hello.password):
             return None
         if not hello.password:
@@ -114,8 +117,10 @@ class RedisUserDirectory:
     # --- channels ---------------------------------------------------------------------------------------------------
 
     async def let_in(self, found: Identity | Awaitable[Identity]) -> Identity:
-        """Who was found, once the user's channels are known. Without Redis they are those known before, or come
-        later."""
+        """Load an authenticated user's channels, and then return the identity.
+
+        If Redis is unavailable, the cached channels apply until a later poll succeeds.
+        """
         identity = found if isinstance(found, Identity) else await found
         user = identity.user
         if user and identity.realm == self._config.realm and self._config.join_prefix:
@@ -132,7 +137,7 @@ class RedisUserDirectory:
         return self._connection.ask("EVAL", READ, len(keys), *keys)
 
     def _look(self) -> None:
-        """Look at a part of the users, so that each had its turn within ``follow_s``."""
+        """Poll the next batch of users, sized so that all are polled within ``follow_s``."""
         now = self._clock.seconds()
         part = len(self._known) * LOOK_S / self._config.follow_s + 1
         if not self._next:
@@ -161,7 +166,7 @@ class RedisUserDirectory:
             self._take(user, dict(zip(texts[::2], texts[1::2], strict=True)))
 
     def _take(self, user: str, channels: dict[str, str]) -> None:
-        """The user is in these from now on, and in those that other code gave."""
+        """Update the user's memberships to match ``channels``, leaving those granted by other code alone."""
         known = self._known.get(user)
         if known is None or known.channels == channels:
             return

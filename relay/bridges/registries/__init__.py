@@ -1,12 +1,12 @@
-"""Servers that know who is there, each as a ``Catalog``.
+"""Service discovery through external registries. Each backend implements ``ServiceCatalog``.
 
-================================================  ======================================================================
-``catalog``                                       what all of them can do; an instance; asking again and again
-``web``                                           questions over HTTP, to one server after the other
-``etcd``, ``consul``, ``zookeeper``,              leases; checks; ephemeral nodes; slices of endpoints
-``kubernetes``
-``nodes``                                         ``IRegistry`` over any of them: nodes find each other
-================================================  ======================================================================
+Modules:
+    base             the catalog interface, ``Instance`` and the polling loop
+    http_client      HTTP requests with failover between a registry's servers
+    etcd, consul,
+    zookeeper,
+    kubernetes       the backends
+    node_discovery   lets nodes find each other through any backend
 
-relay asks every few seconds and watches nothing: a question is the same after any fault, and a watch is not.
+relay polls every few seconds instead of watching, because a poll needs no recovery after a failure.
 """

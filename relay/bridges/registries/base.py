@@ -1,4 +1,4 @@
-"""What relay wants of a registry, and the loop that asks for it again and again."""
+"""The interface to service registries, and the loop that polls them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _HOST: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,252}|[0-9A-Fa-f:.]{2,45
 
 
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One process of a service, at ``HOST:PORT``. ``draining``: it ends its calls and wants no new ones."""
+    """One instance of a service, at ``HOST:PORT``. A ``draining`` instance finishes its calls but takes no more."""
 
     address: str
     weight: int = 1
@@ -34,30 +34,30 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ServiceCatalog(Protocol):
-    """Each call raises ``Unavailable`` with a sentence, and may be made again."""
+    """A service registry. Every method may raise ``Unavailable`` and is safe to retry."""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """Those that the registry takes to be alive. Entries that cannot be read are left out."""
+        """List the instances that the registry considers alive, skipping invalid entries."""
 
     async def register(self, service: str, instance: Instance) -> None:
-        """Have it there for ``ttl_s`` from now, whether it is or not. A node registers one instance."""
+        """Register ``instance`` for the next ``ttl_s``, or renew it. A node registers only one instance."""
 
     async def withdraw(self) -> None:
-        """Take it out at once, if it was registered."""
+        """Deregister this node's instance immediately, if it is registered."""
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
 
 
 class KeyValueCatalog(ServiceCatalog, Protocol):
-    """One that holds values, too."""
+    """A registry that is also a key-value store."""
 
     async def read(self, key: str) -> bytes | None:
-        """None: there is no such key."""
+        """Return the value of ``key``, or None if it does not exist."""
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """``Addr`` is what gRPC's resolver for etcd reads; ``port`` beside ``address`` what Curator writes."""
+    """A registered value. gRPC's etcd resolver uses ``Addr``; Curator writes ``address`` and ``port``."""
 
     address: str = ""
     addr: str = msgspec.field(name="Addr", default="")
@@ -69,14 +69,14 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 def instance_at(host: str, port: int, **more: Any) -> Instance | None:
-    """None for what is no address: others write it, and it becomes part of URLs."""
+    """Create an ``Instance``, or return None for an invalid address. Addresses are untrusted and end up in URLs."""
     if not _HOST.fullmatch(host) or not 0 < port < 65_536:
         return None
     return Instance(written(host, port), **more)
 
 
 def instance_in(value: bytes) -> Instance | None:
-    """Of a key or a node: JSON, or ``HOST:PORT`` alone."""
+    """Parse a registered value, which is JSON or a bare ``HOST:PORT``. Return None if it is invalid."""
     try:
         entry = msgspec.json.decode(value, type=_Entry) if value.lstrip()[:1] == b"{" else _Entry(value.decode())
         host, port = host_and_port(entry.address or entry.addr) if entry.port is None else (entry.address, entry.port)
@@ -86,10 +86,10 @@ def instance_in(value: bytes) -> Instance | None:
 
 
 class Poller:
-    """Calls ``step`` every ``every_s``, never twice at once. ``what`` it does, for the log: "looking for nodes"."""
+    """Calls ``step`` repeatedly, waiting ``every_s`` between calls. ``what`` names the activity in log messages."""
 
     def __init__(self, what: str, step: Callable[[], Awaitable[object]], every_s: float, clock: Any) -> None:
-        # Any: IReactorTime
+        # ``clock`` provides IReactorTime.
         self._what = what
         self._step = step
         self._every_s = every_s
@@ -99,12 +99,12 @@ class Poller:
         self._stopped = False
 
     def start(self) -> None:
-        """The first time at once."""
+        """Start polling, with the first step immediately."""
         self._running = Deferred.fromCoroutine(self._run())
         self._running.addErrback(lambda failure: failure.trap(CancelledError))
 
     def stop(self) -> None:
-        """Also a step that is under way."""
+        """Stop polling and cancel any running step."""
         self._stopped = True
         if self._running is not None:
             self._running.cancel()
@@ -120,7 +120,7 @@ class Poller:
                     log.warn("{what} fails, and is tried again: {error}", what=self._what, error=str(error))
             except CancelledError:
                 raise
-            except Exception:  # noqa: BLE001 - a mistake in one step must not end the looking for good
+            except Exception:  # noqa: BLE001 - a bug in one step must not stop the polling
                 log.failure("{what} met an error", what=self._what)
             else:
                 if said:

@@ -1,7 +1,9 @@
-"""Consul, by the HTTP API of an agent: an instance is a service with a check that the node passes again and again.
+"""Service discovery with Consul, through an agent's HTTP API.
 
-Source: https://developer.hashicorp.com/consul/api-docs (agent/service, agent/check, health, kv). Instances whose checks
-do not pass, as in maintenance, are not listed. ``Meta`` may have ``zone``, ``region`` and ``draining``.
+An instance is a service with a TTL check that the node renews. Instances with failing checks, such as those in
+maintenance, are not listed. ``Meta`` may contain ``zone``, ``region`` and ``draining``.
+
+Source: https://developer.hashicorp.com/consul/api-docs (agent/service, agent/check, health, kv).
 """
 
 from __future__ import annotations
@@ -19,9 +21,9 @@ from relay.config.registry import Registry
 
 NOT_FOUND: Final = 404
 UNKNOWN_CHECK: Final = (404, 500)
-"""What an agent says that has forgotten the service: the second before Consul 1.11."""
+"""The statuses from an agent that no longer knows the service. Versions before Consul 1.11 return 500."""
 GONE_AFTER: Final = "1m"
-"""The shortest time after which Consul removes a service whose check fails."""
+"""How long a failing service stays registered. This is Consul's minimum."""
 
 
 class _Weights(msgspec.Struct, rename="pascal"):
@@ -45,7 +47,7 @@ class _Health(msgspec.Struct, rename="pascal"):
 
 
 class Consul:
-    """A ``Keys``. ``closed`` ends the connections of ``servers``."""
+    """A ``KeyValueCatalog`` backed by Consul. ``closed`` closes the connections of ``servers``."""
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
@@ -57,12 +59,12 @@ class Consul:
         self._id = ""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """See ``Catalog``."""
+        """List the instances of ``service`` whose checks pass."""
         answer = await self._servers.ask(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
         return [each for row in decoded(answer, list[_Health]) if (each := _instance(row))]
 
     async def register(self, service: str, instance: Instance) -> None:
-        """See ``Catalog``."""
+        """Renew the instance's check, or register the instance if the agent does not know it."""
         ask = self._servers.ask
         if self._id:
             path = f"/v1/agent/check/pass/service:{self._id}"
@@ -77,19 +79,19 @@ class Consul:
         self._id = name
 
     async def withdraw(self) -> None:
-        """See ``Catalog``."""
+        """Deregister this node's instance, if it is registered."""
         name, self._id = self._id, ""
         if name:
             await self._servers.ask(b"PUT", f"/v1/agent/service/deregister/{name}", self._headers)
 
     async def read(self, key: str) -> bytes | None:
-        """See ``Keys``."""
+        """Return the value of ``key``, or None if it does not exist."""
         path = f"/v1/kv/{quote(key.lstrip('/'))}?raw=true"
         answer = await self._servers.ask(b"GET", path, self._headers, also=(NOT_FOUND,))
         return None if answer.status == NOT_FOUND else answer.body
 
     async def close(self) -> None:
-        """See ``Catalog``."""
+        """Close all connections."""
         if self._closed is not None:
             await self._closed()
 

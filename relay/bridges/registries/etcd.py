@@ -1,7 +1,9 @@
-"""etcd 3.4 or newer, by the JSON form of its API: an instance is a key ``PREFIX/SERVICE/ID`` with a lease.
+"""Service discovery with etcd 3.4 or later, through its JSON gateway.
 
-Source: https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/. Bytes are base64 there, as msgspec writes them; 64-bit
-numbers are texts; what is zero or empty is left out.
+An instance is a leased key ``PREFIX/SERVICE/ID``. The gateway encodes bytes as base64, like msgspec, and 64-bit
+integers as strings. It omits zero and empty fields.
+
+Source: https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class _Token(msgspec.Struct):
 
 
 class Etcd:
-    """A ``Keys``. ``closed`` ends the connections of ``servers``."""
+    """A ``KeyValueCatalog`` backed by etcd. ``closed`` closes the connections of ``servers``."""
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
@@ -56,22 +58,22 @@ class Etcd:
         self._kept = b""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """See ``Catalog``."""
+        """List the instances of ``service``, skipping invalid entries."""
         return [each for value in await self.values(service) if (each := instance_in(value))]
 
     async def values(self, service: str) -> list[bytes]:
-        """What its instances have registered, in whatever form."""
+        """Return the raw values registered under ``service``."""
         start = f"{self._section.prefix}/{service}/".encode()
         asked = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
         found = await self._call("kv/range", asked, _Range)
         return [pair.value for pair in found.kvs]
 
     async def register(self, service: str, instance: Instance) -> None:
-        """See ``Catalog``."""
+        """Register ``instance``, or renew its lease."""
         await self.keep(service, instance.address, msgspec.json.encode(instance))
 
     async def keep(self, service: str, id_: str, value: bytes) -> None:
-        """As ``register``, in whatever form."""
+        """Register a raw ``value`` under ``service`` and ``id_``, or renew its lease."""
         lease = self._lease
         if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _Kept)).result.ttl):
             self._lease = ""
@@ -83,18 +85,18 @@ class Etcd:
         self._lease, self._kept = lease, value
 
     async def withdraw(self) -> None:
-        """See ``Catalog``."""
+        """Revoke the lease, which deletes this node's key."""
         lease, self._lease = self._lease, ""
         if lease:
             await self._call("lease/revoke", {"ID": lease}, object)
 
     async def read(self, key: str) -> bytes | None:
-        """See ``Keys``."""
+        """Return the value of ``key``, or None if it does not exist."""
         found = await self._call("kv/range", {"key": key.encode()}, _Range)
         return found.kvs[0].value if found.kvs else None
 
     async def close(self) -> None:
-        """See ``Catalog``."""
+        """Close all connections."""
         if self._closed is not None:
             await self._closed()
 
@@ -108,5 +110,5 @@ class Etcd:
         try:
             return decoded(await self._servers.ask(b"POST", f"/v3/{method}", headers, asked), shape)
         except Unavailable:
-            self._token = b""  # it may have ended, or be unknown to the next server
+            self._token = b""  # it may have expired, or be unknown to the next server
             raise

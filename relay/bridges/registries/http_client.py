@@ -1,4 +1,4 @@
-"""Questions to a registry over HTTP: with the reactor, or blocking before a node has one."""
+"""HTTP clients for registries: an asynchronous one, and a blocking one for use before the reactor starts."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
 
 T = TypeVar("T")
 Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchResponse]]
-"""Method, URL, headers and body. Raises ``FetchFailed``."""
+"""Sends a request, given its method, URL, headers and body. Raises ``FetchFailed``."""
 
 SAID_LETTERS_MAX: Final = 200
 KEPT_S: Final = 1.0
-"""An idle connection is closed before any usual server would close it under a request."""
+"""Idle timeout. It is shorter than any typical server's, so a server does not close a connection as we reuse it."""
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
 
 def authorities(ca: str, setting: str) -> Any:
-    """Of a PEM file. Raises ``ConfigError``."""
+    """Load a trust root from the PEM file ``ca``, or return None if it is "". Raises ``ConfigError``."""
     if not ca:
         return None
     from OpenSSL.crypto import Error
@@ -47,7 +47,10 @@ def authorities(ca: str, setting: str) -> Any:
 
 
 class RegistryHttpClient:
-    """Keeps connections for a moment, and asks nothing twice that may not be. ``trust``: of ``authorities``."""
+    """An HTTP client that briefly reuses connections and never retries a non-idempotent request.
+
+    ``trust`` is a trust root from ``authorities``.
+    """
 
     def __init__(self, reactor: Any, trust: Any, timeout_s: float, bytes_max: int) -> None:
         self._reactor = reactor
@@ -59,19 +62,19 @@ class RegistryHttpClient:
         self._agent = Agent(reactor, BrowserLikePolicyForHTTPS(trust), pool=self._pool)
 
     async def send(self, method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
-        """As ``Send``."""
+        """Send a request and return the response. Raises ``FetchFailed``."""
         return await fetch(
             self._agent, self._reactor, method, url, headers=headers, body=body, timeout_s=self._timeout_s,
             bytes_max=self._bytes_max,
         )  # fmt: skip
 
     async def close(self) -> None:
-        """End the idle connections."""
+        """Close the idle connections."""
         await self._pool.closeCachedConnections()
 
 
 def blocking(section: Registry) -> Send:
-    """One whose coroutines end in their first step. Like the other it knows no proxy and follows no redirect."""
+    """Return a ``Send`` that blocks instead of suspending. It too ignores proxies and does not follow redirects."""
 
     async def send(method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         texts = {name.decode(): value.decode() for name, value in headers.items()}
@@ -92,7 +95,7 @@ def blocking(section: Registry) -> Send:
 
 
 class RegistryServers:
-    """The URLs of one registry. The one that answered last is asked first."""
+    """Sends requests to one of a registry's servers, switching to the next after a failure."""
 
     def __init__(self, urls: Sequence[str], send: Send) -> None:
         self._urls = [each.rstrip("/") for each in urls]
@@ -101,7 +104,7 @@ class RegistryServers:
     async def ask(
         self, method: bytes, path: str, headers: dict[bytes, bytes], body: object = None, also: Sequence[int] = ()
     ) -> FetchResponse:
-        """The answer, whose status is 200 or one of ``also``. ``body`` is sent as JSON. Raises ``Unavailable``."""
+        """Send ``body`` as JSON and return the response. Raises ``Unavailable`` unless it is 200 or in ``also``."""
         url = self._urls[0]
         try:
             answer = await self._send(method, url + path, headers, None if body is None else msgspec.json.encode(body))
@@ -118,14 +121,14 @@ class RegistryServers:
 
 
 def _why(error: FetchFailed) -> str:
-    """Twisted wraps what ends a request that is under way."""
+    """Describe a failed request, unwrapping the exception that Twisted puts around the cause."""
     causes = [each.value for each in getattr(error.__cause__, "reasons", ())] or [error.__cause__ or error]
     late = isinstance(causes[0], defer.CancelledError | defer.TimeoutError | ConnectingCancelledError)
     return "no answer within registry.timeout_s" if late else str(causes[0]) or type(causes[0]).__name__
 
 
 def decoded(answer: FetchResponse, shape: type[T]) -> T:
-    """Raises ``Unavailable``."""
+    """Decode a JSON response as ``shape``. Raises ``Unavailable`` if it does not match."""
     try:
         return msgspec.json.decode(answer.body, type=shape)
     except (msgspec.MsgspecError, RecursionError) as error:

@@ -1,7 +1,8 @@
-"""Kubernetes: the instances of a service are the endpoints in its EndpointSlices. Kubernetes registers pods itself.
+"""Service discovery with Kubernetes, by reading a service's EndpointSlices. Kubernetes registers the pods itself.
 
-Source: https://kubernetes.io/docs/reference/kubernetes-api/service-resources/endpoint-slice-v1/. A condition that is
-not said counts as ready, and as not terminating.
+An endpoint with unspecified conditions counts as ready and not terminating.
+
+Source: https://kubernetes.io/docs/reference/kubernetes-api/service-resources/endpoint-slice-v1/.
 """
 
 from __future__ import annotations
@@ -43,7 +44,12 @@ class _Slices(msgspec.Struct):
 
 
 class Kubernetes:
-    """A ``Catalog``. ``account``: the folder with the pod's token and namespace; ``closed`` ends the connections."""
+    """A ``ServiceCatalog`` backed by the Kubernetes API.
+
+    Args:
+        closed: Closes the connections of ``servers``.
+        account: The service account directory, with the pod's token and namespace.
+    """
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]], account: Path
@@ -54,9 +60,9 @@ class Kubernetes:
         self._account = account
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """See ``Catalog``. A pod that is not ready is there as one that drains: it gets links, and no calls."""
+        """List the service's endpoints. Pods that are not ready count as draining: they get links but no calls."""
         namespace = self._section.namespace or self._of_pod("namespace")
-        token = str(self._section.token) or self._of_pod("token")  # each time: it is renewed in its file
+        token = str(self._section.token) or self._of_pod("token")  # read each time, because it is rotated
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         query = f"?labelSelector=kubernetes.io%2Fservice-name%3D{service}"
         answer = await self._servers.ask(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
@@ -70,13 +76,13 @@ class Kubernetes:
         return [each for each in found if each is not None]
 
     async def register(self, service: str, instance: Instance) -> None:
-        """The pod is there without it."""
+        """Do nothing; Kubernetes registers the pod."""
 
     async def withdraw(self) -> None:
-        """Likewise."""
+        """Do nothing; Kubernetes deregisters the pod."""
 
     async def close(self) -> None:
-        """See ``Catalog``."""
+        """Close all connections."""
         await self._closed()
 
     def _of_pod(self, name: str) -> str:

@@ -1,4 +1,4 @@
-"""Nodes find each other in a registry: :class:`relay.interfaces.IRegistry` over a ``ServiceCatalog``."""
+"""Lets nodes discover each other through a service registry."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ from relay.errors import Unavailable
 from relay.interfaces import IRegistry
 
 RENEWALS: Final = 4
-"""In ``ttl_s``: some may fail."""
+"""Renewals per ``ttl_s``, so that some can fail without the registration expiring."""
 
 
 @implementer(IRegistry)
 class CatalogNodeDiscovery:
-    """They are the instances of ``service``. Who owns the catalog withdraws this one."""
+    """Implements ``IRegistry`` by registering nodes as instances of ``service`` in a ``ServiceCatalog``.
+
+    The catalog's owner is responsible for deregistering this node.
+    """
 
     def __init__(
         self, section: Registry, catalog: ServiceCatalog, service: str, reactor: Any
@@ -36,7 +39,7 @@ class CatalogNodeDiscovery:
         self._loops: list[Poller] = []
 
     def start(self, port: int, found: Callable[[Iterable[str]], object]) -> None:
-        """See the interface."""
+        """Poll for node addresses, passing them to ``found``. Also register this node, unless ``port`` is 0."""
         section = self._section
         self._loops = [Poller("looking for nodes", partial(self._look, found), section.look_s, self._reactor)]
         if port:
@@ -46,7 +49,7 @@ class CatalogNodeDiscovery:
             each.start()
 
     def stop(self) -> None:
-        """See the interface."""
+        """Stop polling and renewing."""
         for each in self._loops:
             each.stop()
 
@@ -63,8 +66,10 @@ class CatalogNodeDiscovery:
 
 
 def own_host(server: str) -> str:
-    """The address from which this machine reaches ``server``, a URL or ``HOST:PORT``. Nothing is sent; blocks for a
-    name. Raises ``Unavailable``."""
+    """Return the local address that this host uses to reach ``server``, which is a URL or ``HOST:PORT``.
+
+    It sends no packets, but may block on a DNS lookup. Raises ``Unavailable``.
+    """
     parts = urlsplit(server if "//" in server else f"//{server}")
     try:
         found = socket.getaddrinfo(parts.hostname, parts.port or 443, type=socket.SOCK_DGRAM)

@@ -1,6 +1,6 @@
-"""ZooKeeper, by kazoo: an instance is an ephemeral node ``PREFIX/SERVICE/ID``, which ends with its session.
+"""Service discovery with ZooKeeper, built on kazoo. An instance is an ephemeral znode ``PREFIX/SERVICE/ID``.
 
-kazoo keeps the session alive, and has it again after a loss, in threads of its own; they tell results to the reactor.
+kazoo maintains and re-establishes the session in its own threads, which pass results to the reactor.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from relay.errors import Unavailable
 
 
 class ZooKeeper:
-    """A ``Catalog``. With a user, others may read what it writes, and only that user may change it."""
+    """A ``ServiceCatalog`` backed by ZooKeeper. With a username, its znodes are read-only for everyone else."""
 
     def __init__(self, section: Registry, reactor: Any) -> None:
         self._section = section
         self._reactor = reactor
         user, password = section.username, str(section.password)
-        quiet = logging.Logger("kazoo", logging.CRITICAL)  # it would write a line for each attempt to connect
+        quiet = logging.Logger("kazoo", logging.CRITICAL)  # kazoo would log every connection attempt
         self._client = KazooClient(
             ",".join(section.addresses), timeout=section.ttl_s, logger=quiet,
             auth_data=[("digest", f"{user}:{password}")] if user else None,
@@ -41,7 +41,7 @@ class ZooKeeper:
         self._path = ""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """See ``Catalog``."""
+        """List the instances of ``service``, skipping invalid entries."""
         client, path = await self._ready(), f"{self._section.prefix}/{service}"
         names = sorted(await self._result(client.get_children_async(path)) or ())[: self._section.instances_max]
         reads = gatherResults([self._result(client.get_async(f"{path}/{each}")) for each in names], consumeErrors=True)
@@ -52,26 +52,26 @@ class ZooKeeper:
         return [each for read in found if read and (each := instance_in(read[0] or b""))]
 
     async def register(self, service: str, instance: Instance) -> None:
-        """See ``Catalog``."""
+        """Create the instance's znode, unless this session already owns it."""
         client = await self._ready()
         path = self._path = f"{self._section.prefix}/{service}/{instance.address}"
         there = await self._result(client.exists_async(path))
         if there is not None and there.ephemeralOwner == (client.client_id or (0,))[0]:
             return
-        if there is not None:  # of a process before this one, whose session has not ended yet
+        if there is not None:  # left by an earlier process whose session has not expired yet
             await self._result(client.delete_async(path))
         value = msgspec.json.encode(instance)
         await self._result(client.ensure_path_async(path.rpartition("/")[0]))
         await self._result(client.create_async(path, value, acl=self._acl, ephemeral=True))
 
     async def withdraw(self) -> None:
-        """See ``Catalog``."""
+        """Delete this node's znode, if connected."""
         path, self._path = self._path, ""
         if path and self._client.connected:
             await self._result(self._client.delete_async(path))
 
     async def close(self) -> None:
-        """See ``Catalog``."""
+        """End the ZooKeeper session."""
         if self._connected is not None:
             await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._end)
 
@@ -80,7 +80,7 @@ class ZooKeeper:
         self._client.close()
 
     async def _ready(self) -> Any:
-        """It would keep questions until it is connected, without a limit."""
+        """Return the client if it is connected, or raise ``Unavailable``. kazoo would queue requests without limit."""
         if self._connected is None:
             self._connected = self._client.start_async()
             pool = self._reactor.getThreadPool()

@@ -1,5 +1,7 @@
-"""Services outside relay as providers of procedures.
+"""Forwards procedure calls to external HTTP and gRPC services.
 
-    call ─▶ ``provider`` ─▶ ``instances``: which one ─▶ ``http_calls`` or ``grpc_calls`` ─▶ the service
-                                ▲ the registry, and checks of health
+::
+
+    call ─▶ provider ─▶ balancer: picks an instance ─▶ http_client or grpc_client ─▶ the service
+                           ▲ the registry and health checks
 """

@@ -1,7 +1,7 @@
-"""Which instance of a service gets a call. No I/O.
+"""Load balancing across the instances of an external service. This module does no I/O.
 
-Of those that are well, have weight and do not drain: the ones in this node's zone, if there are none those in its
-region, else all. Among these in turn, each as often as its weight says, evenly spread (smooth weighted round robin).
+Candidates are the healthy, non-draining instances with a non-zero weight. Those in this node's zone are preferred, then
+those in its region, then all. The choice among them uses smooth weighted round robin.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from relay.bridges.registries.base import Instance
 
 @attrs.define(eq=False)
 class InstanceState:
-    """One instance. ``credit``: by how much it is due."""
+    """An instance with its health (``well``) and its current weight in the round robin (``credit``)."""
 
     instance: Instance
     well: bool
@@ -23,7 +23,7 @@ class InstanceState:
 
 
 class InstanceBalancer:
-    """Those of one service, by address."""
+    """Chooses among the instances of one service."""
 
     def __init__(self, zone: str, region: str) -> None:
         self.known: dict[str, InstanceState] = {}
@@ -31,22 +31,22 @@ class InstanceBalancer:
         self._region = region
 
     def update(self, instances: Iterable[Instance]) -> None:
-        """These are all. A new one is not well until somebody says so."""
+        """Replace the set of instances. New ones start out as unhealthy."""
         before, self.known = self.known, {}
         for each in instances:
             known = self.known[each.address] = before.get(each.address) or InstanceState(each, well=False)
             known.instance = each
 
     def usable(self) -> list[InstanceState]:
-        """Those that may get calls."""
+        """Return the instances that may receive calls."""
         well = (each for each in self.known.values() if each.well)
         return [each for each in well if each.instance.weight and not each.instance.draining]
 
     def choose(self, tried: Container[InstanceState] = ()) -> InstanceState | None:
-        """The next one."""
+        """Return the next instance that is not in ``tried``, or None if there is none."""
         usable = [each for each in self.usable() if each not in tried]
         near = [each for each in usable if self._region and each.instance.region == self._region]
-        # Zones of different regions may have the same name; Kubernetes tells the zone alone.
+        # Zones in different regions may share a name. Kubernetes reports only the zone.
         zones = [each for each in usable if not self._region or each.instance.region in ("", self._region)]
         among = [each for each in zones if self._zone and each.instance.zone == self._zone] or near or usable
         if not among:

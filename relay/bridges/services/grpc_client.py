@@ -1,8 +1,9 @@
-"""A call as a unary call of gRPC: its body is the request's message, which relay does not read.
+"""Forwards calls as unary gRPC calls. The body is the request message, which relay does not parse.
 
-Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. One HTTP/2 connection to each instance, by h2:
-grpcio would bring an event loop of its own. A stream that the instance refuses, or leaves out when it goes away, was
-not begun there (RFC 9113, 8.7).
+Each instance gets one HTTP/2 connection, implemented with h2 because grpcio would need its own event loop. A stream
+that the instance refuses, or excludes in a GOAWAY, was not processed and can be retried (RFC 9113, 8.7).
+
+Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ from relay.wire.grpc_lengths import PREFIX, framed, taken
 from relay.wire.message import Message
 
 SERVING: Final = b"\x08\x01"
-"""``grpc.health.v1.HealthCheckResponse`` of one that is well."""
+"""An encoded ``grpc.health.v1.HealthCheckResponse`` with the status SERVING."""
 STREAM_ID_MAX: Final = 2**30
-"""A connection that has got so far takes no new calls; at twice as much it could not."""
+"""A connection takes no new calls beyond this stream ID, which is half of the protocol's maximum."""
 AGAIN_S: Final = 0.01
-"""Before a call that was not begun is offered again; twice as long each time, within the time limit of a call."""
+"""Initial delay before retrying an unprocessed call. It doubles each time, within the call's timeout."""
 TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
 
 
 class _NotBegun(InstanceUnreachable):
-    """The instance is there, and may take the call in a moment, or on another connection."""
+    """The instance is up but did not process the call. A retry may succeed."""
 
 
 @attrs.define(eq=False)
@@ -60,18 +61,18 @@ class _Call:
 
 
 class _Draining(H2ConnectionStateMachine):
-    """h2 takes no frame behind a GOAWAY; a server that drains answers its calls behind it."""
+    """Ignores GOAWAY, after which h2 would reject all frames, although a draining server still sends responses."""
 
     def process_input(self, input_: ConnectionInputs) -> list[events.Event]:
-        """As h2's, but for that."""
+        """Process any input except a received GOAWAY."""
         return [] if input_ is ConnectionInputs.RECV_GOAWAY else super().process_input(input_)
 
 
 class _Connection(Protocol):
-    """To one instance. Calls wait here until it has said its settings, and while it takes no more streams."""
+    """An HTTP/2 connection to one instance. Calls queue until its SETTINGS arrive and a stream is available."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.ending = False  # it takes no new calls
+        self.ending = False  # whether it has stopped accepting calls
         self.connecting: Deferred[Any] | None = None
         self._bytes_max = bytes_max
         self._engine = H2Connection()
@@ -81,19 +82,19 @@ class _Connection(Protocol):
         self._calls: dict[int, _Call] = {}
 
     def call(self, headers: list[tuple[bytes, bytes]], body: bytes) -> Deferred[bytes]:
-        """The answer's message."""
+        """Start a call. The Deferred fires with the response message."""
         call: _Call = _Call(headers, memoryview(framed(body)), Deferred(lambda _: self._cancel(call)))
         self._waiting.append(call)
         self._flush()
         return call.done
 
     def end(self) -> None:
-        """When its calls have."""
+        """Close the connection once its calls have finished."""
         self.ending = True
         self._flush()
 
     def lose(self, why: str) -> None:
-        """End all calls."""
+        """Fail all calls and close the connection."""
         self.ending = True
         calls, self._waiting, self._calls = [*self._waiting, *self._calls.values()], [], {}
         for call in calls:
@@ -105,12 +106,12 @@ class _Connection(Protocol):
     # --- Protocol ---------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """The preface."""
+        """Send the HTTP/2 connection preface."""
         self._engine.initiate_connection()
         self._flush()
 
     def dataReceived(self, data: bytes) -> None:
-        """Answers."""
+        """Process incoming HTTP/2 frames."""
         try:
             happened = self._engine.receive_data(data)
         except H2Error as error:
@@ -121,7 +122,7 @@ class _Connection(Protocol):
         self._flush()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Nothing more is answered."""
+        """Fail all outstanding calls."""
         self.transport = None
         self.lose(reason.getErrorMessage())
 
@@ -143,7 +144,7 @@ class _Connection(Protocol):
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
             call.said |= dict(event.headers)
         elif isinstance(event, events.StreamEnded):
-            self._cancel(call)  # it may have answered before all was sent
+            self._cancel(call)  # the server may respond before the request is fully sent
             defer.execute(_message_of, call, self._bytes_max).chainDeferred(call.done)
         elif isinstance(event, events.StreamReset):
             del self._calls[call.stream]
@@ -151,7 +152,7 @@ class _Connection(Protocol):
             call.done.errback(errors.ProviderLost("the service broke off") if begun else _NotBegun("it refuses calls"))
 
     def _go_away(self, last: int) -> None:
-        """The calls up to ``last`` are still answered."""
+        """Handle a GOAWAY. Streams up to ``last`` are still answered; the others fail as retryable."""
         self.ending = True
         left, self._waiting = self._waiting, []
         left += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
@@ -162,14 +163,14 @@ class _Connection(Protocol):
         if call in self._waiting:
             self._waiting.remove(call)
         elif self._calls.pop(call.stream, None) is not None:
-            with suppress(StreamClosedError):  # by a frame that was read, and whose event is still to come
+            with suppress(StreamClosedError):  # closed by a frame whose event has not been handled yet
                 self._engine.reset_stream(call.stream, ErrorCodes.CANCEL)
         self._flush()
 
     def _flush(self) -> None:
         engine = self._engine
         if self.transport is not None:
-            with suppress(StreamClosedError):  # as above: what is left is sent behind that event
+            with suppress(StreamClosedError):  # as in _cancel; the rest is sent after that event
                 self._send()
             self.transport.write(engine.data_to_send())
         if self.ending and not self._calls and not self._waiting:
@@ -195,7 +196,7 @@ class _Connection(Protocol):
 
 
 def _message_of(call: _Call, bytes_max: int) -> bytes:
-    """Of a call that has ended. Raises ``RelayError``: a status other than 0 is the application's error 1000 + it."""
+    """Return a finished call's response. Raises ``RelayError``; gRPC status N becomes application error 1000 + N."""
     said = call.said.get(b"grpc-status", b"")
     if not said.isdigit() or len(said) > 2:
         raise errors.ProviderLost("the service has answered without a status of gRPC")
@@ -211,7 +212,7 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
 
 
 class GrpcServiceClient:
-    """``Calls`` by gRPC. ``trust``: of ``relay.bridges.registries.http_client.authorities``."""
+    """A ``ServiceClient`` for gRPC. ``trust`` comes from ``relay.bridges.registries.http_client.authorities``."""
 
     def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:
         self._service = service
@@ -220,30 +221,33 @@ class GrpcServiceClient:
         self._connections: dict[str, _Connection] = {}
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        """See ``Calls``."""
+        """Call the gRPC method ``path``, and return the response body and its codec."""
         if message.body and message.codec not in (kinds.PROTOBUF, kinds.RAW):
             raise errors.BadBody(f"{message.name} is a method of gRPC: the body must be protobuf, or its bytes")
         return await self._ask(address, path, headers, bytes(message.body)), kinds.PROTOBUF
 
     async def well(self, address: str, path: str) -> bool:
-        """See ``Calls``: by gRPC's health protocol, for the server as a whole."""
+        """Check the server's overall health with the gRPC health checking protocol."""
         try:
             return await self._ask(address, path, {}, b"") == SERVING
         except (InstanceUnreachable, errors.RelayError):
             return False
 
     def keep(self, addresses: Container[str]) -> None:
-        """See ``Calls``."""
+        """Gracefully close the connections to all instances not in ``addresses``."""
         for address in [each for each in self._connections if each not in addresses]:
             self._connections.pop(address).end()
 
     async def close(self) -> None:
-        """See ``Calls``."""
+        """Gracefully close all connections."""
         self.keep(())
 
     async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
-        """A server counts a stream until its handler has ended, which is later than its answer; and many end each
-        connection after a time. Neither says that it is not well."""
+        """Make a call, retrying with backoff while the server declines to process it.
+
+        A server counts a stream until its handler exits, which may be after the response, and many servers recycle
+        connections periodically. Neither means that it is unhealthy.
+        """
         backoff = Backoff(AGAIN_S)
         while True:
             try:
@@ -270,7 +274,7 @@ class GrpcServiceClient:
         try:
             return await asked
         except defer.TimeoutError:
-            connection.end()  # it may be dead without having said so
+            connection.end()  # the connection may have died silently
             raise errors.ProviderLost("the service has not answered in time") from None
 
     def _connect(self, address: str, connection: _Connection) -> None:

@@ -1,4 +1,4 @@
-"""A call as an HTTP request: its body is posted, and the answer's body is the reply. Codecs are media types."""
+"""Forwards calls as HTTP POST requests. The response body is the reply, and codecs map to media types."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ SAID_BYTES_MAX: Final = 500
 
 
 class HttpServiceClient:
-    """``Calls`` by HTTP/1.1."""
+    """A ``ServiceClient`` for HTTP/1.1."""
 
     def __init__(self, client: RegistryHttpClient, tls: bool) -> None:
         self._client = client
         self._scheme = "https" if tls else "http"
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        """See ``Calls``. A status other than 2xx is the application's error 1000 + status."""
+        """Post a message and return the response body and codec. A non-2xx status N is application error 1000 + N."""
         headers = {**headers, b"content-type": TYPES.get(message.codec, TYPES[kinds.RAW])}
         try:
             answer = await self._client.send(b"POST", f"{self._scheme}://{address}{path}", headers, bytes(message.body))
@@ -55,7 +55,7 @@ class HttpServiceClient:
         return answer.body, codec if answer.body else kinds.RAW
 
     async def well(self, address: str, path: str) -> bool:
-        """See ``Calls``: by a status 2xx."""
+        """Return whether a GET of ``path`` has a 2xx status."""
         try:
             answer = await self._client.send(b"GET", f"{self._scheme}://{address}{path}", {}, None)
         except FetchFailed:
@@ -63,8 +63,8 @@ class HttpServiceClient:
         return 200 <= answer.status < 300
 
     def keep(self, addresses: Container[str]) -> None:
-        """Idle connections end by themselves."""
+        """Do nothing; idle connections time out on their own."""
 
     async def close(self) -> None:
-        """See ``Calls``."""
+        """Close the idle connections."""
         await self._client.close()

@@ -1,7 +1,7 @@
-"""A service outside relay as the provider of procedures: calls go to one of its instances, which are kept up to date.
+"""Provides procedures by forwarding their calls to the discovered instances of an external service.
 
-A call goes to another instance only when it certainly has not reached the first. One that was sent and has no answer
-ends as ``provider_lost``, outcome ``unknown``.
+A call is retried on another instance only if it certainly did not reach the first. A call that was sent but not
+answered fails with ``provider_lost`` and the outcome ``unknown``.
 """
 
 from __future__ import annotations
@@ -28,40 +28,40 @@ from relay.wire.message import Message
 log = Logger()
 
 ATTEMPTS_MAX: Final = 3
-"""Instances that one call is offered to."""
+"""Maximum number of instances to try for one call."""
 OUTCOMES: Final = ("answered", "failed", "lost", "refused")
-"""By the service; with its error; sent, without an answer; not sent."""
+"""In order: a successful response, an error response, sent without a response, and never sent."""
 _TRACE: Final = ((b"traceparent", kinds.TRACEPARENT), (b"tracestate", kinds.TRACESTATE))
 
 
 class InstanceUnreachable(Exception):
-    """The instance has got nothing of the call; the sentence says why."""
+    """The instance did not receive any part of the call."""
 
 
 class ServiceClient(Protocol):
-    """How the instances of a service are spoken to."""
+    """The protocol-specific client for a service's instances."""
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        """Body and codec of the answer. Raises ``InstanceUnreachable``, ``RelayError``."""
+        """Return the body and codec of the response. Raises ``InstanceUnreachable`` or ``RelayError``."""
 
     async def well(self, address: str, path: str) -> bool:
-        """Whether it says that it is."""
+        """Return whether the instance passes the health check at ``path``."""
 
     def keep(self, addresses: Container[str]) -> None:
-        """Connections to others may end when their calls have."""
+        """Allow connections to instances not in ``addresses`` to close once their calls finish."""
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
 
 
 @implementer(ILocalProvider)
 class ServiceProvider:
-    """One per service and node. ``outcomes``: how many calls have ended in each way."""
+    """Discovers, health-checks and calls the instances of one service. ``outcomes`` counts calls by result."""
 
     def __init__(
         self, service: OutsideService, registry: Registry, catalog: ServiceCatalog, calls: ServiceClient, clock: Any
     ) -> None:
-        # Any: IReactorTime
+        # ``clock`` provides IReactorTime.
         self.name = service.name
         self.instances = InstanceBalancer(registry.zone, registry.region)
         self.outcomes = dict.fromkeys(OUTCOMES, 0)
@@ -79,12 +79,12 @@ class ServiceProvider:
         )
 
     def start(self) -> None:
-        """Look for instances."""
+        """Start discovery and health checks."""
         for each in self._loops:
             each.start()
 
     async def stop(self) -> None:
-        """End the calls that are under way."""
+        """Stop polling, cancel the calls in flight and close all connections."""
         for each in self._loops:
             each.stop()
         for waiting in list(self._under_way):
@@ -94,7 +94,7 @@ class ServiceProvider:
     # --- ILocalProvider -----------------------------------------------------------------------------------------------
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """Ask an instance."""
+        """Forward a call to an instance and relay its response."""
         try:
             waiting = self._begin(session, message)
         except errors.RelayError as error:
@@ -104,7 +104,7 @@ class ServiceProvider:
         waiting.addCallbacks(lambda found: answer.reply(*found), lambda failure: answer.fail(_error_of(failure)))
 
     def push(self, session: Session, message: Message) -> None:
-        """The same; what it answers is only counted."""
+        """Forward a one-way message to an instance. The response is only counted."""
         self._begin(session, message).addErrback(_error_of)
 
     def _begin(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:
@@ -143,10 +143,10 @@ class ServiceProvider:
         self.outcomes["refused"] += 1
         raise errors.NoProvider(f"no instance of the service {self.name} is there and well")
 
-    # --- who is there -------------------------------------------------------------------------------------------------
+    # --- discovery and health checks ----------------------------------------------------------------------------------
 
     async def _look(self) -> None:
-        """While the registry fails, the instances stay as they were."""
+        """Refresh the instances from the registry. If that fails, the current ones stay in use."""
         found = await self._catalog.instances(self.name, self._service.port_name)
         before = set(self.instances.known)
         self.instances.update(found[: self._registry.instances_max])
@@ -161,7 +161,7 @@ class ServiceProvider:
 
         async def check(known: InstanceState) -> None:
             if not path:
-                known.well = True  # the next call finds out
+                known.well = True  # without a health check, the next call is the test
                 return
             asked = Deferred.fromCoroutine(self._calls.well(known.instance.address, path))
             asked.addTimeout(self._registry.timeout_s, self._clock, lambda result, _: result is True)
@@ -177,7 +177,7 @@ class ServiceProvider:
 
 
 def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
-    """Who calls. Names are any text: percent-encoded."""
+    """Build the headers that identify the caller and the trace. Names are arbitrary text, so are percent-encoded."""
     said = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
     found = {name: quote(value, safe="@:").encode() for name, value in said.items()}
     for name, field in _TRACE:
