@@ -1,7 +1,7 @@
-"""What a publication costs a node that comes over HTTP, alone and in batches, or gRPC, beside relay's own protocol.
+"""Benchmarks publishing over HTTP (singly and in batches) and gRPC, compared with relay's own protocol.
 
-Connections are kept, bodies have 1 KiB, nobody is subscribed. Each way has its turn again and again, so that what else
-the machine does hits all of them; a figure is the median of the turns, in processor time of the node.
+Connections are persistent, bodies are 1 KiB, and there are no subscribers. The protocols run in interleaved rounds, so
+that background load affects them equally. Each result is the median of the node's CPU time per publication.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ HTTP_US_MOST: Final = 60.0
 BATCH_RATIO_MOST: Final = 3.0
 
 Way = Callable[[], int]
-"""Publishes some, waits for the answers, and says how many it was."""
+"""Publishes some messages, waits for the responses, and returns the number published."""
 
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
-    """The figures, of a node that is started for them; ``seconds`` for each way."""
+    """Start a node and measure each protocol for ``seconds``."""
     os.environ["RELAY_API__THIS_MACHINE"] = "publish"
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     try:
@@ -100,7 +100,7 @@ def _http(server: Server, path: bytes, body: bytes, count: int) -> Way:
             link.sendall(request)
         for link in links:
             answer = b""
-            # All answers are JSON on one line.
+            # Every response is a single line of JSON.
             while not answer.endswith(b"}\n"):
                 answer += link.recv(RECEIVED)
             if answer.count(b"reached") != count:
@@ -144,7 +144,7 @@ def _relay(server: Server, count: int) -> Way:
 
 
 def _await(link: socket.socket, dialect: BinaryStream, kind: int, count: int) -> None:
-    """Read until ``count`` messages of ``kind`` have come."""
+    """Read until ``count`` messages of ``kind`` have arrived."""
     while count:
         data = link.recv(RECEIVED)
         if not data:

@@ -1,4 +1,4 @@
-"""Publishing over gRPC for ``relay.bench.api``: ``h2`` as the client, whose own time does not count."""
+"""A minimal gRPC publisher for ``relay.bench.api``, built on h2. Its own CPU time is not measured."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HEAD: Final = [
 
 
 class Link:
-    """One connection, with a call at a time."""
+    """A gRPC connection that makes one call at a time."""
 
     def __init__(self, made: socket.socket, body: bytes) -> None:
         self._socket = made
@@ -32,7 +32,7 @@ class Link:
         self._engine.initiate_connection()
 
     def ask(self) -> None:
-        """Publish."""
+        """Send a Publish request."""
         engine = self._engine
         number = engine.get_next_available_stream_id()
         engine.send_headers(number, HEAD)
@@ -40,7 +40,7 @@ class Link:
         self._socket.sendall(engine.data_to_send())
 
     def wait(self) -> None:
-        """Until the answer has come. Raises ``RelayError`` for another than "published"."""
+        """Block until the response arrives. Raises ``RelayError`` if the status is not OK."""
         while True:
             for event in self._engine.receive_data(self._socket.recv(RECEIVED)):
                 if isinstance(event, DataReceived):

@@ -1,4 +1,4 @@
-"""A certificate for nodes that a bench or a test starts: self-signed, for 127.0.0.1, good for two days."""
+"""Creates self-signed TLS certificates, valid for two days, for benchmarks and tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cryptography.x509.oid import NameOID
 
 
 def make_certificate(folder: str, *hosts: str) -> tuple[str, str]:
-    """A self-signed certificate for 127.0.0.1 and ``hosts``: the PEM files of it and of its key."""
+    """Create a certificate for 127.0.0.1 and ``hosts``. Return the paths of the certificate and key PEM files."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "relay test")])
     now = datetime.datetime.now(datetime.UTC)

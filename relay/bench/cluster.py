@@ -1,13 +1,13 @@
-"""What a cluster costs beside one node, in one run: ``relay bench cluster``.
+"""``relay bench cluster``: measures the overhead of a cluster compared with a single node.
 
-==========  ==========================================================================================================
-push        from clients of one node to those of another, beside both on one node, and beside two nats-server
-durable     publications that a majority of three has on the disk, beside those of one node
-interest    ``CHANNELS`` channels told to a node that comes: both sides in this process, without a socket
-==========  ==========================================================================================================
+::
 
-All servers share one core, the generator has another. Figures are medians of interleaved rounds; times of the processor
-are those of all servers together.
+    push        direct messages between two nodes, compared with one node and with two nats-server processes
+    durable     publications synced by a majority of three nodes, compared with one node
+    interest    sending ``CHANNELS`` subscriptions to a joining node; both sides run in this process
+
+All servers share one core, and the load generator has another. Results are medians of interleaved rounds, and CPU times
+are summed over all servers.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ NATS: Final = "github.com/nats-io/nats-server/v2"
 CHANNELS: Final = 100_000
 PAYLOAD: Final = 128
 OUTSTANDING: Final = 3000
-"""Durable publications of all clients that are not answered."""
+"""Durable publications in flight, across all clients."""
 DURABLE_CHANNELS: Final = 12
-"""Of each node's clients: enough to be of all groups."""
+"""Channels per node's clients; enough to cover every Raft group."""
 PUSH_MORE_US_MAX: Final = 5.0
 PUSH_LATER_MS_MAX: Final = 0.2
 DURABLE_US_MAX: Final = 60.0
@@ -52,7 +52,7 @@ Servers = Sequence[Server]
 
 
 def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
-    """All figures; each measurement takes ``seconds``. Raises ``LoadFailed``."""
+    """Run all cluster benchmarks, for ``seconds`` per measurement. Raises ``LoadFailed``."""
     why = generator()[1]
     if why:
         raise LoadFailed(f"this needs the compiled generator: {why}")
@@ -67,7 +67,7 @@ def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
 
 @contextlib.contextmanager
 def nodes(reactor: str, count: int = 3) -> Iterator[Servers]:
-    """A cluster with sealed links that takes durable publications."""
+    """Run a cluster with encrypted links and durable history."""
     ports = [free_port() for _ in range(count)]
     peers = [{"node": number, "address": f"tcp:127.0.0.1:{port}"} for number, port in enumerate(ports, 1)]
     twistd = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
@@ -103,7 +103,7 @@ async def _begun(server: Server) -> None:
 
 
 def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
-    """One alone, and two with a route between them."""
+    """Start one standalone nats-server and a cluster of two. Return {} if it cannot be built."""
     try:
         program = str(go_program(NATS, NATS_VERSION))
     except LoadFailed as error:
@@ -120,7 +120,7 @@ def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
     return {"one nats-server": [start()], "two nats-server": pair}
 
 
-# --- figures ----------------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 def _run(loads: list[Load], servers: Servers) -> Result:
@@ -155,7 +155,7 @@ def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Meas
 
 
 def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
-    """Three generators, at a node each or all at one."""
+    """Measure durable publishing with three generators, spread over three nodes or all on one."""
     three = sides["two nodes"]
     found: dict[int, list[Result]] = {1: [], len(three): []}
     for _ in range(rounds):
@@ -191,7 +191,7 @@ def _interest(rounds: int) -> list[Measurement]:
 
 
 def _tell(interest: LocalInterest) -> list[float]:
-    """The processor's time for each step of both sides."""
+    """Transfer ``interest`` to a simulated peer, and return the CPU time of each send and receive step."""
     telling, known, directory = (
         InterestCursor(interest, 0, 0),
         PeerInterest(1),

@@ -1,14 +1,14 @@
-"""Three nodes with relay's own links, beside the same three on Redis and on NATS: ``relay bench engine``.
+"""``relay bench engine``: compares three nodes connected by relay's own links, by Redis and by NATS.
 
-======  ==============================================================================================================
-events  a client of the first node publishes, ``WINDOW`` unanswered; each other node has a subscriber. Counted: events
-        that arrive
-calls   a client of the first node calls a provider on the second, ``WINDOW`` at once
-call    the same, one at a time: the latency
-======  ==============================================================================================================
+::
 
-The clients are Python's, in this process, and on a small machine they limit the rate; the processor time of the nodes
-and the engine for each message does not depend on them.
+    events  a client of the first node publishes with ``WINDOW`` in flight; deliveries to one subscriber
+            on each other node are counted
+    calls   a client of the first node calls a provider on the second, with ``WINDOW`` in flight
+    call    one call at a time, to measure latency
+
+The Python clients run in this process and limit the rate on a small machine. They do not affect the CPU time per
+message of the nodes and the broker.
 """
 
 from __future__ import annotations
@@ -35,14 +35,18 @@ NODES: Final = 3
 WINDOW: Final = 100
 PAYLOAD_BYTES: Final = 128
 ENGINES: Final = {"cluster": "", "redis": "redis-server", "bus: redis": "redis-server", "bus: nats": "nats-server"}
-"""With the program that each needs."""
+"""Maps each engine to the external program that it needs."""
 COLUMNS: Final = ("engine", "load", "a second", "nodes µs", "engine µs", "median ms", "p99 ms", "lost")
 
 Row = dict[str, Any]
 
 
 def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[str, Any]:
-    """``rows``; ``missing``: engines that are not installed; ``ok``: all ran, and nothing was lost."""
+    """Benchmark each installed engine.
+
+    Returns:
+        A dict with the result ``rows``, the ``missing`` engines, and ``ok`` if all ran without losing messages.
+    """
     rows: list[Row] = []
     missing = []
     for engine, program in ENGINES.items():
@@ -56,7 +60,7 @@ def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[s
 
 
 def table(figures: dict[str, Any]) -> Iterator[str]:
-    """The lines for people."""
+    """Format the results as lines of a text table."""
     lines = [COLUMNS, *([str(row[each]) for each in COLUMNS] for row in figures["rows"])]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
@@ -68,7 +72,7 @@ def table(figures: dict[str, Any]) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _running(engine: str, program: str, reactor: str) -> Iterator[tuple[list[Server], Server | None]]:
-    """The nodes and their engine; all may use every core."""
+    """Run the nodes and their broker, without pinning them to a core."""
     port, ports = free_port(), [free_port() for _ in range(NODES)]
     peers = [{"node": at + 1, "address": f"tcp:127.0.0.1:{each}"} for at, each in enumerate(ports)]
     with contextlib.ExitStack() as stack:
@@ -135,7 +139,7 @@ async def _loads(
 
 
 async def _linked(client: Client) -> None:
-    """Until its node reaches the subscribers of the others."""
+    """Wait until the client's publications reach the subscribers on the other nodes."""
     end = time.monotonic() + START_S
     while (done := await client.publish("bench", b"")) is None or done.reached < NODES - 1:
         if time.monotonic() > end:
@@ -144,7 +148,7 @@ async def _linked(client: Client) -> None:
 
 
 async def _drive(ask: Callable[[], Awaitable[object]], window: int, seconds: float) -> list[float]:
-    """How long each answer took."""
+    """Keep ``window`` requests in flight for ``seconds``, and return the latency of each."""
     times: list[float] = []
     end = time.monotonic() + seconds
 

@@ -1,8 +1,8 @@
-"""What calls of due and Teleport, and messages of Cable, cost a node beside the same in relay's own protocol.
+"""Benchmarks the due, Teleport and Cable client protocols (dialects) against relay's own protocol.
 
-The load is the same for all: frames that were made before, sent by each connection in turn, then the same bytes
-expected back each time. Each comparison has three sides, measured in turns: the dialect, relay's protocol on the same
-node, and relay's protocol on a node without compiled code. A figure is the median of the rounds.
+The load is identical for all: each connection in turn sends pre-encoded frames and expects the same response bytes
+every time. Three variants run in interleaved rounds: the dialect, relay's protocol on the same node, and relay's
+protocol on a node without the C extension. Each result is the median of the rounds.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from relay.wire.message import Message
 
 CONNECTIONS: Final = 100
 WINDOWS: Final = (1, 16)
-"""With one in flight the kernel has most of the work, with 16 the protocol."""
+"""Frames in flight. With 1 the kernel does most of the work; with 16 the protocol code does."""
 ROUND_SHARE: Final = 0.1
-"""Of ``--seconds`` for each measurement of a round."""
+"""The fraction of ``--seconds`` spent on each measurement in a round."""
 WAIT_S: Final = 60.0
 READ_BYTES: Final = 65_536
 ECHO: Final = "bench.echo"
@@ -45,8 +45,12 @@ OPTIONS: Final[dict[str, dict[str, object]]] = {
 
 @attrs.frozen
 class DialectScript:
-    """``greeting(user)`` begins a connection, and is answered. ``frame(seq, body, user)`` comes back with ``body`` at
-    its end: as the answer, or at that user."""
+    """The bytes that a client sends in one protocol.
+
+    Attributes:
+        frame: Builds a request from (seq, body, user). The response, or that user's delivery, ends with the body.
+        greeting: Builds the handshake for a user. The node responds to it.
+    """
 
     protocol: str
     frame: Callable[[int, bytes, str], bytes]
@@ -82,11 +86,11 @@ COMPARED: Final = (
     ("due request", DUE, CALL, 128, 0.85), ("Teleport call", TELEPORT, CALL, 581, 0.85),
     ("Cable message", CABLE, PUSH, 128, 0.8),
 )  # fmt: skip
-"""Name, the dialect, relay's own, bytes of a body, and the ratio that is to be reached."""
+"""Each row holds a name, the dialect's script, the relay equivalent, the body size and the target ratio."""
 
 
 def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Measurement]:
-    """The figures, of nodes that are started for them."""
+    """Start the nodes and run every comparison."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     figures = []
     with serving(reactor) as compiled, serving(reactor, pure=True) as pure:
@@ -107,7 +111,7 @@ def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNEC
 
 @contextlib.contextmanager
 def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
-    """A node with a listener for each protocol, which are its ``addresses``."""
+    """Run a node with one listener per protocol. Its ``addresses`` are keyed by protocol name."""
     ports = {name: free_port() for name in OPTIONS}
     listeners = [
         {"address": f"tcp:{port}:interface=127.0.0.1", "protocols": [name], **OPTIONS[name]}
@@ -119,7 +123,7 @@ def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
 
 
 def cost_us(server: Server, speech: DialectScript, size: int, window: int, connections: int, seconds: float) -> float:
-    """Processor time of the node for a frame and what follows from it."""
+    """Return the node's CPU time per frame, including the response, in microseconds."""
     body, tag = b"x" * (size - 1) + b"!", os.urandom(3).hex()
     users = [f"{tag}{number:03}" for number in range(connections)]
     sent = [b"".join([speech.frame(seq + 1, body, user) for seq in range(window)]) for user in reversed(users)]

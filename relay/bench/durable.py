@@ -1,13 +1,13 @@
-"""Durable publications through a node, beside bare SQLite on the same disk in the same rounds.
+"""Benchmarks durable publishing through a node against plain SQLite on the same disk.
 
 ::
 
-    node    publishers ─▶ sockets ─▶ core ─▶ store: everything that waits in one commit ─▶ synced ─▶ answers
-    bare    BEGIN, one INSERT of a blob for each of as many as the node's commits had on average, COMMIT; WAL, FULL
+    node      publishers ─▶ sockets ─▶ core ─▶ store: one group commit ─▶ sync ─▶ acknowledgements
+    baseline  BEGIN, one blob INSERT per message in the node's average commit, COMMIT (WAL, synchronous = FULL)
 
-The commits of the node are counted by its ``/metrics``. A round is the node with many publishers, bare commits of the
-size that came of it, the node with one publisher, and bare commits of one row. The ratios are taken within a round:
-what else uses the disk and the cores takes from both.
+The node's commits are counted through ``/metrics``. A round measures the node with many publishers, the baseline at the
+resulting batch size, the node with one publisher, and the baseline with one row. Ratios are taken within a round, so
+that background load affects both sides.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ BARE_S: Final = 0.7
 MANY_S: Final = 1.5
 ONE_S: Final = 1.0
 ROUND_S: Final = 4.0
-"""A round takes about so long."""
+"""The approximate duration of a round."""
 
 
 @attrs.frozen
 class BaselineResult:
-    """Bare commits: rows a second, the median time of one commit, processor time of a row."""
+    """Plain SQLite's rows per second, median commit latency and CPU time per row."""
 
     rate: float
     p50_ms: float
@@ -51,7 +51,7 @@ class BaselineResult:
 
 @attrs.frozen
 class Round:
-    """``batch``: messages in a commit of the node, on average."""
+    """The results of one round. ``batch`` is the average number of messages per commit in the node."""
 
     many: Result
     batch: float
@@ -61,12 +61,12 @@ class Round:
 
     @property
     def rate_ratio(self) -> float:
-        """Publications a second beside rows a second at the same batch size."""
+        """The node's publications per second, divided by the baseline's rows per second at the same batch size."""
         return self.many.rate / self.bare.rate
 
     @property
     def p50_ratio(self) -> float:
-        """One publisher's median beside that of a commit of one row."""
+        """One publisher's median latency, divided by that of a single-row commit."""
         return self.one.latency_us["p50"] / 1000 / self.bare_one.p50_ms
 
 
@@ -83,7 +83,7 @@ class BaselineStore:
             self._connection.execute(each)
 
     def commits(self, size: int, seconds: float) -> BaselineResult:
-        """Commits of ``size`` rows, one after the other, on the server's core."""
+        """Measure back-to-back commits of ``size`` rows on the server's core."""
         execute, many = self._connection.execute, self._connection.executemany
         rows = [(self._body,)] * size
         times = []
@@ -116,7 +116,7 @@ def _pinned() -> Iterator[None]:
 
 
 def counted(server: Server) -> tuple[int, int]:
-    """The node's commits so far, and the messages in them."""
+    """Return the node's total numbers of commits and committed messages."""
     page = server.addresses["ws"].replace("ws://", "http://").removesuffix("/ws") + "/metrics"
     found = {}
     with urllib.request.urlopen(page, timeout=10) as answer:
@@ -127,7 +127,7 @@ def counted(server: Server) -> tuple[int, int]:
 
 
 def one_round(server: Server, bare: BaselineStore, transport: str, seconds: float, **given: object) -> Round:
-    """Everything once."""
+    """Run the four measurements of one round."""
     counts: list[tuple[int, int]] = []
     address = server.addresses[transport]
     (load,) = loads("durable", address, **{**given, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
@@ -142,7 +142,7 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
 
 
 def measure(server: Server, transport: str, seconds: float, payload: int, **given: object) -> list[Measurement]:
-    """The figures of as many rounds as go into ``seconds``, at least three."""
+    """Run as many rounds as fit in ``seconds``, but at least three, and summarize them."""
     bare = BaselineStore(server.folder, payload)
     try:
         rounds = [

@@ -1,8 +1,9 @@
-"""What the bench needs on the other side: a procedure that echoes, and a server that does nothing but echo.
+"""Echo servers for benchmarks: a relay procedure, and a bare TCP echo server as a baseline.
 
-    python -m relay.bench.echo_server REACTOR PORT      a bare echo on Twisted's ``epoll`` or relay's ``uv`` reactor
+The plugin ``relay.bench.echo_server:plugin`` provides the procedure ``bench.echo``. The bare server runs on Twisted's
+``epoll`` reactor or relay's ``uv`` reactor::
 
-The procedure is the plugin ``relay.bench.echo_server:plugin``. It answers ``bench.echo`` with the body that it got.
+    python -m relay.bench.echo_server REACTOR PORT
 """
 
 from __future__ import annotations
@@ -13,20 +14,20 @@ from typing import Any
 
 
 class Bench:
-    """The class and its method name the procedure ``bench.echo``."""
+    """Defines the procedure ``bench.echo``, which is named after this class and its method."""
 
     def echo(self, body: bytes) -> bytes:
-        """The body, as it came."""
+        """Return the request body unchanged."""
         return body
 
 
 class EchoPlugin:
-    """Offers ``bench.echo``."""
+    """The plugin that registers ``bench.echo``."""
 
     name = "bench"
 
     def routes(self) -> Iterable[object]:
-        """The procedure."""
+        """Return the handler objects to register."""
         return [Bench()]
 
 
@@ -34,7 +35,7 @@ plugin = EchoPlugin()
 
 
 def serve(reactor_name: str, port: int) -> None:
-    """Echo whatever comes on a loopback port, until the process is ended."""
+    """Run a TCP echo server on a loopback port until the process is terminated."""
     from twisted.application.reactors import installReactor
 
     installReactor(reactor_name)
@@ -45,10 +46,10 @@ def serve(reactor_name: str, port: int) -> None:
     factory: Any = protocol.Factory.forProtocol
 
     class Back(protocol.Protocol):
-        """One write for each read."""
+        """Echoes each read with one write."""
 
         def dataReceived(self, data: bytes) -> None:
-            """Send it back."""
+            """Write the data back."""
             assert self.transport is not None
             self.transport.write(data)
 

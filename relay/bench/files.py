@@ -1,7 +1,7 @@
-"""A file of 2 GiB from ``relay send`` to ``relay receive`` through a node over TCP: how fast, and what kills cost.
+"""Benchmarks a 2 GiB transfer from ``relay send`` to ``relay receive`` through a node over TCP.
 
-The node has the limits of a node without configuration. What was sent twice is what the node has read beyond the
-file's size, as the kernel counts it.
+It measures throughput, and how much data is resent when either side is killed. The node uses default limits. Resent
+data is whatever the node read in excess of the file's size, according to the kernel.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ SIZE: Final = 2 * 2**30
 KILLS: Final = 10
 RATE_LEAST: Final = 200.0
 TWICE_MOST: Final = (CHUNK_BYTES + WINDOW_BYTES) / 2**20
-"""MiB for each kill: the chunk that was arriving, and the pieces behind it."""
+"""The target for MiB resent per kill: the chunk in progress, plus the window in flight after it."""
 NAME: Final = "file.bin"
 
 
 class _Run:
-    """One of the two commands."""
+    """A running ``relay send`` or ``relay receive`` process."""
 
     def __init__(self, server: Server, *words: str) -> None:
         argv = [*RELAY, *words, "--through-node", "--json", "--url", server.addresses["tcp"]]
         self.process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
 
     def until(self, event: str, done: int = 0) -> dict[str, Any]:
-        """The next such event, with at least so many bytes done."""
+        """Wait for the next ``event`` that reports at least ``done`` bytes, and return it."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
             said: dict[str, Any] = json.loads(line)
@@ -49,13 +49,13 @@ class _Run:
         raise ConfigError(f"{self.process.args!r} has ended with {self.process.wait()}, without saying {event}")
 
     def kill(self) -> None:
-        """As a crash does."""
+        """Kill the process, to simulate a crash."""
         self.process.kill()
         self.process.communicate()
 
 
 def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> list[Measurement]:
-    """The figures; ``say`` gets each step as it begins. Raises ``ConfigError`` without room for the file twice."""
+    """Run the benchmark, reporting each step to ``say``. Raises ``ConfigError`` unless the disk fits two copies."""
     with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
         if shutil.disk_usage(at).free < 2.2 * size:
             raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")
@@ -102,7 +102,7 @@ def _sender(server: Server, at: Path) -> _Run:
 
 @contextlib.contextmanager
 def _pair(server: Server, at: Path) -> Iterator[tuple[list[_Run], list[_Run]]]:
-    """A sender and a receiver with an empty folder, each in a list so that it can be replaced."""
+    """Start a sender and a receiver with an empty directory. Each is wrapped in a list, so it can be replaced."""
     shutil.rmtree(at / "in", ignore_errors=True)
     (at / "in").mkdir()
     with contextlib.ExitStack() as stack:

@@ -1,13 +1,13 @@
-"""What a history in memory costs a publication: the core in this process, without sockets, by processor time.
+"""Measures the CPU time that in-memory history adds to a publication, running the core in-process without sockets.
 
 ::
 
-    frame as decoded ─▶ Connection.receive ─▶ router ─▶ channel ─▶ store in memory ─▶ encoded for each member
+    decoded frame ─▶ Connection.receive ─▶ router ─▶ channel ─▶ memory store ─▶ encoded for each subscriber
 
-Three channels are published to in turns, a few thousand publications at a time: of a node that keeps no history at all
-(``none``), of one that keeps that of other channels (``plain``), and one with history in the same node (``kept``), with
-the limits that a rule has by default and filled up to them. Each turn gives the two differences that are asked for,
-the rounds their medians: what else the machine does makes turns longer, not the difference of neighbours.
+Three cases take turns, a few thousand publications at a time: a node with no history at all (``none``), a channel
+without history on a node that has some (``plain``), and a channel whose history is filled to the default limits
+(``kept``). Differences are taken within each round and the medians reported, because background load slows adjacent
+turns about equally.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ from relay.wire.message import Message
 
 COST_US_MAX: Final = 1.5
 PLAIN_RATIO_MAX: Final = 1.05
-"""What publishing without history may cost in a node that keeps others: the same, as far as it can be told."""
+"""The allowed slowdown of a channel without history on a node that has some: none, within measurement error."""
 TURN: Final = 2000
 PAYLOAD: Final = 200
 
 
 @implementer(IPeer)
 class Sink:
-    """A peer whose network takes everything."""
+    """A fake peer that counts and discards all frames."""
 
     transport = "memory"
     dialect = "relay.binary"
@@ -71,35 +71,35 @@ class Sink:
         self.frames = 0
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
-        """Gone."""
+        """Count the frame and discard it."""
         self.frames += 1
 
     async def challenge(self, question: Any) -> Any:
-        """Nobody asks."""
+        """Do nothing; the benchmark sends no challenges."""
 
     def queued_bytes(self) -> int:
-        """Nothing waits."""
+        """Return 0, because nothing is ever buffered."""
         return 0
 
     def unsent(self) -> int:
-        """Nothing waits."""
+        """Return 0, because nothing is ever buffered."""
         return 0
 
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], bytes]) -> None:
-        """It never overflows."""
+        """Do nothing; this peer never overflows."""
 
     def pause(self, why: str) -> None:
-        """It is read no more."""
+        """Ignore the request to pause reading."""
 
     def resume(self, why: str) -> None:
-        """It is read again."""
+        """Ignore the request to resume reading."""
 
     def close(self, reason: int, text: str = "") -> None:
-        """The end."""
+        """Ignore the request to close."""
 
 
 class Node:
-    """The core of a node whose channels under ``kept.`` have a history, if ``keeps``."""
+    """An in-process node core. If ``keeps`` is true, channels under ``kept.`` have history."""
 
     def __init__(self, keeps: bool) -> None:
         rules = (ChannelRule(pattern="kept.**", history=ChannelHistory()),) if keeps else ()
@@ -117,13 +117,13 @@ class Node:
         self.receive = self.guest("publisher").receive
 
     def guest(self, user: str) -> Any:
-        """A session that cannot be resumed."""
+        """Open a non-resumable session and return its connection."""
         connection = self.gate.connected(Sink())
         connection.receive(write(kinds.HELLO, Hello(user=user)))
         return connection
 
     def join(self, name: str, members: int) -> None:
-        """So many members."""
+        """Subscribe ``members`` new sessions to the channel ``name``."""
         for number in range(members):
             self.guest(f"member{number}").receive(write(kinds.SUBSCRIBE, SubscribeOptions(), 1, name))
 
@@ -134,7 +134,7 @@ class Node:
 
 @attrs.frozen
 class Cost:
-    """Microseconds of processor time a publication: medians of the rounds; ``more_us`` is ``kept`` less ``plain``."""
+    """Median CPU microseconds per publication in each case. ``more_us`` is ``kept`` minus ``plain``."""
 
     members: int
     answered: bool
@@ -146,7 +146,7 @@ class Cost:
 
 
 def cost(members: int, answered: bool, rounds: int) -> Cost:
-    """Measure."""
+    """Measure the three cases with ``members`` subscribers, acknowledging publications if ``answered``."""
     without, keeping = Node(False), Node(True)
     ways = ((without.receive, "plain.c"), (keeping.receive, "plain.c"), (keeping.receive, "kept.c"))
     for node, name in ((without, "plain.c"), (keeping, "plain.c"), (keeping, "kept.c")):
@@ -161,14 +161,14 @@ def cost(members: int, answered: bool, rounds: int) -> Cost:
             gc.collect(0)
     finally:
         gc.enable()
-    found.pop(0)  # it filled the history and the caches
+    found.pop(0)  # the first round only fills the history and the caches
     none, plain, kept = (statistics.median(each) for each in zip(*found, strict=True))
     more = statistics.median(each[2] - each[1] for each in found)
     return Cost(members, answered, none, plain, kept, more, statistics.median(each[1] / each[0] for each in found))
 
 
 def _turn(receive: Callable[[Message], None], name: str, body: bytes, answered: bool) -> float:
-    # A name and a body of its own for each, as a decoder makes them.
+    # Give each message its own name and body objects, as a decoder would.
     raw = name.encode()
     messages = [
         Message(kinds.PUBLISH, raw.decode(), bytes(bytearray(body)), kinds.RAW, 0, number + 1 if answered else 0)
@@ -177,12 +177,12 @@ def _turn(receive: Callable[[Message], None], name: str, body: bytes, answered: 
     take = messages.pop
     began = time.process_time()
     for _ in range(TURN):
-        receive(take())  # and let go of it, as a transport does
+        receive(take())  # drop our reference, as a transport does
     return (time.process_time() - began) / TURN * 1e6
 
 
 def measure(seconds: float) -> list[Measurement]:
-    """The figures, in about that time."""
+    """Run all cases in about ``seconds``."""
     figures = []
     rounds = max(5, int(seconds / 4 / 0.08))
     for members, answered in ((0, False), (1, False), (1, True), (100, False)):

@@ -1,6 +1,7 @@
-"""Running a load generator: the compiled one where Go is, else the one in Python; and what they report.
+"""Runs load generators and collects their results.
 
-Both print lines of JSON: marks (``open``, ``begin``, ``end``), progress, and the result last; see ``bench/load``.
+The Go generator is used where it is available, and the Python one otherwise. Both print JSON lines: marks (``open``,
+``begin``, ``end``), progress reports, and finally the result. See ``bench/load``.
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ CHECKOUT: Final = Path(relay.__file__).parent.parent
 SOURCE: Final = CHECKOUT / "bench" / "load"
 BINARY: Final = CHECKOUT / "bench" / ".build" / "load"
 COMPILED: Final = frozenset({"tcp", "unix", "ws"})
-"""Transports of the compiled generator; the others are those of the one in Python."""
+"""The transports that the Go generator supports. All others use the Python generator."""
 NATS_VERSION: Final = "v2.15.3"
 BUSY: Final = 0.9
-"""A generator that used this part of its time or more was the limit, not the server."""
+"""A generator that is busy for more than this fraction of the time is the bottleneck."""
 
 
 class LoadFailed(RelayError):
-    """The generator could not do what it was asked; its text says why."""
+    """The load generator could not run the workload."""
 
 
 @attrs.frozen
 class Load:
-    """What is asked of a generator; see ``bench/load/main.go`` for the meaning of each."""
+    """The parameters for a load generator. ``bench/load/main.go`` describes each field."""
 
     workload: str
     address: str
@@ -56,14 +57,13 @@ class Load:
     receivers: str = ""
 
     def arguments(self) -> list[str]:
-        """The command line."""
+        """Return the generator's command-line arguments."""
         return [f"-{name}={value}" for name, value in attrs.asdict(self).items() if value or name != "receivers"]
 
 
 @attrs.frozen
 class Result:
-    """What came of it. ``cpu_us``: processor time of the server for one delivery, None for a server of others;
-    ``ceiling``: the rate at which the generator would have been busy all the time."""
+    """The result of a load run. ``cpu_s`` and ``resident_bytes`` describe the server, or are None without its PID."""
 
     load: Load
     rate: float
@@ -80,21 +80,21 @@ class Result:
 
     @property
     def cpu_us(self) -> float | None:
-        """Microseconds of the server's processor time for each delivery, answer or connection."""
+        """The server's CPU microseconds per delivery, response or connection."""
         return None if self.cpu_s is None or not self.count else self.cpu_s / self.count * 1e6
 
     @property
     def ceiling(self) -> float:
-        """Deliveries a second at which one generator process would be busy all the time."""
+        """The deliveries per second that would saturate one generator process."""
         return self.count / self.generator_cpu_s if self.generator_cpu_s else float("inf")
 
     @property
     def generator_is_limit(self) -> bool:
-        """Whether the figure says more of the generator than of the server."""
+        """Whether the generator, and not the server, was the bottleneck."""
         return self.generator_cpu_s > BUSY * self.seconds
 
     def as_json(self) -> dict[str, Any]:
-        """Everything but the histogram."""
+        """Return the result as a JSON-compatible dict, without the histogram."""
         values = attrs.asdict(self, filter=lambda attribute, _: attribute.name != "histogram_ns")
         values["cpu_us"] = self.cpu_us
         values["ceiling"] = None if self.ceiling == float("inf") else self.ceiling
@@ -103,7 +103,11 @@ class Result:
 
 
 def generator() -> tuple[list[str], str]:
-    """The command of a generator, and '' or why it is not the compiled one. Builds that one when it is old or new."""
+    """Choose a generator, building the Go one if it is missing or out of date.
+
+    Returns:
+        The command, and the reason for falling back to Python ("" if the Go generator is used).
+    """
     if not SOURCE.is_dir():
         return _python(), "the sources of the compiled generator are in relay's repository only"
     sources = [*SOURCE.glob("*.go"), SOURCE / "go.mod"]
@@ -120,7 +124,7 @@ def generator() -> tuple[list[str], str]:
 
 
 def go_program(module: str, version: str) -> Path:
-    """A program that is a Go module, built at first use. Raises ``LoadFailed``."""
+    """Return the path of a Go module's program, building it on first use. Raises ``LoadFailed``."""
     program = BINARY.parent / "go" / version / module.split("/")[2]
     if not program.exists():
         go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
@@ -142,7 +146,7 @@ def _python() -> list[str]:
 
 
 def compiled_for(address: str) -> bool:
-    """Whether the compiled generator speaks the transport of ``address``."""
+    """Return whether the Go generator supports the transport of ``address``."""
     scheme, _, rest = address.partition("://")
     return scheme in COMPILED and "key=" not in rest.partition("?")[2]
 
@@ -151,10 +155,12 @@ def run(
     load: Load, pid: int | None = None, progress: Callable[[float, float], None] | None = None,
     marked: Callable[[str], None] | None = None,
 ) -> Result:  # fmt: skip
-    """Run one generator against a server; ``pid`` is the server's, where its processor time can be read.
+    """Run one generator against a server. Raises ``LoadFailed``.
 
-    ``progress(at_s, rate)`` is called about once a second, ``marked("begin")`` and ``("end")`` around what is measured.
-    Raises ``LoadFailed``.
+    Args:
+        pid: The server's process ID, for measuring its CPU time and memory.
+        progress: Called with (elapsed seconds, rate) about once a second.
+        marked: Called with "begin" and "end" around the measured interval.
     """
     return run_all([load], pid, progress, marked)
 
@@ -165,9 +171,9 @@ def run_all(
     progress: Callable[[float, float], None] | None = None,
     marked: Callable[[str], None] | None = None,
 ) -> Result:
-    """Run several generators at once; the counts of their results are added, the time is the first one's.
+    """Run several generators concurrently and sum their results, using the first one's timing.
 
-    ``pid``: the server's process, or those of all its nodes, whose times and memory are added.
+    ``pid`` may list several server processes, whose CPU time and memory are then summed.
     """
     pids = [pid] if isinstance(pid, int) else list(pid or ())
     ours = any(each.workload in PYTHON_ONLY or not compiled_for(each.address) for each in loads)
@@ -240,7 +246,7 @@ PARTS: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p999": 0.999, "max": 1.0}
 
 
 def percentile_us(histogram: Counter[int], part: float) -> float:
-    """The value in microseconds below which that part (0 to 1) of a histogram in nanoseconds lies."""
+    """Return the quantile ``part`` (0 to 1) of a nanosecond histogram, in microseconds."""
     rank = part * histogram.total()
     seen = 0
     for ns in sorted(histogram):

@@ -1,4 +1,4 @@
-"""Figures that have to reach something: what was measured, and what must be."""
+"""Benchmark results and their performance targets."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from typing import Any, Final
 import attrs
 
 QUEUE_RATE_LEAST: Final = 20_000.0
-"""Messages a second that are put, delivered and acknowledged."""
+"""The target for queue messages enqueued, delivered and acknowledged per second."""
 
 
 @attrs.frozen
 class Measurement:
-    """A measured value and its target: at most ``most``, or at least ``least``; None: no such bound.
+    """A measured value with an optional target.
 
-    ``beside``: further values, for calculations.
+    Attributes:
+        most: The highest acceptable value, or None.
+        least: The lowest acceptable value, or None.
+        beside: Supporting data for the JSON output.
     """
 
     name: str
@@ -25,25 +28,25 @@ class Measurement:
     least: float | None = None
 
     def line(self) -> str:
-        """For people."""
+        """Format the measurement as one line of text."""
         value = f"{self.value:10.0f}" if self.value >= 10_000 else f"{self.value:10.4g}"
         return f"{self.name:68} {value} {self.unit}   {self.verdict}".rstrip()
 
     @property
     def verdict(self) -> str:
-        """The target, and whether it is reached; '' where there is none."""
+        """The target and whether it was met, or "" if there is no target."""
         if self.met is None:
             return ""
         target = f"at most {self.most:g}" if self.most is not None else f"at least {self.least:g}"
         return f"{target}: {'met' if self.met else 'missed'}"
 
     def as_json(self) -> dict[str, Any]:
-        """All of it."""
+        """Return the measurement as a JSON-compatible dict."""
         return {**attrs.asdict(self), "met": self.met}
 
     @property
     def met(self) -> bool | None:
-        """Whether it is reached; None where nothing was asked for."""
+        """Whether the target was met, or None if there is no target."""
         if self.most is None and self.least is None:
             return None
         return (self.most is None or self.value <= self.most) and (self.least is None or self.value >= self.least)

@@ -1,4 +1,4 @@
-"""A line chart as SVG: few lines, axes linear or logarithmic, no dependencies."""
+"""Draws simple SVG line charts with linear or logarithmic axes, without dependencies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Points = Sequence[tuple[float, float]]
 
 
 class _Axis:
-    """Where a value stands between ``start`` and ``end`` (pixels)."""
+    """Maps data values to pixel positions between ``start`` and ``end``."""
 
     def __init__(
         self, values: Sequence[float], log: bool, start: float, end: float, span: tuple[float, float] | None = None
@@ -33,7 +33,7 @@ class _Axis:
         self._start, self._end = start, end
 
     def place(self, value: float) -> float:
-        """Pixels."""
+        """Return the pixel position of ``value``."""
         if self.log:
             part = math.log10(value / self._low) / math.log10(self._high / self._low)
         else:
@@ -41,7 +41,7 @@ class _Axis:
         return self._start + part * (self._end - self._start)
 
     def ticks(self) -> list[float]:
-        """Values to write at the axis: round ones."""
+        """Return round values for the axis labels."""
         if self.log:
             return [10.0**n for n in range(round(math.log10(self._low)), round(math.log10(self._high)) + 1)]
         rough = (self._high - self._low) / LINEAR_TICKS
@@ -51,7 +51,7 @@ class _Axis:
 
 
 def short(value: float) -> str:
-    """A number in few characters: 1k, 2.5M."""
+    """Format a number compactly, such as 1k or 2.5M."""
     for unit, name in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if abs(value) >= unit:
             return f"{value / unit:.3g}{name}"
@@ -62,10 +62,10 @@ def chart(
     title: str, x: str, y: str, lines: Mapping[str, Points], log_x: bool = False, log_y: bool = False,
     y_range: tuple[float, float] | None = None,
 ) -> str:  # fmt: skip
-    """``lines`` (name -> points) as an SVG document; ``x`` and ``y`` are written at the axes.
+    """Render ``lines`` (name -> points) as an SVG document, with the axis titles ``x`` and ``y``.
 
-    ``y_range``: where the axis begins and ends, for plots that are looked at together; points beyond it stand at its
-    end. Values on a logarithmic axis must be over 0. Raises ``ValueError`` when there is no point.
+    ``y_range`` fixes the y axis, to make charts comparable, and clamps points to it. Values on a logarithmic axis must
+    be positive. Raises ``ValueError`` if there are no points.
     """
     points = [point for line in lines.values() for point in line]
     if not points:

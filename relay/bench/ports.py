@@ -1,7 +1,7 @@
-"""Ports for servers that benchmarks and tests start, and start again.
+"""Reserves ports for the servers that benchmarks and tests start and restart.
 
-One that the kernel chooses is free for a moment only: before the server is there, or while it is killed, any outgoing
-connection may be given the same. These are below the kernel's range, and a lock keeps other processes from them.
+A port chosen by the kernel could be taken by any outgoing connection before the server binds it, or during a restart.
+These ports are below the ephemeral range, and a lock file coordinates their use between processes.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Final
 
 PORTS: Final = range(23_000, 32_000)
-"""Those from 20 000 up to here are for tunnels, whose nodes take them without asking for the lock."""
+"""Ports from 20,000 up to this range are left for tunnels, whose nodes bind them without taking the lock."""
 
 
 def free_port() -> int:
-    """A port on which nobody listens, by TCP or UDP, and that no other caller gets while this process lives."""
+    """Return a port that is free for TCP and UDP, and reserve it for the lifetime of this process."""
     locks, untried = _state()
     for port in untried:
         try:
@@ -30,14 +30,14 @@ def free_port() -> int:
                 with socket.socket(type=kind) as probe:
                     probe.bind(("127.0.0.1", port))
         except OSError:
-            continue  # somebody has it
+            continue  # locked or in use
         return port
     raise OSError(f"no port from {PORTS.start} to {PORTS.stop} is left")
 
 
 @functools.cache
 def _state() -> tuple[int, Iterator[int]]:
-    """The file in which a byte is locked for each port, and the ports that were not tried yet."""
+    """Return the lock file, in which each port is one byte, and an iterator over the untried ports."""
     path = Path(tempfile.gettempdir()) / f"relay-ports-{os.getuid()}.lock"
     locks = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     return locks, iter(random.Random().sample(PORTS, len(PORTS)))

@@ -1,9 +1,11 @@
-"""The reverse proxy with each driver: what a request costs, and how many fail while the table changes ten times.
+"""Benchmarks each reverse proxy driver: the cost of a request, and the failures during ten routing changes.
 
-    wrk, 32 connections ─▶ the proxy, on a core of its own ─▶ nginx, which answers with 100 bytes, on wrk's core
+::
 
-The drivers have their turn again and again, so that what else the machine does hits all of them; a figure is the median
-of the turns. Each change replaces the pool's only backend.
+    wrk, 32 connections ─▶ the proxy, on its own core ─▶ nginx on wrk's core, returning 100 bytes
+
+The drivers run in interleaved rounds, so that background load affects them equally, and each result is the median. Each
+routing change replaces the pool's only backend.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ function request()
     return wrk.format("GET", "/items/" .. count, {["Accept"] = "*/*", ["Cookie"] = "visit=" .. count})
 end
 """
-"""relay remembers what it has found out about a head; with this no two are the same."""
+"""A wrk script that makes every request unique, to defeat relay's cache of parsed headers."""
 
 
 class ProxyNode(NamedTuple):
@@ -53,7 +55,7 @@ class ProxyNode(NamedTuple):
 
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
-    """The figures; ``seconds`` for each driver and kind of request. Raises ``ConfigError`` without the programs."""
+    """Measure each driver and request type for ``seconds``. Raises ``ConfigError`` if a program is missing."""
     missing = [each for each in ("wrk", "nginx", "haproxy") if found(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
@@ -84,7 +86,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
 
 
 def _turns(nodes: dict[str, ProxyNode], turn_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
-    """Requests a second, and seconds of the processor for one."""
+    """Return each driver's median requests per second and CPU seconds per request."""
     turns: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
     for _ in range(ROUNDS):
         for driver, node in nodes.items():
@@ -111,7 +113,7 @@ def _changes(node: ProxyNode, ports: tuple[int, int], rate: float) -> WrkResult:
     finally:
         load = counted(wrk)
     if load.requests < REQUESTS_LEAST and not load.failed:
-        return _changes(node, ports, load.requests / load.seconds)  # the machine has become slower
+        return _changes(node, ports, load.requests / load.seconds)  # the machine has slowed down, so run for longer
     return load
 
 
@@ -143,5 +145,5 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[ProxyNode]:
         twistd = str(Path(sys.executable).with_name("twistd"))
         command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
         with Server(command, {"http": f"http://127.0.0.1:{api}"}, at) as server:
-            _set(api, service)  # is answered when the driver goes by the table
+            _set(api, service)  # returns once the driver has applied the table
             yield ProxyNode(server, port, api)

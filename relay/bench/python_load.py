@@ -1,8 +1,8 @@
-"""The load generator for machines without Go: the same arguments and lines of JSON as ``bench/load``, relay only.
+"""The fallback load generator for machines without Go. It has the same arguments and output as ``bench/load``.
 
-It speaks the binary form over TCP and Unix sockets, and by the client library (``sdk_load``) over all other transports,
-on uvloop where that is there, and is slower than the node that it drives in most workloads: its result says so by
-``cpu_s``.
+It supports only relay's binary protocol: directly over TCP and Unix sockets, and through the client library
+(``sdk_load``) over other transports. It uses uvloop if that is installed. In most workloads it is slower than the node,
+which shows in the result's ``cpu_s``.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from relay.wire.message import Message
 CONNECT_AT_ONCE: Final = 16
 LINGER_NONE: Final = struct.pack("ii", 1, 0)
 STEPS: Final = 64
-"""Buckets of latency in each power of two."""
+"""Latency buckets per power of two."""
 
 
 def bucket_ns(ns: int) -> int:
-    """The upper end of the bucket of a latency; known to 1.6 %."""
+    """Return the upper bound of the histogram bucket for a latency. The resolution is 1.6%."""
     if ns < STEPS:
         return ns
     shift = ns.bit_length() - STEPS.bit_length()
@@ -39,7 +39,12 @@ def bucket_ns(ns: int) -> int:
 
 
 class Client(asyncio.Protocol):
-    """One connection. ``on_message`` gets what the node sends after the welcome. ``line``: by the client library."""
+    """One connection to the node.
+
+    Attributes:
+        on_message: Receives the node's messages after the handshake.
+        line: The client library's connection, for transports other than TCP and Unix sockets.
+    """
 
     def __init__(self, run: Run, hello: dict[str, str]) -> None:
         self._run = run
@@ -51,24 +56,24 @@ class Client(asyncio.Protocol):
         self.on_message: Callable[[Message], None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Say hello."""
+        """Send the preface and start the handshake."""
         self.transport = transport
         self.transport.write(kinds.PREFACE)
         self.begin()
 
     def begin(self, line: SdkLine | None = None) -> None:
-        """The way is open: say hello."""
+        """Send the hello frame on a newly opened connection."""
         self.line = line
         hello = Message(kinds.HELLO, body=json.dumps(self._hello).encode(), codec=kinds.JSON)
         self.send(hello)
 
     def data_received(self, data: bytes) -> None:
-        """Everything that one read brought."""
+        """Decode and handle the received frames."""
         for message in self._decoder.receive(data):
             self.take(message)
 
     def take(self, message: Message) -> None:
-        """One frame of the node."""
+        """Handle one frame from the node."""
         if message.kind == kinds.PING:
             self.send(Message(kinds.PONG, seq=message.seq))
         elif message.kind == kinds.PONG:
@@ -83,24 +88,24 @@ class Client(asyncio.Protocol):
             self.on_message(message)
 
     def lost(self, reason: str) -> None:
-        """The client library's connection is gone."""
+        """Record the loss of a client library connection."""
         self._run.fail(reason)
         self.connection_lost(ConnectionError(reason))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Nobody waits for ever."""
+        """Fail any pending request."""
         if not self._waiting.done():
             self._waiting.set_exception(exc or ConnectionError("the node closed the connection"))
 
     def send(self, message: Message) -> None:
-        """One frame."""
+        """Send one frame."""
         if self.line is None:
             self.transport.write(encode_stream(message))
         else:
             self.line.send(message)
 
     def abort(self) -> None:
-        """Drop the connection: a stream with a reset."""
+        """Drop the connection, with a reset in the case of TCP."""
         if self.line is not None:
             self.line.abort()
             return
@@ -110,18 +115,18 @@ class Client(asyncio.Protocol):
         self.transport.abort()
 
     async def answer(self) -> Message:
-        """The welcome, or the answer to what was asked before the workload began."""
+        """Wait for the welcome frame, or for the response to a setup request."""
         return await self._waiting
 
     async def ask(self, message: Message) -> None:
-        """Send something and wait for its answer."""
+        """Send a setup request and wait for its response."""
         self._waiting = asyncio.get_running_loop().create_future()
         self.send(message)
         await self.answer()
 
 
 class Run:
-    """What was asked for, and what is counted."""
+    """One run of a workload: its arguments, its counters and the workload implementations."""
 
     def __init__(self, asked: argparse.Namespace) -> None:
         self.asked = asked
@@ -139,7 +144,7 @@ class Run:
         self.first_error = self.first_error or text
 
     def body(self, at_ns: int) -> bytes:
-        """A body with its time."""
+        """Build a message body that starts with the timestamp ``at_ns``."""
         return f"{at_ns:016x}".encode() + self._padding
 
     def arrived(self, message: Message) -> None:
@@ -148,7 +153,7 @@ class Run:
         self.histogram[bucket_ns(max(0, time.monotonic_ns() - int(message.body[:16], 16)))] += 1
 
     async def connect(self, user: str = "") -> Client:
-        """A session."""
+        """Open a session."""
         hello = {"token": self.asked.token} if self.asked.token else {"user": user} if user else {}
         loop = asyncio.get_running_loop()
         scheme, _, rest = self.asked.address.partition("://")
@@ -164,7 +169,7 @@ class Run:
         return client
 
     async def connect_all(self, count: int, user: str = "") -> list[Client]:
-        """Several sessions, a few at a time."""
+        """Open ``count`` sessions, a few at a time."""
         found: list[Client] = []
         for first in range(0, count, CONNECT_AT_ONCE):
             numbers = range(first, min(first + CONNECT_AT_ONCE, count))
@@ -190,7 +195,7 @@ class Run:
     # --- workloads ------------------------------------------------------------------------------------------------
 
     async def echo(self) -> None:
-        """Calls, ``window`` in flight on each connection, or ``rate`` a second over all."""
+        """Make calls, keeping ``window`` in flight per connection or sending ``rate`` per second in total."""
         clients = await self.connect_all(self.asked.connections, self.asked.user)
 
         def call(client: Client, seq: int, at_ns: int) -> None:
@@ -214,7 +219,7 @@ class Run:
                 call(client, seq + 2, time.monotonic_ns())
 
     async def rpc(self) -> None:
-        """The same, answered by another client."""
+        """Run the echo workload with another client as the provider."""
         provider = await self.connect()
         await provider.ask(Message(kinds.REGISTER, self.asked.procedure, seq=1))
         provider.on_message = lambda asked: provider.send(Message(kinds.REPLY, body=asked.body, seq=asked.seq))
@@ -222,7 +227,7 @@ class Run:
         await self.echo()
 
     async def fanout(self) -> None:
-        """One publisher, many subscribers."""
+        """Publish from one client to many subscribers."""
         clients = await self.connect_all(self.asked.connections)
         for client in clients:
             await client.ask(Message(kinds.SUBSCRIBE, self.asked.channel, seq=1))
@@ -249,7 +254,7 @@ class Run:
             publish(0, time.monotonic_ns())
 
     async def push(self) -> None:
-        """Pairs of users."""
+        """Send direct messages between pairs of users."""
         receivers = await self.connect_all(self.asked.connections, f"{self.asked.user}to")
         senders = await self.connect_all(self.asked.connections, f"{self.asked.user}from")
 
@@ -273,8 +278,7 @@ class Run:
             send(number, time.monotonic_ns())
 
     async def queue(self) -> None:
-        """Producers and consumers of one queue: each put is answered when it is on the disk, each delivery is
-        acknowledged."""
+        """Run producers and consumers on one queue. Each put is confirmed once on disk, and each delivery is acked."""
         name = f"{self.asked.channel}.queue"
         workers = await self.connect_all(self.asked.connections, f"{self.asked.user}to")
         producers = await self.connect_all(self.asked.connections, f"{self.asked.user}from")
@@ -301,7 +305,7 @@ class Run:
                 put(producer)
 
     async def store(self) -> None:
-        """Publishers whose publications are answered when a history has them, ``window`` unanswered in all."""
+        """Publish to channels with history, keeping ``window`` unacknowledged publications in flight in total."""
         publishers = await self.connect_all(self.asked.connections)
 
         def publish(publisher: Client, channel: str, waiting: deque[int]) -> None:
@@ -314,7 +318,7 @@ class Run:
             channel = f"{self.asked.channel}.{number % self.asked.channels}"
             waiting: deque[int] = deque()
 
-            # Answers come in the order of the publications.
+            # Acknowledgements arrive in publication order.
             def answered(
                 _: Message, publisher: Client = publisher, channel: str = channel, waiting: deque[int] = waiting
             ) -> None:
@@ -327,7 +331,7 @@ class Run:
                 publish(publisher, channel, waiting)
 
     async def connect_storm(self) -> None:
-        """Sessions opened and dropped with a reset, by ``window`` workers."""
+        """Open and reset sessions continuously, from ``window`` concurrent tasks."""
 
         async def work(number: int) -> None:
             while True:
@@ -341,7 +345,7 @@ class Run:
         self._tasks += [loop.create_task(work(number)) for number in range(self.asked.window)]
 
     async def idle(self) -> None:
-        """Sessions that do nothing."""
+        """Open sessions and leave them idle."""
         self.count = len(await self.connect_all(self.asked.connections))
 
 
@@ -399,7 +403,7 @@ async def _main(asked: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """The command."""
+    """Parse the command line and run the workload."""
     asked = _arguments()
     try:
         import uvloop

@@ -1,12 +1,12 @@
-"""``relay bench raft``: commits a second of three nodes here, each fsynced on a majority; beside etcd.
+"""``relay bench raft``: measures the commit rate of a local three-node cluster, compared with etcd.
 
-=============  =======================================================================================================
-relay          ``$raft.put`` over TCP, asked of the leader: the way of a client
-relay (log)    proposals in the leader's own process, a state machine that counts: replication alone
-etcd           Debian's ``etcd``, three nodes, ``Put`` over gRPC, asked of the leader
-=============  =======================================================================================================
+Every commit is fsynced on a majority. The targets are::
 
-All clusters run at once, and are loaded in turn, round by round, so that what else the machine does takes from all.
+    relay         a client calls ``$raft.put`` on the leader over TCP
+    relay (log)   replication alone: proposals inside the leader's process, with a trivial state machine
+    etcd          a client calls ``Put`` on the leader of three Debian ``etcd`` nodes over gRPC
+
+All clusters run at once and are loaded in interleaved rounds, so that background load affects them equally.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from relay.errors import ConfigError, Unavailable
 
 OUTSTANDING: Final = (1, 100, 1000)
 CONNECTIONS_MAX: Final = 10
-"""Of a client; what is outstanding is spread over them."""
+"""Maximum client connections. The requests in flight are divided among them."""
 PAYLOAD_BYTES: Final = 256
 NODES: Final = 3
 ANSWER_S: Final = 60.0
@@ -40,27 +40,27 @@ POLL_S: Final = 0.2
 
 
 class ToolNotInstalled(ConfigError):
-    """Something to compare with is not installed."""
+    """A program that the comparison needs is not installed."""
 
 
 class Target:
-    """Three nodes that were started. ``measure`` loads them once."""
+    """A running three-node cluster to benchmark."""
 
     name = ""
     servers: Sequence[Server] = ()
 
     def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
-        """rate, p50_ms, p99_ms, cpu_us of a commit on all nodes, errors."""
+        """Run the load once. Return ``rate``, ``p50_ms``, ``p99_ms``, ``errors`` and ``cpu_us`` (all nodes)."""
         raise NotImplementedError
 
     @property
     def pids(self) -> list[int]:
-        """Of the nodes."""
+        """The process IDs of the nodes."""
         return [server.pid for server in self.servers]
 
 
 class ExternalLoad(Target):
-    """Loaded from outside, by the compiled generator."""
+    """A cluster that is driven over the network by the Go load generator."""
 
     def __init__(self, name: str, workload: str, servers: Sequence[Server], address: str) -> None:
         self.name = name
@@ -69,7 +69,7 @@ class ExternalLoad(Target):
         self._address = address
 
     def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
-        """See the class."""
+        """Run the generator against the leader once."""
         connections = min(outstanding, CONNECTIONS_MAX)
         load = Load(
             self._workload, self._address, connections=connections, window=outstanding, payload=payload,
@@ -88,7 +88,7 @@ class ExternalLoad(Target):
 
 
 class InProcessLoad(Target):
-    """Loaded in the leader's process; see :mod:`relay.bench.raft_node`."""
+    """A cluster that generates its load inside the leader's process; see :mod:`relay.bench.raft_node`."""
 
     name = "relay (log)"
 
@@ -98,11 +98,11 @@ class InProcessLoad(Target):
 
     @property
     def pids(self) -> list[int]:
-        """Of the nodes."""
+        """The process IDs of the nodes."""
         return [process.pid for process in self._processes]
 
     def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
-        """See the class."""
+        """Have the leader run its load once."""
         before = sum(map(cpu_s, self.pids))
         found = _ask(self._leader, f"load {warmup} {seconds} {outstanding} {payload}")
         cpu = sum(map(cpu_s, self.pids)) - before
@@ -141,7 +141,7 @@ def _ask(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
 
 
 def _sections(at: Path) -> list[dict[str, Any]]:
-    """The configuration's section ``cluster`` of each node."""
+    """Return the ``data`` and ``cluster`` settings for each node."""
     ports = [free_port() for _ in range(NODES)]
     peers = [{"node": node, "address": f"tcp:127.0.0.1:{port}"} for node, port in enumerate(ports, 1)]
     return [
@@ -164,7 +164,7 @@ def _check_generator() -> None:
 
 @contextlib.contextmanager
 def relay_nodes(reactor: str) -> Iterator[Target]:
-    """Three nodes of this installation. Raises ``ToolNotInstalled``."""
+    """Run three relay nodes from this installation. Raises ``ToolNotInstalled``."""
     _check_generator()
     with folder() as at, contextlib.ExitStack() as stack:
         twistd = shutil.which("twistd", path=str(Path(sys.executable).parent)) or "twistd"
@@ -184,7 +184,7 @@ def relay_nodes(reactor: str) -> Iterator[Target]:
 
 
 def _relay_leader(urls: Sequence[str]) -> int:
-    """The leader's id, once it is known."""
+    """Wait for a leader and return its node ID."""
 
     async def look() -> int:
         until = time.monotonic() + LEADER_S
@@ -202,7 +202,7 @@ def _relay_leader(urls: Sequence[str]) -> int:
 
 @contextlib.contextmanager
 def log_nodes(reactor: str) -> Iterator[Target]:
-    """Three nodes that only replicate."""
+    """Run three nodes that do nothing but replicate a log."""
     with folder() as at:
         processes: list[subprocess.Popen[str]] = []
         logs: list[IO[str]] = []
@@ -230,7 +230,7 @@ def log_nodes(reactor: str) -> Iterator[Target]:
 
 @contextlib.contextmanager
 def etcd_nodes(_: str) -> Iterator[Target]:
-    """Three nodes of etcd with its defaults. Raises ``ToolNotInstalled``."""
+    """Run three etcd nodes with default settings. Raises ``ToolNotInstalled``."""
     lacking = [name for name in ("etcd", "etcdctl") if shutil.which(name) is None]
     if lacking:
         raise ToolNotInstalled(
@@ -250,14 +250,14 @@ def etcd_nodes(_: str) -> Iterator[Target]:
                 f"--initial-cluster={members}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}",
                 f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", "--log-level=error",
             ]  # fmt: skip
-            # The address is waited for below: a first node alone serves nobody.
+            # Wait for the addresses later, because the first node cannot serve clients alone.
             servers.append(stack.enter_context(Server(argv, {}, place, pinned=False)))
         addresses = [f"127.0.0.1:{port}" for port in clients]
         yield ExternalLoad("etcd", "etcd", servers, f"tcp://{_etcd_leader(addresses)}")
 
 
 def _etcd_leader(addresses: Sequence[str]) -> str:
-    """The leader's address, once it is known."""
+    """Wait for a leader and return its address."""
     until = time.monotonic() + START_S
     while time.monotonic() < until:
         if all(is_open(f"tcp://{each}") for each in addresses):
@@ -280,7 +280,7 @@ TARGETS: Final = {"relay": relay_nodes, "relay (log)": log_nodes, "etcd": etcd_n
 def measure(
     outstanding: Sequence[int], payload: int, seconds: float, warmup: float, rounds: int, reactor: str
 ) -> dict[str, Any]:
-    """All cells, ``rounds`` times: the medians, and of the rates the smallest and the largest too."""
+    """Measure each target at each concurrency for ``rounds`` rounds. Return medians and the range of rates."""
     missing: dict[str, str] = {}
     cells: dict[tuple[str, int], list[dict[str, Any]]] = {}
     with contextlib.ExitStack() as stack:
@@ -314,7 +314,7 @@ def _median(found: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def table(figures: dict[str, Any]) -> list[str]:
-    """Lines for people."""
+    """Format the results as lines of a text table."""
     lines = [
         f"{'outstanding':>11}  {'server':12} {'commits/s':>10} {'least':>9} {'most':>9} {'p50 ms':>8} {'p99 ms':>8} "
         f"{'µs of CPU each, three nodes':>28}"

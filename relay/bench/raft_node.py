@@ -1,10 +1,12 @@
-"""One node of a cluster that only replicates, for ``relay bench raft``: a command a line in, JSON lines out.
+"""A replication-only cluster node for ``relay bench raft``. It reads commands from stdin and prints JSON lines.
+
+::
 
     python -m relay.bench.raft_node CONFIG.json          {"data": …, "cluster": {…}, "reactor": "auto"}
 
-``status`` answers with the leader's id as this node knows it; ``load WARMUP SECONDS OUTSTANDING BYTES`` keeps so many
-proposals under way, and answers with their rate and latencies. The state machine counts: what is measured is the way
-through the log of a majority.
+``status`` returns the ID of the leader known to this node. ``load WARMUP SECONDS OUTSTANDING BYTES`` keeps that many
+proposals in flight, and returns their rate and latencies. The state machine only counts entries, so the result is the
+cost of committing to a majority's logs.
 """
 
 from __future__ import annotations
@@ -35,36 +37,36 @@ GROUP: Final = 1
 
 @implementer(IStateMachine)
 class Counter:
-    """The state is how many commands there were."""
+    """A state machine that counts the commands applied to it."""
 
     def __init__(self) -> None:
         self.count = 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
-        """The number of each."""
+        """Count the entries and return the sequence number of each."""
         first = self.count + 1
         self.count += len(entries)
         return range(first, self.count + 1)
 
     def snapshot(self) -> Iterator[bytes]:
-        """The count."""
+        """Serialize the count."""
         return iter([self.count.to_bytes(8, "big")])
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """The count."""
+        """Restore the count from a snapshot."""
         self.count = int.from_bytes(b"".join(chunks), "big")
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
-        """Nothing depends on it."""
+        """Ignore leadership changes."""
 
 
 class Load:
-    """Proposals one after another, ``outstanding`` at a time; ``told`` gets the figures."""
+    """Keeps ``outstanding`` proposals in flight, and passes the results to ``told`` at the end."""
 
     def __init__(
         self, groups: MultiRaft, warmup_s: float, seconds: float, outstanding: int, size: int, told: Any
     ) -> None:
-        # Any: a callable
+        # ``told`` is a callable.
         self._group = groups.groups[GROUP]
         self._data = os.urandom(size)
         self._begin = time.perf_counter() + warmup_s
@@ -109,21 +111,21 @@ class Load:
 
 
 def _serve(reactor: Any, lines: Any) -> Any:
-    """The protocol of standard input; ``lines`` is called with each."""
+    """Read commands from standard input, calling ``lines`` with the words of each."""
     from twisted.internet.stdio import StandardIO
     from twisted.protocols.basic import LineReceiver
 
     class Commands(LineReceiver):
-        """Bytes to lines."""
+        """Splits standard input into commands."""
 
         delimiter = b"\n"
 
         def lineReceived(self, line: bytes) -> None:
-            """A command."""
+            """Dispatch one command."""
             lines(line.decode().split())
 
         def connectionLost(self, reason: object = None) -> None:
-            """Whoever measured is gone."""
+            """Stop when the benchmark process closes our input."""
             if reactor.running:
                 reactor.stop()
 
@@ -133,7 +135,7 @@ def _serve(reactor: Any, lines: Any) -> Any:
 
 
 def main(path: str) -> int:
-    """Run the node; its exit status."""
+    """Run the node and return its exit status."""
     config = json.loads(Path(path).read_text("utf-8"))
     choose_reactor(config.get("reactor", "auto"))
     from twisted.internet import reactor as installed

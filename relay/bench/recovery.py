@@ -1,12 +1,12 @@
-"""What a node on SQLite takes to give back what it keeps: recovery of many publications, and a start with many queues.
+"""Benchmarks reading stored data back: history recovery, and start-up with many queues in SQLite.
 
 ::
 
-    recovery    10 000 publications ─▶ a new connection subscribes with ``last`` ─▶ the last of them has come
-    queues      a file with 100 000 queues of one message each ─▶ process started ─▶ a consumer has one of them
+    recovery    10,000 publications ─▶ a new connection subscribes with ``last`` ─▶ the last one arrives
+    queues      100,000 stored queues of one message each ─▶ the node starts ─▶ a consumer receives a message
 
-Both are wall clock of a client on the other core, over TCP. Beside them stands the processor time of the node, which
-other load changes less.
+Both report wall-clock time for a TCP client on the other core. They also report the node's CPU time, which is less
+sensitive to background load.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ FILL: Final = 10_000
 
 
 def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:
-    """``drive`` with a client's side of ``address``, on the load's core. Raises ``RelayError`` for errors met."""
+    """Run ``drive`` as a client of ``address`` on the load core. Raises ``RelayError`` if it records errors."""
     run = Run(argparse.Namespace(**attrs.asdict(Load("recovery", address, payload=PAYLOAD))))
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     pin(cores()[1])
@@ -64,7 +64,7 @@ async def _awaited(drive: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
 
 
 async def _count(client: Client, kind: int, wanted: int, begin: Callable[[], None]) -> None:
-    """Wait until so many of ``kind`` came after ``begin()``."""
+    """Call ``begin()``, and then wait for ``wanted`` messages of ``kind``."""
     done = asyncio.get_running_loop().create_future()
     count = 0
 
@@ -91,8 +91,7 @@ async def _publish(run: Run, channel: str) -> None:
 
 
 class RecoveryClient(asyncio.Protocol):
-    """Says hello and subscribes at once, and counts the events without a look into them: their decoding is no work of
-    the node's."""
+    """Subscribes immediately and counts events without decoding them, so that client work is not measured."""
 
     def __init__(self, channel: str, done: asyncio.Future[float]) -> None:
         self._channel = channel
@@ -102,14 +101,14 @@ class RecoveryClient(asyncio.Protocol):
         self._began = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """``asyncio.Protocol``."""
+        """Start the timer, and send the handshake and subscription together."""
         assert isinstance(transport, asyncio.WriteTransport)
         self._began = time.perf_counter()
         subscribe = write(kinds.SUBSCRIBE, SubscribeOptions(last=PUBLICATIONS), 1, self._channel)
         transport.write(kinds.PREFACE + encode_stream(write(kinds.HELLO, Hello())) + encode_stream(subscribe))
 
     def data_received(self, data: bytes) -> None:
-        """``asyncio.Protocol``."""
+        """Count complete event frames, and finish when all have arrived."""
         data = self._held + data
         at, size = 0, len(data)
         while at + LENGTH_BYTES < size:
@@ -127,7 +126,7 @@ class RecoveryClient(asyncio.Protocol):
 
 
 async def _recover(run: Run, channel: str) -> float:
-    """Milliseconds from the connection to the last event."""
+    """Return the milliseconds from connecting to receiving the last event."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[float] = loop.create_future()
     host, _, port = run.asked.address.partition("://")[2].rpartition(":")
@@ -139,7 +138,7 @@ async def _recover(run: Run, channel: str) -> float:
 
 
 def recovery(server: Server, rounds: int = 7) -> list[Measurement]:
-    """Figures of both kinds of history, in turns."""
+    """Measure recovery from in-memory and durable history, in interleaved rounds."""
     address = server.addresses["tcp"]
     channels = {"memory": "memory.recovery", "durable": "durable.recovery"}
     found: dict[str, list[float]] = {kind: [] for kind in channels}
@@ -160,7 +159,7 @@ def recovery(server: Server, rounds: int = 7) -> list[Measurement]:
 
 
 def fill(data: Path) -> None:
-    """A data directory whose store has ``QUEUES`` queues with a message each."""
+    """Create a data directory whose store has ``QUEUES`` queues with one message each."""
     data.mkdir(parents=True)
     store = SqliteStore(str(data / Store().file), Store(), lambda: int(time.time() * 1000), os.urandom)
     store.open()
@@ -185,7 +184,7 @@ async def _take(run: Run) -> None:
 
 
 def queues(reactor: str) -> list[Measurement]:
-    """Figures of a start with many queues, beside one without any."""
+    """Measure start-up with many stored queues, compared with an empty store."""
     with node(reactor) as server:
         empty = {"start_s": server.start_s, "cpu_s": cpu_s(server.pid), "mb": resident_bytes(server.pid) / 2**20}
     began = 0.0

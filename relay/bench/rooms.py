@@ -1,8 +1,8 @@
-"""Rooms: what 16 players at 20 steps a second cost a node, and how long an input takes to the others' picture.
+"""Benchmarks game rooms: the CPU cost of 16 players at 20 steps a second, and input-to-state latency.
 
-For the cost each player sends 20 inputs a second. For the delay each sends 4, so that no newer one hides the loss of
-another; they come at any moment between two steps, and each datagram is delayed by 30 ms and lost with a chance of 3 %,
-each way. An input has arrived when another player has a state that follows from it, or from a newer one.
+For the CPU cost, each player sends 20 inputs a second. For latency, each sends 4 at random times, so that a newer input
+does not mask a lost one. Datagrams are then delayed by 30 ms and dropped with a probability of 3% in each direction. An
+input has arrived once another player receives a state that reflects it or a newer input.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Place = tuple[str, int]
 
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
-    """The figures, of nodes that are started for them; ``seconds`` for each."""
+    """Start a node per transport and run each measurement for ``seconds``."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     figures = []
     for transport in ("ws", "udp", "kcp-game"):
@@ -74,14 +74,14 @@ async def _figures(server: Server, transport: str, seconds: float) -> list[Measu
 
 
 class Game:
-    """``delays``: in seconds, for each input and each other player."""
+    """Simulates the players. ``delays`` holds each input's latency to each other player, in seconds."""
 
     def __init__(self) -> None:
         self.delays: list[float] = []
         self._sent: defaultdict[str, list[float]] = defaultdict(list)
 
     async def steer(self, room: JoinedRoom, rate: float) -> None:
-        """One player's inputs."""
+        """Send random inputs for one player, ``rate`` times a second on average."""
         sent = self._sent[room.member]
         while True:
             await asyncio.sleep(random.uniform(0.5, 1.5) / rate)
@@ -89,7 +89,7 @@ class Game:
             room.input((round(random.uniform(-1, 1), 2), round(random.uniform(-1, 1), 2), len(sent)))
 
     async def watch(self, room: JoinedRoom) -> None:
-        """One player's pictures."""
+        """Receive one player's state updates, recording the latency of the other players' inputs."""
         seen: defaultdict[str, int] = defaultdict(int)
         state: State
         async for state in room:
@@ -115,13 +115,14 @@ async def _game(url: str, rate: float) -> AsyncIterator[Game]:
         finally:
             for task in tasks:
                 if not task.cancel():
-                    task.result()  # it has failed
+                    task.result()  # it has already failed, so raise its exception
 
 
 class LossyProxy:
-    """Passes datagrams to a port of this machine, for each client from a socket of its own, and back.
+    """A UDP proxy to a local port that adds delay and packet loss, with one upstream socket per client.
 
-    asyncio's own endpoints read one datagram a turn, which would be a delay that nobody has ordered.
+    It uses raw sockets, because asyncio's endpoints read one datagram per loop iteration, which would add unintended
+    delay.
     """
 
     def __init__(self, port: int) -> None:
@@ -132,7 +133,7 @@ class LossyProxy:
         self.port: int = self._near.getsockname()[1]
 
     def close(self) -> None:
-        """All sockets."""
+        """Close all sockets."""
         for each in (self._near, *self._far.values()):
             self._loop.remove_reader(each)
             each.close()

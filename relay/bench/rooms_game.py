@@ -1,4 +1,4 @@
-"""The game of ``relay bench rooms``: players move among things, and see all players and the things near them."""
+"""The sample game for ``relay bench rooms``. Players move around a field, and see all players and nearby objects."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ SPEED: Final = 10.0
 
 
 class Thing(Struct):
-    """Lies there; with each step one goes elsewhere."""
+    """An object on the field. One of them is relocated in each step."""
 
     x: int
     y: int
 
 
 class Player(Struct):
-    """``mark``: of its last input."""
+    """A player's position. ``mark`` is the sequence number of their last input."""
 
     x: float
     y: float
@@ -31,7 +31,7 @@ class Player(Struct):
 
 
 class Field(Room):
-    """See the module."""
+    """The benchmark's room: a wrap-around field with moving players and scattered objects."""
 
     pattern = "field.*"
 

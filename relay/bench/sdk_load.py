@@ -1,7 +1,7 @@
-"""Connections of the load generator in Python over the transports that only the client library speaks.
+"""Gives the Python load generator the client library's transports: TLS, WebSocket, secure channel, UDP, KCP, QUIC.
 
-TLS, WebSocket, the secure channel, UDP, KCP and QUIC: the library's framing and transport, without its core, so that
-the generator counts its own frames. RELAY_CA names the PEM file to trust for TLS and QUIC, RELAY_KCP_KEY KCP's key.
+It uses the library's framing and transports but not its core, so the generator still handles each frame itself.
+RELAY_CA names the PEM file to trust for TLS and QUIC, and RELAY_KCP_KEY sets the KCP key.
 """
 
 from __future__ import annotations
@@ -18,17 +18,16 @@ from relay.client.transports.websocket import Framing, framing_for
 from relay.wire.message import Message
 
 PLAIN: Final = ("tcp", "unix")
-"""What the generator speaks by itself, where the address has no query."""
+"""URL schemes that the generator handles directly, provided that the URL has no query."""
 
 
 def is_plain(address: str) -> bool:
-    """Whether none of this is needed."""
+    """Return whether the generator can connect to ``address`` without the client library."""
     return address.partition("://")[0] in PLAIN and "?" not in address
 
 
 class SdkLine:
-    """In the place of ``relay.client.transports.adapter.TransportAdapter``: bytes of one connection to messages and
-    back."""
+    """Converts between bytes and messages on one connection, replacing the client library's ``TransportAdapter``."""
 
     def __init__(self, framing: Framing, opened: Callable[[SdkLine], None], received: Callable[[Message], None],
                  lost: Callable[[str], None]) -> None:  # fmt: skip
@@ -40,11 +39,11 @@ class SdkLine:
         self.transport: Any = None
 
     def send(self, message: Message) -> None:
-        """One frame."""
+        """Send one frame."""
         self.transport.write(self._framing.encode(message))
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         self.transport.abort()
 
     def _begin(self) -> None:
@@ -52,20 +51,20 @@ class SdkLine:
             self._begun = True
             self._opened(self)
 
-    # --- the client library's transports ------------------------------------------------------------------------------
+    # --- called by the client library's transports --------------------------------------------------------------------
 
     def opened(self, transport: Any, reached: bool = True) -> None:
-        """It is open."""
+        """Start the framing's handshake on a newly opened transport."""
         self.transport = transport
         if self._framing.opening:
             transport.write(self._framing.opening)
         self._begin()
 
     def reached(self) -> None:
-        """The server has answered."""
+        """Ignore the notification that the server has responded."""
 
     def received(self, data: bytes) -> None:
-        """Bytes came."""
+        """Decode received bytes and dispatch the messages."""
         framing = self._framing
         messages = framing.receive(data)
         if framing.output:
@@ -78,22 +77,22 @@ class SdkLine:
             self._lost(str(framing.failed))
 
     def writable(self, yes: bool) -> None:
-        """The window of the workload bounds what is under way."""
+        """Ignore backpressure; the workload's window already limits the data in flight."""
 
     def lost(self, reason: str) -> None:
-        """It is gone."""
+        """Report that the connection was lost."""
         self._lost(reason)
 
 
 def open_line(
     address: str, opened: Callable[[SdkLine], None], received: Callable[[Message], None], lost: Callable[[str], None]
 ) -> None:
-    """Begin to connect to ``address``, a URL of the client library. Raises ``ConfigError``."""
+    """Start connecting to ``address``, a client library URL. Raises ``ConfigError``."""
     loop = asyncio.get_running_loop()
     options = ClientOptions(
         tls=TlsFiles(ca=os.environ.get("RELAY_CA", "")), kcp=KcpSettings(key=os.environ.get("RELAY_KCP_KEY", ""))
     )
     found = parse(address)
-    # Any: it does what a Line does.
+    # Typed as Any because it stands in for a TransportAdapter.
     line: Any = SdkLine(framing_for(found, options, os.urandom), opened, received, lost)
     AsyncioRuntime(loop, options).open(found, line)

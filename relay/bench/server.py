@@ -1,4 +1,4 @@
-"""Servers that the bench starts: processes on one core, with their processor time and memory read from ``/proc``."""
+"""Starts the servers under test, pins them to a core, and reads their CPU time and memory from ``/proc``."""
 
 from __future__ import annotations
 
@@ -26,33 +26,33 @@ JWT_SECRET: Final = "bench-secret-of-thirty-two-bytes!!"
 
 
 def cores() -> tuple[set[int], set[int]]:
-    """Cores for the server and for the load: one of their own each where there are two, else the same for both."""
+    """Return the CPU sets for the server and for the load. Each gets its own core if there are at least two."""
     if not hasattr(os, "sched_getaffinity"):
-        return set(), set()  # not on this system: pin does nothing
+        return set(), set()  # no CPU affinity on this system, so pin does nothing
     usable = sorted(os.sched_getaffinity(0))
     return ({usable[0]}, {usable[1]}) if len(usable) > 1 else (set(usable), set(usable))
 
 
 def pin(to: set[int]) -> None:
-    """Keep this process on those cores, where the system can."""
+    """Pin this process to the given cores. An empty set does nothing."""
     if to:
         os.sched_setaffinity(0, to)
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time of a process and its living children so far, to a clock tick (usually 10 ms)."""
+    """Return the CPU time of a process and its live children, with clock-tick resolution (usually 10 ms)."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S + sum(cpu_s(int(child)) for child in children)
 
 
 def resident_bytes(pid: int) -> int:
-    """Resident memory of a process."""
+    """Return the resident memory of a process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def is_open(address: str) -> bool:
-    """Whether somebody accepts connections at a URL; of datagrams nobody can tell."""
+    """Return whether a server accepts connections at a URL. Datagram URLs cannot be probed and count as open."""
     scheme, _, rest = address.partition("?")[0].partition("://")
     if scheme in ("udp", "kcp", "quic"):
         return True
@@ -68,9 +68,11 @@ def is_open(address: str) -> bool:
 
 
 class Server:
-    """A process that serves ``addresses`` (transport -> URL) on the server's core while the ``with`` block lasts.
+    """A context manager that runs a server process, by default pinned to the server core.
 
-    ``start_s``: time from starting the process to its first accepted connection. ``log``: what it wrote.
+    Attributes:
+        addresses: Maps transport names to URLs. Entering the context waits until all accept connections.
+        start_s: The time from starting the process to its first accepted connection.
     """
 
     def __init__(self, argv: Sequence[str], addresses: dict[str, str], folder: Path, pinned: bool = True) -> None:
@@ -83,16 +85,16 @@ class Server:
 
     @property
     def pid(self) -> int:
-        """The process."""
+        """The server's process ID."""
         assert self._process is not None
         return self._process.pid
 
     def alive(self) -> bool:
-        """Whether it runs."""
+        """Return whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     def log(self) -> str:
-        """What it wrote."""
+        """Return the server's standard output and standard error."""
         return (self.folder / "log").read_text("utf-8", "replace")
 
     def __enter__(self) -> Server:
@@ -125,7 +127,7 @@ class Server:
 
 @contextlib.contextmanager
 def folder() -> Iterator[Path]:
-    """A directory for a server, removed afterwards."""
+    """Create a temporary directory for a server, and delete it afterwards."""
     path = Path(tempfile.mkdtemp(prefix="relay-bench-"))
     try:
         yield path
@@ -134,7 +136,7 @@ def folder() -> Iterator[Path]:
 
 
 def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, Any], dict[str, str]]:
-    """A node's configuration with a stream, a Unix and a WebSocket listener, and its addresses."""
+    """Return a node configuration with TCP, Unix and WebSocket listeners, and the URLs of those listeners."""
     stream, web = free_port(), free_port()
     local = "interface=127.0.0.1"
     config: dict[str, Any] = {
@@ -165,13 +167,16 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
 
 
 def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: str) -> None:
-    """A listener beside those of ``node_config``: their figures are to stay what they are. Trust is RELAY_CA's."""
+    """Add a separate listener for the transport ``name``, leaving those of ``node_config`` unchanged.
+
+    For TLS and QUIC, this also creates a certificate and points RELAY_CA at it.
+    """
     if name in urls:
         return
     port = free_port()
     tls = {}
     if name in ("tls", "quic"):
-        from relay.bench.certificates import make_certificate  # imports cryptography: only for who needs it
+        from relay.bench.certificates import make_certificate  # imported lazily, as it loads cryptography
 
         certificate, key = make_certificate(str(at))
         os.environ["RELAY_CA"] = certificate
@@ -200,10 +205,17 @@ def node(
     source: Path | None = None, workers: int = 1, more: dict[str, object] | None = None,
     addresses: dict[str, str] | None = None, pure: bool = False,
 ) -> Iterator[Server]:  # fmt: skip
-    """A relay node of this installation, or of the checkout ``source``. ``prepare(data)`` is called before, with its
-    data directory's name; ``transport``: with a listener for this one, too. Several ``workers`` may use all cores.
-    ``more``: sections that replace those of its configuration; ``addresses``: of the listeners there. ``pure``: without
-    compiled code."""
+    """Run a relay node for the duration of a ``with`` block.
+
+    Args:
+        prepare: Called with the data directory's path before the node starts.
+        transport: An additional transport to listen on.
+        source: A checkout to run instead of this installation.
+        workers: The number of worker processes. With more than one, the node is not pinned to a core.
+        more: Configuration sections that replace the defaults.
+        addresses: The listener URLs, if ``more`` replaces the listeners.
+        pure: Whether to disable the C extension.
+    """
     with folder() as at:
         config, urls = node_config(at, reactor, jwt)
         add_transport(config, urls, at, transport)
@@ -212,7 +224,7 @@ def node(
         twistd = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
         argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
         if source is not None:
-            config["listeners"][0]["protocols"] = ["relay"]  # which all revisions know
+            config["listeners"][0]["protocols"] = ["relay"]  # supported by every revision
             config["listeners"][2]["protocols"] = ["http", "websocket"]
             argv = ["env", f"PYTHONPATH={source}", *argv]
         if pure:
@@ -227,7 +239,7 @@ def node(
 
 
 def _ready(websocket: str) -> bool:
-    """Whether all workers are there."""
+    """Return whether all workers are ready."""
     try:
         with urllib.request.urlopen(f"http{websocket.removeprefix('ws').removesuffix('ws')}readyz") as answer:
             return bool(answer.status == 200)
@@ -237,14 +249,14 @@ def _ready(websocket: str) -> bool:
 
 @contextlib.contextmanager
 def process(argv: Iterable[str], addresses: dict[str, str]) -> Iterator[Server]:
-    """Any other server."""
+    """Run an arbitrary server program in a temporary directory."""
     with folder() as at, Server(list(argv), addresses, at) as server:
         yield server
 
 
 @contextlib.contextmanager
 def bare_echo(reactor: str = "uv") -> Iterator[Server]:
-    """The bare echo of ``relay.bench.echo_server``."""
+    """Run the bare TCP echo server from ``relay.bench.echo_server``."""
     port = free_port()
     argv = [sys.executable, "-m", "relay.bench.echo_server", reactor, str(port)]
     with process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}) as server:

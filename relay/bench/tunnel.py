@@ -1,9 +1,11 @@
-"""A TCP tunnel with TLS: bytes and requests a second, beside no tunnel at all, and beside frp where it is installed.
+"""Benchmarks a TCP tunnel over TLS, compared with a direct connection and with frp if it is installed.
 
-    wrk ─▶ the node, on a core of its own ═ TLS ═▶ relay expose ─▶ nginx         all but the node share the other core
+::
 
-A figure is the median of the turns. With it stands what the node's process alone would reach on its core, by its
-processor time: on two cores the other three are the limit.
+    wrk ─▶ the node, on its own core ═ TLS ═▶ relay expose ─▶ nginx         the other three share the second core
+
+Each result is the median of the rounds. On two cores the other three processes are the bottleneck, so the benchmark
+also reports the rate that the node could reach by its CPU time alone.
 """
 
 from __future__ import annotations
@@ -32,18 +34,18 @@ LOADS: Final = (
     ("requests on 32 kept connections", ("/",), 1e-3, "k/s", 10.0),
     ("requests with a connection each", ("/", "-H", "Connection: close"), 1e-3, "k/s", 3.2),
 )
-"""Name, wrk's arguments, what one request counts, unit, and what relay must reach."""
+"""Each row holds a name, wrk's arguments, the value of one request in the unit, the unit, and relay's target."""
 
 
 class TunnelSetup(NamedTuple):
-    """Where visitors connect, and the processes of the tunnel's server and client."""
+    """A tunnel's public port, and the process IDs of its server and client."""
 
     port: int
     pids: tuple[int, ...] = ()
 
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
-    """The figures; ``seconds`` for each way and load. Raises ``ConfigError`` without the programs."""
+    """Measure each setup and load for ``seconds``. Raises ``ConfigError`` if a program is missing."""
     missing = [each for each in ("wrk", "nginx") if found(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
@@ -63,7 +65,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
 
 
 def _turn(way: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
-    """Requests a second, and for each process requests in a second of its processor time."""
+    """Run wrk once. Return the requests per second, followed by the requests per CPU second of each process."""
     before = [cpu_s(pid) for pid in way.pids]
     load = counted(start_wrk(way.port, seconds, *arguments))
     if not load.requests:
@@ -76,7 +78,7 @@ def _turn(way: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[fl
 
 @contextlib.contextmanager
 def _client(argv: list[str], port: int) -> Iterator[Server]:
-    """A tunnel's client on the load's core, once the tunnel is open."""
+    """Run a tunnel client on the load core, and wait until the tunnel is open."""
     with folder() as at, Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, at, pinned=False) as client:
         if cores()[1]:
             for thread in os.listdir(f"/proc/{client.pid}/task"):
@@ -95,7 +97,7 @@ def _relay(reactor: str, service: int) -> Iterator[TunnelSetup]:
 
 @contextlib.contextmanager
 def _frp(service: int) -> Iterator[TunnelSetup]:
-    """With its defaults, which are TLS and one multiplexed connection."""
+    """Run an frp tunnel with its defaults: TLS and one multiplexed connection."""
     control, port = free_port(), free_port()
     tunnel = {"name": "bench", "type": "tcp", "localPort": service, "remotePort": port}
     with folder() as at:

@@ -1,11 +1,11 @@
-"""``relay bench turn``: datagrams through a TURN server and back, and what an allocation costs; beside coturn's.
+"""``relay bench turn``: measures TURN relay throughput and memory per allocation, compared with coturn.
 
 ::
 
-    100 visitors ── ChannelData ──▶ server, on one core ──▶ one peer, which echoes ──▶ server ──▶ the visitors
+    100 clients ── ChannelData ──▶ server, on one core ──▶ one echoing peer ──▶ server ──▶ the clients
 
-Each datagram is a system call of its own on all sides. The load is Python's and about as busy as the server, so the
-figure that is judged is packets for each second of the server's processor time.
+Every datagram takes its own system call on all sides. The Python load is about as busy as the server, so the target
+applies to packets per second of the server's CPU time.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ALLOCATION_BYTES_MOST: Final = 4096
 VISITORS: Final = 100
 ALLOCATIONS: Final = 2000
 IN_FLIGHT: Final = 4
-"""Of each visitor: a burst, as a frame of video is. With one at a time, as sound has it, nothing can be joined."""
+"""Burst size per client, as for a video frame. Single packets, as in audio, cannot be batched."""
 PAYLOAD_BYTES: Final = 160
 NUMBER: Final = 0x4000
 TRIES: Final = 30
@@ -47,8 +47,11 @@ QUIET_S: Final = 0.3
 
 
 class TurnClient:
-    """A blocking TURN client with one channel. Its socket stays open until the end: to a port that comes again while
-    its allocation lives, a server says 437."""
+    """A blocking TURN client with one channel.
+
+    Keep its socket open until the end, because a server returns error 437 if the port is reused while its allocation
+    exists.
+    """
 
     def __init__(self, server: Place, username: str, password: str) -> None:
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -59,7 +62,7 @@ class TurnClient:
         self._key = b""
 
     def join(self, peer: Place) -> None:
-        """Allocate, and bind the channel. Raises ``Unavailable``."""
+        """Create an allocation and bind the channel to ``peer``. Raises ``Unavailable``."""
         wanted = {stun.REQUESTED_TRANSPORT: 17}
         told = self._ask(stun.ALLOCATE, wanted).attributes
         self._proof = {stun.USERNAME: self._user[0], stun.REALM: told[stun.REALM], stun.NONCE: told[stun.NONCE]}
@@ -79,7 +82,7 @@ class TurnClient:
                     pass
             except TimeoutError:
                 continue
-            except ConnectionRefusedError:  # a server may listen on TCP, by which it counts as started, before UDP
+            except ConnectionRefusedError:  # we detect start-up over TCP, which may be ready before UDP
                 time.sleep(1.0)
                 continue
             return answer
@@ -112,7 +115,7 @@ def _server(name: str, reactor: str) -> Iterator[tuple[Server, Place]]:
 
 
 def _echo(visitors: list[TurnClient], peer: socket.socket, payload: int, seconds: float, burst: int) -> int:
-    """Keep ``burst`` datagrams of each visitor under way; how many the server has relayed."""
+    """Keep ``burst`` datagrams per client in flight, and return how many the server relayed."""
     datagram, relayed = CHANNEL.pack(NUMBER, payload) + bytes(payload), 0
     with selectors.DefaultSelector() as selector:
         for each in (peer, *(visitor.socket for visitor in visitors)):
@@ -122,7 +125,7 @@ def _echo(visitors: list[TurnClient], peer: socket.socket, payload: int, seconds
             visitor.socket.send(datagram)
         end = time.monotonic() + seconds
         while (ready := selector.select(QUIET_S)) or time.monotonic() < end:
-            going = time.monotonic() < end  # after the end what is under way is taken, and not sent again
+            going = time.monotonic() < end  # after the deadline, drain without resending
             for key, _ in ready:
                 made = key.data
                 try:
@@ -137,7 +140,7 @@ def _echo(visitors: list[TurnClient], peer: socket.socket, payload: int, seconds
 
 
 def _measure(name: str, reactor: str, seconds: float, payload: int, allocations: int) -> Iterator[Measurement]:
-    """One server's figures; only relay's have bounds."""
+    """Measure one server. Targets apply only to relay."""
     least, most = (PACKETS_PER_S_LEAST / 1000, ALLOCATION_BYTES_MOST) if name == "relay" else (None, None)
     with ExitStack() as stack:
         server, place = stack.enter_context(_server(name, reactor))
@@ -168,7 +171,7 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
 
 
 def measure(reactor: str, seconds: float, payload: int | None, allocations: int | None) -> list[Measurement]:
-    """relay's figures, and coturn's where it is installed."""
+    """Measure relay, and coturn if it is installed."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
     pin(cores()[1])

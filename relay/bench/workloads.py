@@ -1,20 +1,20 @@
-"""The workloads of ``relay bench``: what each is called, and what it asks of the generator.
+"""The standard workloads of ``relay bench`` and their load generator parameters.
 
-=============  =======================================================================================================
-echo           each connection asks the handler ``bench.echo`` of the node, ``window`` calls in flight
-fan-out        one publisher, N subscribers, ``window`` publications in flight: writes are joined
-fan-out-paced  the same at ``rate`` publications a second: nothing to join
-one-to-one     N pairs of users, ``window`` pushes in flight over all of them
-rpc            one client asks another through the router, ``window`` calls in flight
-connect        ``window`` workers open sessions and drop them
-idle           N connections that do nothing: memory of each
-channels       publications to many channels with one subscriber each
-queue          N pairs put into a durable queue and take from it, ``window`` puts unanswered in all; counted is what was
-               delivered and acknowledged (by the generator in Python)
-durable        N publishers, ``window`` publications in all that are not answered yet: a channel that keeps its history
-               on the disk answers when they are there; beside bare SQLite, see ``relay.bench.durable``
-mixed          echo, fan-out-paced and one-to-one at once, a third of the connections each
-=============  =======================================================================================================
+::
+
+    echo           each connection calls the node's ``bench.echo`` handler, with ``window`` calls in flight
+    fan-out        one publisher and N subscribers, with ``window`` publications in flight; writes are coalesced
+    fan-out-paced  fan-out at ``rate`` publications a second, which leaves nothing to coalesce
+    one-to-one     N pairs of users, with ``window`` pushes in flight in total
+    rpc            one client calls another through the router, with ``window`` calls in flight
+    connect        ``window`` workers open and drop sessions
+    idle           N idle connections, to measure the memory used by each
+    channels       publications to many channels with one subscriber each
+    queue          N producer/consumer pairs on a durable queue, with ``window`` puts in flight in total;
+                   counts acknowledged deliveries (Python generator only)
+    durable        N publishers on channels with durable history, with ``window`` publications in flight in
+                   total; compared with plain SQLite (see ``relay.bench.durable``)
+    mixed          echo, fan-out-paced and one-to-one together, each with a third of the connections
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ WORKLOADS: Final = {
     },
     "channels": {"workload": "spread", "connections": 100, "window": 50, "channels": 1000},
 }
-"""Defaults; the payload of echo with its header, name and length makes frames of 581 bytes."""
+"""Default parameters. The echo payload gives 581-byte frames, including the header, name and length."""
 
 MIXED: Final = "mixed"
 NAMES: Final = (*WORKLOADS, MIXED)
@@ -49,9 +49,9 @@ MIXED_CONNECTIONS: Final = 300
 
 
 def loads(name: str, address: str, processes: int = 1, **given: object) -> list[Load]:
-    """One ``Load`` for each generator process; what is ``given`` and not None replaces the default.
+    """Return one ``Load`` per generator process. Values in ``given`` that are not None override the defaults.
 
-    With several processes the connections are divided among them, and each has names of its own.
+    With several processes, the connections are divided among them and each uses its own names.
     """
     wanted = {key: value for key, value in given.items() if value is not None}
     if name == MIXED:

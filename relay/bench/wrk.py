@@ -1,4 +1,4 @@
-"""Load by wrk, and an nginx that answers it: for the benchmarks of the proxy and of tunnels."""
+"""Runs wrk and an nginx backend for the proxy and tunnel benchmarks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ http {{
 
 
 class WrkResult(NamedTuple):
-    """What wrk has counted."""
+    """The totals reported by wrk."""
 
     requests: int
     failed: int
@@ -40,7 +40,7 @@ class WrkResult(NamedTuple):
 
 
 def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess.Popen[str]:
-    """On the load's core, with 32 connections unless ``arguments`` say otherwise."""
+    """Start wrk on the load core, with 32 connections unless ``arguments`` overrides that."""
     command = ["wrk", "-t", "1", "-c", "32", "-d", str(seconds), "--timeout", "10", *arguments]
     return subprocess.Popen(
         [*command, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True,
@@ -49,7 +49,7 @@ def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess
 
 
 def counted(wrk: subprocess.Popen[str]) -> WrkResult:
-    """Wait for its end. Raises ``ConfigError``."""
+    """Wait for wrk to exit and parse its output. Raises ``ConfigError``."""
     said = wrk.communicate()[0]
     requests, rate = re.search(r"(\d+) requests in", said), re.search(r"Requests/sec: +([\d.]+)", said)
     if requests is None or rate is None:
@@ -60,7 +60,7 @@ def counted(wrk: subprocess.Popen[str]) -> WrkResult:
 
 @contextlib.contextmanager
 def backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
-    """nginx on the load's core: ``/large`` has ``LARGE_BYTES``, every other path 100 bytes."""
+    """Run nginx on the load core. It serves ``LARGE_BYTES`` at ``/large`` and 100 bytes at any other path."""
     (at / "nginx.conf").write_text(BACKEND.format(*ports, "x" * 100))
     (at / "large").write_bytes(bytes(LARGE_BYTES))
     command = [str(found("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
