@@ -1,7 +1,7 @@
-"""Commands made from the table of operations: ``relay session list`` is ``session.list``.
+"""Generates commands from the admin API's operations, so that ``relay session list`` runs ``session.list``.
 
-Fields of the request are options. What the operation is about comes without one: the session in ``relay session end
-ID``. A field whose name says for every command who *you* are is called ``--of-…``: ``--of-user ann``.
+Request fields become options, except that the field named after the group is positional, as in ``relay session end
+ID``. A field that clashes with a connection option gets the prefix ``--of-``, as in ``--of-user ann``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from relay.config.loader.schema import bare, description
 
 
 def group(noun: str, about: str) -> click.Group:
-    """The commands for the operations whose names begin with ``noun``."""
+    """Build a command group from the operations whose names start with ``noun``."""
     group = click.Group(noun, help=about)
     for operation in OPERATIONS.values():
         first, _, verb = operation.name.partition(".")
@@ -42,7 +42,7 @@ def _command(operation: Operation[Any, Any], noun: str) -> click.Command:  # Any
     options: list[click.Parameter] = []
     for field in _fields(operation.request):
         if isinstance(bare(field.type), inspect.DictType):
-            continue  # has no form on a command line: over HTTP, and for clients
+            continue  # Mappings can be passed only through the HTTP API or a client.
         if field.name == noun:
             key = f"the_{noun}"
             metavar = noun.upper() if field.required else f"[{noun.upper()}]"
@@ -62,7 +62,7 @@ def _fields(struct: type) -> tuple[inspect.Field, ...]:
 
 
 def _option(key: str, field: inspect.Field) -> click.Option:
-    """The option for one field; one that is not given is not sent, so that the node's default holds."""
+    """Build the option for a request field. An omitted option is not sent, so the node's default applies."""
     shape, about = bare(field.type), description(field.type)
     several = isinstance(shape, inspect.VarTupleType)
     if isinstance(shape, inspect.VarTupleType):
@@ -81,14 +81,13 @@ def _option(key: str, field: inspect.Field) -> click.Option:
         kind = FiniteRange(min=shape.ge, max=shape.le)
     if not field.required and field.default:
         help_ += f"  [default: {field.default}]"
-    if field.required:  # without a default: for click, None would be one
+    if field.required:  # Click would treat default=None as a default value.
         return click.Option([name, key], type=kind, required=True, multiple=several, help=help_)
     return click.Option([name, key], type=kind, default=None, multiple=several, help=help_)
 
 
 def everything(*nouns: click.Group) -> click.Group:
-    """All operations but those that send messages, which have commands of their own. ``nouns``: groups of them that
-    there are already."""
+    """Build ``relay admin`` with all operations except those that send messages, reusing the groups in ``nouns``."""
     about = "All that an operator may ask and tell a node, as the HTTP API has it; `relay pub`, `push` and `call` send."
     made = click.Group("admin", help=about)
     made.add_command(trace, "trace")

@@ -1,4 +1,4 @@
-"""What the commands of ``relay.cli.admin`` do: ask ``$admin.NAME``, and print the reply."""
+"""Runs the commands of ``relay.cli.admin`` by calling ``$admin.NAME`` and printing the reply."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from relay.client.aio import Client
 from relay.errors import DeadlineExceeded
 
 TIME: Final = "_at_ms"
-"""How names of points in time end."""
+"""The suffix of timestamp fields."""
 
 NOTHING: Final = {"live": "nothing changes at once", "restart": "nothing needs a restart"}
-"""Lists whose names say nothing when they are empty."""
+"""The text to print for empty lists for which "no NAME" would be unclear."""
 
 FOLLOW_S: Final = 3600.0
-"""After this it is asked anew; the node may have a shorter limit."""
+"""The timeout after which a streaming operation is restarted. The node may have a shorter limit."""
 
 Row = dict[str, Any]  # Any: JSON
 
 
 def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:  # Any: one of all
-    """Run one operation; the exit status."""
+    """Run one operation and return the exit status."""
 
     async def command(client: Client, options: Options) -> int:
         given = {name: value for name, value in request.items() if value is not None}
@@ -42,7 +42,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int: 
 
 
 def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: as above
-    """Print each reply of one that goes on, until somebody interrupts it."""
+    """Return a command that prints each reply of a streaming operation until it is interrupted."""
     given = {name: value for name, value in request.items() if value is not None}
 
     async def command(client: Client, options: Options) -> int:
@@ -64,7 +64,7 @@ def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: 
 
 
 def way(row: Row) -> str:
-    """A message and its way (``relay.admin.schema.traces``) as one line."""
+    """Format a message trace (``relay.admin.schema.traces``) as one line."""
     at = datetime.fromtimestamp(row["at_ms"] / 1000, UTC).strftime("%H:%M:%S.%f")[:-3]
     who = _text("user", row.get("user", "")) or row.get("session", "") or "the node"
     steps: list[str] = []
@@ -77,12 +77,12 @@ def way(row: Row) -> str:
 
 
 def summary(row: Row) -> str:
-    """A reply without lists as one line."""
+    """Format a reply that contains no lists as one line."""
     return "  ".join(f"{_heading(name)} {text}" for name, value in row.items() if (text := _text(name, value)))
 
 
 def _print(reply: Row) -> None:
-    """Lists as tables, numbers and texts with their names. Nodes that did not answer are told apart from it."""
+    """Print lists as tables and other values with their names. Nodes that did not respond are reported on stderr."""
     missing = reply.pop("missing", ())
     answered = reply.pop("answered", 1)
     if missing:
@@ -107,7 +107,7 @@ def _print(reply: Row) -> None:
 
 
 def table(rows: list[Row]) -> list[str]:
-    """``rows`` in columns below their names; a column in which nothing stands is left out."""
+    """Format ``rows`` as aligned columns with headings, omitting empty columns."""
     if not rows:
         return []
     names = [name for name in rows[0] if any(_text(name, row[name]) for row in rows)]
@@ -121,7 +121,7 @@ def _heading(name: str) -> str:
 
 
 def _text(name: str, value: Any) -> str:  # Any: JSON
-    """A value for people; '' for one that says nothing. Control characters cannot reach the terminal."""
+    """Format a value for display, or return "" if it is empty. Control characters are escaped."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if name.endswith(TIME) or name == TIME[1:]:

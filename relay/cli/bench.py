@@ -1,4 +1,4 @@
-"""``relay bench``: load a node and measure it."""
+"""``relay bench``: benchmarks a node."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
 ENGINE = "engine"
 CLUSTER_SHARE = 0.4
-"""Of ``--seconds`` for each of the ten measurements of a round."""
+"""The fraction of ``--seconds`` given to each of the ten measurements in a cluster round."""
 FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster", "dialects")
-"""Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
+"""Workloads measured in this process instead of by a load generator. So is ``durable`` without ``--url``."""
 WORKLOADS = """\b
 echo             calls to a handler in the node
 fan-out[-paced]  one publisher, many subscribers; at a steady 20 a second
@@ -216,7 +216,7 @@ def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Meas
 
 
 def _reached(workload: str, result: Result) -> list[Measurement]:
-    """What of a workload must be reached."""
+    """Return the workload's measurements that have a performance target."""
     if workload != "queue":
         return []
     found = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_LEAST)]
@@ -228,7 +228,7 @@ def _reached(workload: str, result: Result) -> list[Measurement]:
 
 
 def _checked(url: str) -> str:
-    """The address of a node that runs already. Raises ``ConfigError``."""
+    """Validate and return the ``--url`` of a running node. Raises ``ConfigError``."""
     if url.partition("://")[0] not in SCHEMES:
         raise ConfigError(f"--url: one of {', '.join(each + '://' for each in SCHEMES)} is expected")
     if not compiled_for(url):
@@ -237,7 +237,7 @@ def _checked(url: str) -> str:
 
 
 def _progress(seen: list[tuple[float, float]], shown: bool) -> Callable[[float, float], None]:
-    """What is called once a second: keeps the rates, and shows them when somebody looks."""
+    """Return a callback that records the rate every second, and displays it if ``shown`` is true."""
 
     def progress(at_s: float, rate: float) -> None:
         seen.append((at_s, rate))
@@ -248,7 +248,7 @@ def _progress(seen: list[tuple[float, float]], shown: bool) -> Callable[[float, 
 
 
 def _print(workload: str, result: Result, per_connection: float | None) -> None:
-    """A table for people."""
+    """Print the result as a table."""
     rows = [("workload", workload), ("measured", f"{result.seconds:.1f} s")]
     if workload == "idle":
         if per_connection is not None:
@@ -270,7 +270,7 @@ def _print(workload: str, result: Result, per_connection: float | None) -> None:
 
 
 def _latencies(workload: str, result: Result) -> str:
-    """The latency at each part of the messages: the tail is the right side."""
+    """Plot latency against percentile as an SVG, with the tail on the right."""
     if not result.histogram_ns:
         raise ConfigError(f"{workload} measures no latency to plot")
     points = []
@@ -278,7 +278,7 @@ def _latencies(workload: str, result: Result) -> str:
     seen = 0
     for ns, count in sorted(result.histogram_ns.items()):
         seen += count
-        # 1 / (the part that is slower): 10 is the 90th percentile, 100 the 99th.
+        # The x value is 1 / (the fraction that is slower), so 10 is the 90th percentile and 100 the 99th.
         points.append((total / max(total - seen, 0.5), max(ns, 1) / 1e6))
     return chart(
         f"relay bench {workload}",

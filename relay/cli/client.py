@@ -1,8 +1,6 @@
-"""The commands of ``relay`` that talk to a node: ``pub``, ``sub``, ``history``, ``push``, ``call`` and the others.
+"""Declares the messaging commands: ``publish``, ``subscribe``, ``history``, ``push``, ``call`` and others.
 
-    exit status   0 done · 1 failed · 2 wrong usage · 3 cannot connect · 4 refused · 5 timed out
-
-Only the options stand here; what a command does, and all it needs, is imported when it runs.
+Their implementation is in ``client_run``, which is imported only when one runs. ``main`` lists the exit statuses.
 """
 
 from __future__ import annotations
@@ -53,7 +51,7 @@ _connection = _options(
     _json,
 )  # fmt: skip
 connection = _connection
-"""The options of every command that connects, for the commands of other modules."""
+"""A decorator that adds the connection options to a command."""
 _body = _options(
     click.option("--codec", type=click.Choice(["text", "json", "raw"]), default=None,
                  help="Format of VALUE; default: text, or raw if it is not UTF-8."),
@@ -84,7 +82,10 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
 @_body
 @_connection
 def pub(**options: Any) -> None:  # Any: click's parameters
-    """Publish VALUE (without it or with "-": the standard input) to CHANNEL."""
+    """Publish VALUE to CHANNEL, and print how many sessions it reached.
+
+    If VALUE is omitted or "-", it is read from standard input.
+    """
     _run("pub", options)
 
 
@@ -104,7 +105,10 @@ def pub(**options: Any) -> None:  # Any: click's parameters
 @click.option("--pushes", multiple=True, metavar="PATTERN", help="Also print pushes with this name to the user.")
 @_connection
 def sub(**options: Any) -> None:  # Any: click's parameters
-    """Print what is published to channels, given by name or by PATTERN ("room.*", "**")."""
+    """Subscribe to channels and print their messages until interrupted.
+
+    Each PATTERN is a channel name or a pattern such as "room.*" or "**".
+    """
     if not options["patterns"] and not options["pushes"]:
         raise click.UsageError("give at least one PATTERN")
     if options["since"] and len(options["patterns"]) != 1:
@@ -121,7 +125,7 @@ def sub(**options: Any) -> None:  # Any: click's parameters
 @click.option("--backwards", is_flag=True, help="Newest first.")
 @_connection
 def history(**options: Any) -> None:  # Any: click's parameters
-    """Print what was published to CHANNEL, where it is kept: offset, time, user and value."""
+    """Print the stored history of CHANNEL, with each message's offset, time, user and value."""
     if options["last"] and (options["after"] or options["before"] or options["backwards"]):
         raise click.UsageError("--last cannot be combined with --after, --before or --backwards")
     _run("history", options)
@@ -133,7 +137,10 @@ def history(**options: Any) -> None:  # Any: click's parameters
 @click.option("--after", default="", metavar="CHANNEL", help="Only channels behind this one, in the order of names.")
 @_connection
 def last(**options: Any) -> None:  # Any: click's parameters
-    """Print the last value of each channel that PATTERN ("pos.*", or a name) stands for: channel, time, user, value."""
+    """Print the last value (retained message) of each channel that matches PATTERN, such as "pos.*".
+
+    Each line shows the channel, time, user and value.
+    """
     _run("last", options)
 
 
@@ -147,7 +154,11 @@ def last(**options: Any) -> None:  # Any: click's parameters
 @_body
 @_connection
 def push(**options: Any) -> None:  # Any: click's parameters
-    """Push VALUE (without it or with "-": the standard input) under NAME to a user, a session or all."""
+    """Send VALUE as a one-way message named NAME to a user, a session, a provider or everyone.
+
+    If VALUE is omitted or "-", it is read from standard input. The exit status is 1 if the message was neither
+    delivered nor stored.
+    """
     targets = [key for key in ("to", "session", "procedure", "everybody") if options[key]]
     if len(targets) != 1:
         raise click.UsageError("give one of --to, --session, --procedure and --all")
@@ -164,7 +175,10 @@ def push(**options: Any) -> None:  # Any: click's parameters
 @_body
 @_connection
 def call(**options: Any) -> None:  # Any: click's parameters
-    """Call the procedure NAME with VALUE ("-": the standard input) and print the answer."""
+    """Call the procedure NAME with VALUE and print the reply.
+
+    If VALUE is "-", it is read from standard input.
+    """
     _run("call", options)
 
 
@@ -179,12 +193,13 @@ def call(**options: Any) -> None:  # Any: click's parameters
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many calls.")
 @_connection
 def serve(**options: Any) -> None:  # Any: click's parameters
-    """Answer the procedure NAME by a shell COMMAND.
+    """Provide the procedure NAME by running COMMAND for each call.
 
-    It gets the body on its standard input, and RELAY_PROCEDURE, RELAY_FROM_USER, RELAY_FROM_SESSION and
-    RELAY_FROM_METADATA (JSON) in its environment; its standard output is the answer. When it ends with another status
-    than 0 the caller gets an error with what it wrote to its standard error. One word is given to the shell; several
-    are a program and its arguments (put -- before them).
+    The command gets the request body on standard input, and RELAY_PROCEDURE, RELAY_FROM_USER, RELAY_FROM_SESSION and
+    RELAY_FROM_METADATA (JSON) in its environment. Its standard output is the reply. If it exits with a non-zero status,
+    the caller gets an error containing its standard error.
+
+    A single argument is run by the shell. Several are run as a program and its arguments; put -- before them.
     """
     _run("serve", options)
 
@@ -195,7 +210,7 @@ def serve(**options: Any) -> None:  # Any: click's parameters
 @click.option("--count", "count_only", is_flag=True, help="Print only the number.")
 @_connection
 def presence(**options: Any) -> None:  # Any: click's parameters
-    """Print who is in CHANNEL."""
+    """List the members of CHANNEL, or show whether a user is online."""
     if bool(options["channel"]) == bool(options["of"]):
         raise click.UsageError("give either CHANNEL or --of")
     _run("presence", options)
@@ -206,9 +221,10 @@ def presence(**options: Any) -> None:  # Any: click's parameters
 @click.option("--timeout", "timeout_s", type=FiniteRange(min=0.001), default=5.0, show_default=True)
 @_json
 def status(urls: tuple[str, ...], timeout_s: float, as_json: bool) -> None:
-    """Say how the node is, by its /healthz, /readyz and /metrics.
+    """Show a node's health, readiness and main metrics.
 
-    --url is any address of the node: its page (http://HOST:PORT), its WebSocket, or that of programs (tcp://HOST:PORT).
+    --url may be the node's HTTP, WebSocket or TCP address. The exit status is 0 if the node is healthy and ready, 1 if
+    it is not, and 3 if it cannot be reached.
     """
     from relay.cli.client_status import status_of
 

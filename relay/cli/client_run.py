@@ -1,4 +1,4 @@
-"""What ``relay pub``, ``sub``, ``push``, ``call``, ``serve`` and ``presence`` do, on the asyncio client."""
+"""Implements the messaging commands on the asyncio client, and connects for the other commands that need a node."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from relay.node.key_files import KnownKeys, read_identity
 from relay.wire.names import is_pattern
 
 OUTPUT_BYTES_MAX: Final = 8_388_608
-"""Of a command's standard output: more is refused before it fills the memory."""
+"""The limit on a shell command's standard output, which protects against running out of memory."""
 STDERR_BYTES_SHOWN: Final = 1000
 EARLIER: Final = " before, with the same key"
 COMMAND_FAILED: Final = 1000
-"""The application's error number of a command that did not end with 0."""
+"""The application error code for a command that exits with a non-zero status."""
 
 Options = dict[str, Any]  # Any: click's parameters, each command's own
 Command = Callable[[Client, Options], Awaitable[int]]
@@ -40,13 +40,13 @@ Loop = Callable[[], asyncio.AbstractEventLoop]
 
 
 def run(name: str, options: Options) -> int:
-    """Run one command; its exit status."""
+    """Run the named command and return its exit status."""
     return run_command(_COMMANDS[name], options, endless=name in ("sub", "serve"))
 
 
 def run_command(command: Command, options: Options, endless: bool = False, loop: Loop | None = None) -> int:
-    """Connect, run ``command`` and disconnect; the exit status. ``endless``: to be interrupted is no failure."""
-    # The command says itself why a subscription has ended.
+    """Connect, run ``command``, disconnect and return the exit status. If ``endless``, Ctrl-C counts as success."""
+    # The command reports the end of a subscription itself.
     logging.getLogger("relay.client").addFilter(lambda record: "has ended" not in record.getMessage())
     try:
         with asyncio.Runner(loop_factory=loop) as runner:
@@ -100,7 +100,7 @@ async def _connected(command: Command, options: Options) -> int:
 
 
 def _secure(options: Options) -> SecureChannel:
-    """The client's own key, and the file of the servers that were met before."""
+    """Load the client's key and, if a URL uses trust on first use, the file of known server keys."""
     private = read_identity(Path(options["key"])) if options["key"] else b""
     if not any(f"key={FIRST_USE}" in url for url in options["urls"]):
         return SecureChannel(private=private)
@@ -109,7 +109,7 @@ def _secure(options: Options) -> SecureChannel:
 
 
 class _State:
-    """Tells of a lost connection and of its return, on the standard error."""
+    """Reports disconnects and reconnects on standard error."""
 
     def __init__(self, as_json: bool) -> None:
         self._as_json = as_json
@@ -129,7 +129,7 @@ class _State:
 
 
 def _recovered(channel: str, recovered: bool) -> None:
-    """Tells what became of a channel with history, on the standard error."""
+    """Report on standard error whether a channel's missed events were recovered."""
     how = "nothing was missed" if recovered else "what was missed is not kept any more"
     print(f"relay: {channel}: {how}", file=sys.stderr)
 
@@ -138,7 +138,7 @@ def _recovered(channel: str, recovered: bool) -> None:
 
 
 def _value(options: Options) -> tuple[Any, str | None]:  # Any: text, bytes or what JSON holds
-    """The value of the command line or the standard input, and its codec."""
+    """Read the message value from the command line or standard input, and return it with its codec."""
     given: str | None = options["value"]
     return _typed(sys.stdin.buffer.read() if given in (None, "-") else os.fsencode(given), options["codec"])
 
@@ -156,7 +156,7 @@ def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:  # Any: as
 
 
 def _shown(event: Event) -> tuple[Any, str]:  # Any: what JSON can hold
-    """The value for JSON output, and as a line for people."""
+    """Return the event's value in two forms: for JSON output, and as a line of text."""
     try:
         value = event.value
     except RelayError as error:
@@ -275,7 +275,7 @@ async def _sub(client: Client, options: Options) -> int:
 
 
 def _recover(options: Options) -> dict[str, Any]:  # Any: of Client.subscribe
-    """What ``--since`` and ``--last`` ask for."""
+    """Convert ``--since`` and ``--last`` to arguments for ``Client.subscribe``."""
     if options["since"]:
         offset, colon, epoch = options["since"].partition(":")
         if not colon or not offset.isdecimal():
@@ -335,7 +335,7 @@ async def _push(client: Client, options: Options) -> int:
     done = await client.push(
         options["name"], value, codec=codec, **{key: value for key, value in targets.items() if value}
     )
-    if done.offset is not None:  # the rule of its name says so
+    if done.offset is not None:  # A rule for this name sent it to the inbox.
         where = f"stored in the inbox of {options['to']} as {done.offset}"
         show_result(options["as_json"], {"user": options["to"], "offset": done.offset}, where)
         return 0
@@ -389,7 +389,7 @@ async def _serve(client: Client, options: Options) -> int:
         how = "answered" if status == 0 else f"failed with status {status}"
         try:
             show_result(as_json, told, f"{pull.name}  <{who}>  {how}")
-        except (BrokenPipeError, CannotWrite) as error:  # the caller gets the answer all the same
+        except (BrokenPipeError, CannotWrite) as error:  # The caller still gets the reply.
             if not over.done():
                 over.set_exception(error)
         if answered == wanted and not over.done():
@@ -412,7 +412,7 @@ async def _serve(client: Client, options: Options) -> int:
 
 
 async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer | RelayError]:
-    """Run ``command`` for one pull (or delivery): its exit status, and the answer or what the caller gets instead."""
+    """Run ``command`` for one call or queue message, and return its exit status with the reply or the error."""
     environment = {
         **trace_env.environment(os.environ, pull), "RELAY_PROCEDURE": pull.name, "RELAY_FROM_USER": pull.sender_user,
         "RELAY_FROM_SESSION": pull.sender_session, "RELAY_FROM_METADATA": json.dumps(pull.metadata),
@@ -448,7 +448,7 @@ async def _feed(process: asyncio.subprocess.Process, pull: Event) -> None:
         process.stdin.write(pull.body)
         await process.stdin.drain()
     except (BrokenPipeError, ConnectionResetError):
-        pass  # a command need not read what it is given
+        pass  # A command does not have to read its input.
     finally:
         process.stdin.close()
 

@@ -1,4 +1,4 @@
-"""``relay status``: a node's /healthz, /readyz and /metrics in a few lines."""
+"""Implements ``relay status``, which summarizes a node's /healthz, /readyz and /metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HTTP_PORT: Final = 8080
 SCHEMES: Final = {
     "ws": "http", "http": "http", "tcp": "http", "auto": "http", "wss": "https", "https": "https", "tls": "https",
 }  # fmt: skip
-BYTES_MAX: Final = 4_194_304  # of a page of metrics
+BYTES_MAX: Final = 4_194_304  # The limit on an HTTP response.
 _SAMPLE: Final = re.compile(r"(?P<name>[a-zA-Z_:][\w:]*)(?:\{(?P<labels>[^}]*)\})? (?P<value>\S+)")
 _SHOWN: Final = (
     ("relay_sessions", "sessions"),
@@ -37,12 +37,14 @@ _SHOWN: Final = (
 
 
 class NotAnHttpServer(CannotConnect):
-    """Somebody is there who closed the connection without a word."""
+    """The server closed the connection without sending an HTTP response."""
 
 
 def page_of(url: str, port: int | None = None) -> str:
-    """The address of the node's HTTP pages that ``url`` points at: a port for streams says where they are, by a
-    redirection. Raises ``ConfigError``."""
+    """Return the HTTP base URL for a node address. Raises ``ConfigError``.
+
+    A TCP address keeps its port, because a stream listener redirects HTTP requests to the web listener.
+    """
     parts = urlsplit(url)
     scheme = SCHEMES.get(parts.scheme)
     if scheme is None or not parts.hostname:
@@ -53,7 +55,7 @@ def page_of(url: str, port: int | None = None) -> str:
 
 
 def samples(text: str) -> dict[str, float]:
-    """The sum of each metric over its labels, from Prometheus' text format; lines that are none of it are left out."""
+    """Parse Prometheus text format and sum each metric over its labels. Invalid lines are skipped."""
     sums: dict[str, float] = {}
     for line in text.splitlines():
         found = _SAMPLE.fullmatch(line)
@@ -67,7 +69,7 @@ def samples(text: str) -> dict[str, float]:
 
 
 def _get(url: str, timeout_s: float) -> tuple[int, str, str]:
-    """Status and text of one page, and where it was in the end. Raises ``CannotConnect``."""
+    """Fetch ``url`` and return its status, its body and the URL after redirects. Raises ``CannotConnect``."""
     try:
         with urllib.request.urlopen(url, timeout=timeout_s) as answer:
             return answer.status, answer.read(BYTES_MAX).decode(errors="replace"), answer.url
@@ -82,13 +84,13 @@ def _get(url: str, timeout_s: float) -> tuple[int, str, str]:
 
 
 def status_of(url: str, timeout_s: float, as_json: bool) -> int:
-    """Print the node's state; the exit status: 0 healthy and ready, 1 not, 3 not to be reached."""
+    """Print the node's state. Return 0 if it is healthy and ready, 1 if it is not, or 3 if it is unreachable."""
     try:
         page = page_of(url)
         try:
             health, health_text, place = _get(f"{page}/healthz", timeout_s)
         except NotAnHttpServer:
-            # The stream port of a node that does not say yet where HTTP is.
+            # Older nodes do not redirect from their stream port, so try the default HTTP port.
             page = page_of(url, HTTP_PORT)
             health, health_text, place = _get(f"{page}/healthz", timeout_s)
         page = place.removesuffix("/healthz")

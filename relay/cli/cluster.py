@@ -1,4 +1,4 @@
-"""What ``relay cluster`` has beside the operations: its status with a verdict, and tokens for members."""
+"""The ``relay cluster`` commands that are not generated from admin operations: ``status`` and ``token``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
               help="Ask again until all is well, for so long at most.")  # fmt: skip
 @connection
 def status(wait_s: float, **options: Any) -> None:  # Any: click's parameters
-    """Show nodes, links and groups as all nodes see them; fails unless all is well."""
+    """Show the nodes, links and Raft groups as every node sees them. Exit with 1 unless the cluster is healthy."""
     from relay.cli.cluster_status import run
 
     raise SystemExit(run(wait_s, options))
@@ -41,7 +41,7 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> i
 @click.option("--expires", "lifetime_s", required=True, callback=_seconds, metavar="TIME",
               help="When members with this token have to leave: 12h, 30d.")  # fmt: skip
 def token(file: str, lifetime_s: int) -> None:
-    """Print a token with which nodes join as members, without the cluster's secret."""
+    """Print a join token, with which a node joins as a non-voting member without knowing the cluster's secret."""
     from relay.cluster.membership.join_tokens import ID_BYTES, make_token
     from relay.config.loader.load import load
 

@@ -1,4 +1,4 @@
-"""``relay cluster status``: the views of all nodes as three tables, and a verdict that scripts can wait for."""
+"""Implements ``relay cluster status``, which prints tables of nodes, links and Raft groups, and a health verdict."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from relay.client.aio import Client
 
 AGAIN_S = 0.5
 GRID_NODES_MAX = 8
-"""Of more nodes the links are not shown one by one."""
+"""The table of links is omitted for larger clusters."""
 
 
 def run(wait_s: float, options: Options) -> int:
-    """Ask until all is well, or ``wait_s`` are over; the exit status."""
+    """Poll until the cluster is healthy or ``wait_s`` has passed, and return the exit status."""
 
     async def command(client: Client, options: Options) -> int:
         now = asyncio.get_running_loop().time
@@ -40,7 +40,7 @@ def run(wait_s: float, options: Options) -> int:
 
 
 def lines(status: ClusterStatus) -> Iterator[str]:
-    """For people."""
+    """Format the status as lines of text."""
     views = {each.node: each.sees for each in sorted(status.views, key=lambda each: (len(each.node), each.node))}
     if all(each.by == "alone" for each in views.values()):
         yield "this node works on its own"

@@ -1,6 +1,6 @@
-"""``relay config``: check, show, describe, import; and hash a password for it.
+"""``relay config``: checks, prints, documents and imports configurations, and hashes passwords for them.
 
-Like the node, ``check`` and ``show`` take ``RELAY_…`` variables of the environment into account.
+Like a node, ``check`` and ``show`` apply ``RELAY_…`` environment variables.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ def config() -> None:
 @click.argument("file", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and "notes" if any.')
 def check(file: str, as_json: bool) -> int:
-    """Say all that is wrong with the configuration FILE; exit status 2 when anything is.
+    """Report every error in the configuration FILE, and exit with 2 if there are any.
 
-    Certificates are read, plugins imported, folders and ports tried. What may be otherwise at the start (a port that is
-    in use) is a note.
+    This also reads certificates, imports plugins, and tests directories and ports. Problems that may be gone when the
+    node starts, such as a port in use, are reported as notes.
     """
     from relay.cli.config_check import examine
 
@@ -64,7 +64,7 @@ def show(file: str | None, as_json: bool) -> None:
 @click.argument("server", type=click.Choice(["cable", "due", "majula"]))
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
-    """Print the configuration that does what FILE does for another SERVER; comments name what is not carried over."""
+    """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted."""
     from relay.config.imports import cable, due, majula
     from relay.config.imports.source_file import ForeignConfig
     from relay.config.loader.parsers import read_file
@@ -87,7 +87,7 @@ def schema() -> None:
 
 @config.command()
 def docs() -> None:
-    """Print the page docs/configuration.md."""
+    """Print the configuration reference as Markdown."""
     from relay.cli.config_docs import page
 
     click.echo(page(), nl=False)
@@ -96,7 +96,7 @@ def docs() -> None:
 @config.command()
 @click.option("--stdin", "from_stdin", is_flag=True, help="Read the password from standard input, one line.")
 def password(from_stdin: bool) -> None:
-    """Ask for a password and print its hash, for password_scrypt of auth.static."""
+    """Prompt for a password and print its hash, for the password_scrypt setting of auth.static."""
     from relay.core.auth.passwords import SALT_BYTES, hash_password
     from relay.errors import ConfigError
 
@@ -110,7 +110,7 @@ def password(from_stdin: bool) -> None:
 @config.command()
 @click.option("--stdin", "from_stdin", is_flag=True, help="Read the password from standard input, one line.")
 def wamp_password(from_stdin: bool) -> None:
-    """Ask for a password and print what auth.wamp keeps of it, for the methods wampcra and scram."""
+    """Prompt for a password and print the auth.wamp credentials for the wampcra and scram methods."""
     from relay.core.auth.wamp import hidden
 
     click.echo("\n".join(f"{name}: {text}" for name, text in hidden(_asked(from_stdin)).items()))
@@ -123,12 +123,12 @@ def _asked(from_stdin: bool) -> str:
 
 
 def tree(value: Config) -> Any:  # Any: dicts, lists and scalars
-    """The configuration as a file could hold it; a reference to a secret keeps only what it has."""
+    """Convert a configuration to plain data, as a file would hold it. Secret references keep only their set field."""
     return _trimmed(msgspec.to_builtins(value))
 
 
 def dump_yaml(shown: object) -> str:
-    """``shown`` as YAML, in the order of the documentation."""
+    """Format ``shown`` as YAML, preserving the order of its keys."""
 
     def dump(as_it_is: bool) -> str:
         return str(yaml.safe_dump(shown, sort_keys=False, allow_unicode=as_it_is, default_flow_style=False, width=120))

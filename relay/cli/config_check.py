@@ -1,4 +1,4 @@
-"""What ``relay config check`` finds: mistakes of the file, of its settings together, and of what they name."""
+"""Implements ``relay config check``: validates the file, conflicts between settings, and the resources they name."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from relay.node.plugins import load_plugins, look_beside
 
 
 def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]]:
-    """The mistakes, and what there is to note of a configuration that works."""
+    """Return the configuration's errors and, if there are none, its notes."""
     try:
         config, found, places, _ = review(file, environ)
     except ConfigError as error:
         return str(error).splitlines(), []
-    # What follows from a setting that is replaced here is no mistake of its own.
+    # Skip errors that are only consequences of an invalid setting that was replaced by its default.
     more = [
         each for each in (*problems(config), *_plugins(config, file)) if not any(follows(each, one) for one in places)
     ]
@@ -36,7 +36,7 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
 
 
 def _plugins(config: Config, file: str) -> list[str]:
-    """Import them, as the node would; each by itself, so that one does not hide the others."""
+    """Import the plugins and return the errors. Each is tried alone first, so that one error cannot hide another."""
     look_beside(file)
     handlers = config.handlers
     found = []

@@ -1,4 +1,4 @@
-"""The page ``docs/configuration.md``: an introduction, and a table for each section made from ``relay.config``."""
+"""Generates the configuration reference: an introduction, and a table for each section of ``relay.config``."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ _UNITS: Final = {"s": "seconds", "ms": "milliseconds", "bytes": "bytes"}
 
 
 def page() -> str:
-    """The page, as Markdown."""
+    """Return the reference as Markdown."""
     parts = [INTRODUCTION]
     places = sections()
     for paths, shape in places.values():
@@ -83,7 +83,7 @@ def page() -> str:
 
 
 def sections() -> Places:
-    """Every kind of section, in the order of the page, with the paths where it stands."""
+    """Return each section type, in page order, with the paths at which it occurs."""
     found: Places = {}
 
     def visit(shape: inspect.StructType, path: str) -> None:
@@ -100,7 +100,7 @@ def sections() -> Places:
 
 
 def _inner(shape: inspect.Type) -> tuple[inspect.StructType | None, bool]:
-    """The section inside a setting, and whether there is a list of it."""
+    """Return the section type inside a setting, if any, and whether the setting is a list of them."""
     for each in shapes.choices(shape):
         if isinstance(each, inspect.VarTupleType):
             return shapes.section(each.item_type), True
@@ -131,23 +131,23 @@ def _section(paths: list[str], shape: inspect.StructType, places: Places) -> Ite
 
 
 def _text(shape: inspect.StructType) -> str:
-    """What the section's struct says about itself."""
+    """Return the docstring of a section's struct."""
     return re.sub(r"\n\s*", "\n", (shape.cls.__doc__ or "").strip())
 
 
 def _title(paths: list[str]) -> str:
-    """A section is called by its outermost path; permissions by the outermost in ``auth``, where they belong."""
+    """Title a section by its shallowest path, preferring paths in ``auth`` so that permissions are listed there."""
     path = min(paths, key=lambda each: (not each.startswith("auth."), each.count(".")))
     return f"`{path}`" if path else "At the top"
 
 
 def _anchor(paths: list[str]) -> str:
-    """The fragment that GitHub and others give the title."""
+    """Return the URL fragment that GitHub generates for the section's title."""
     return "#" + re.sub(r"[^a-z0-9_-]", "", _title(paths).lower().replace(" ", "-"))
 
 
 def value_words(field: inspect.Field) -> str:
-    """What the setting takes: kind, unit and bounds."""
+    """Describe a setting's type, unit and bounds."""
     shape = field.type
     if shapes.is_secret(shape):
         return "secret" + (" or null" if _is_optional(shape) else "")
@@ -188,7 +188,7 @@ def _items(shape: inspect.Type) -> str:
 
 
 def unit(name: str) -> str:
-    """The unit that a setting's name tells, '' for none."""
+    """Return the unit implied by a setting's name, or ""."""
     words = name.split("_")
     if "_per_s" in name:
         return f"{words[words.index('per') - 1]} a second"
@@ -196,7 +196,7 @@ def unit(name: str) -> str:
 
 
 def default_words(field: inspect.Field) -> str:
-    """The default, as it could be written."""
+    """Format a setting's default value."""
     if field.required:
         return "*required*"
     value = shapes.default(field)
@@ -208,7 +208,7 @@ def default_words(field: inspect.Field) -> str:
 
 
 def brief(value: Any) -> Any:  # Any: a value of the structs in, one that JSON can hold out
-    """``value`` without what is at its default."""
+    """Convert ``value`` to plain data, omitting fields that have their default values."""
     if isinstance(value, msgspec.Struct):
         pairs = {
             field.encode_name: getattr(value, field.name)

@@ -1,4 +1,4 @@
-"""The event loop of commands that move many bytes."""
+"""Selects the event loop for high-throughput commands such as file transfers and tunnels."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 
 def fast_loop() -> asyncio.AbstractEventLoop:
-    """uvloop's where it is installed."""
+    """Create a uvloop event loop if uvloop is installed, or else a standard one."""
     try:
         import uvloop
     except ImportError:

@@ -1,4 +1,4 @@
-"""Exit statuses of the commands, and how an error is shown: one line."""
+"""Maps errors to exit statuses and one-line error messages."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ CURES: Final = {
     "Connection refused": "is the node running, and is this its port?",
     "ConnectionResetError": "does the node have TLS at this port?",
 }
-"""What to look at when a connection fails in this way."""
+"""Hints to append to connection errors that end with these texts."""
 
 
 def exit_status(error: RelayError) -> int:
-    """The status with which a command ends that failed with ``error``."""
+    """Return the exit status for a command that failed with ``error``."""
     return next((status for type_, status in _STATUSES if isinstance(error, type_)), FAILED)
 
 
 def show_error(error: RelayError, as_json: bool) -> None:
-    """``error`` on the standard error: a line for people, or a JSON object."""
+    """Print ``error`` to standard error, as one line of text or a JSON object."""
     text = " ".join(str(error).split())
     if as_json:
         facts = {

@@ -1,4 +1,4 @@
-"""``relay send`` and ``relay receive``. Only the options stand here; ``files_run`` does it."""
+"""Declares ``relay send`` and ``relay receive``. Their implementation is in ``files_run``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ _through = click.option("--through-node", is_flag=True, help="Use no direct path
 @_through
 @connection
 def send(**options: Any) -> None:  # Any: click's parameters
-    """Send files to a user who runs "relay receive", directly where the networks allow it."""
+    """Send files to a user who is running "relay receive", peer to peer if the networks allow it.
+
+    An interrupted transfer resumes when you send the file again.
+    """
     if options["name"] and len(options["paths"]) > 1:
         raise click.UsageError("--name is for one FILE")
     from relay.cli.files_run import run_send
@@ -48,7 +51,10 @@ def send(**options: Any) -> None:  # Any: click's parameters
 @_through
 @connection
 def receive(**options: Any) -> None:  # Any: click's parameters
-    """Receive files into FOLDER (default: this one): those that the node has stored, and those that are offered."""
+    """Receive files into FOLDER (by default the current directory), from other clients and from the node's store.
+
+    Existing files are never overwritten.
+    """
     if not (options["users"] or options["yes"] or sys.stdin.isatty()):
         raise click.UsageError("there is no terminal to ask at: give --from USER or --yes")
     from relay.cli.files_run import run_receive

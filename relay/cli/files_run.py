@@ -1,4 +1,4 @@
-"""What ``relay send`` and ``relay receive`` do, on the asyncio client."""
+"""Implements ``relay send`` and ``relay receive`` on the asyncio client."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from relay.errors import RelayError
 from relay.wire.files import STORE
 
 LOOK_S: Final = 60.0
-"""The store is asked this often, for files of which the word was lost with a session."""
+"""The poll interval for stored files, in case a notification was lost with a session."""
 ANSWER_S: Final = 0.1
-"""For the answer to the last sender to leave."""
+"""How long to wait before exiting, so that the last reply reaches its sender."""
 
 
 def run_send(options: Options) -> int:
-    """``relay send``; its exit status."""
+    """Run ``relay send`` and return its exit status."""
     return run_command(_send, options, loop=fast_loop)
 
 
 def run_receive(options: Options) -> int:
-    """``relay receive``; its exit status."""
-    # A transfer goes on by a new offer. If a killed receiver's session waited for a resume, its senders would, too.
+    """Run ``relay receive`` and return its exit status."""
+    # Transfers resume with a new offer. Session resumption would only make senders wait for a killed receiver.
     return run_command(_receive, options | {"resume": False}, endless=True, loop=fast_loop)
 
 
@@ -91,7 +91,7 @@ async def _receive(client: Client, options: Options) -> int:
 
 
 async def _fetch(client: Client, receiver: Receiver, desk: _Desk, as_json: bool) -> None:
-    """The files of the store, now and whenever there are more. One that is refused is not tried again."""
+    """Download stored files now and as they arrive. A file that fails permanently is not retried."""
     stored, refused = asyncio.Event(), set[str]()
     client.on_push(f"{STORE}.stored", lambda _: stored.set())
     while True:
@@ -116,7 +116,7 @@ async def _fetch(client: Client, receiver: Receiver, desk: _Desk, as_json: bool)
 
 
 class _Desk:
-    """Decides on files, and tells of those that have come."""
+    """Decides which files to accept, prompting if necessary, and reports the received ones."""
 
     def __init__(self, options: Options) -> None:
         self.bar = ProgressBar(options["as_json"], time.monotonic)

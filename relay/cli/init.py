@@ -1,4 +1,4 @@
-"""``relay init``: a configuration to begin with, which has a secret of its own."""
+"""``relay init``: writes a starter configuration with a newly generated secret."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ channels:
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False), default="relay.yaml")
 def init(file: str) -> None:
-    """Write a configuration with a new secret to FILE (relay.yaml), and say what to do with it."""
+    """Write a starter configuration with a new secret to FILE (by default relay.yaml), and print the next steps."""
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
         raise ConfigError(f"{file}: a name that ends in .yaml is expected")
@@ -60,7 +60,7 @@ def init(file: str) -> None:
         name=path.name, data="./relay-data", web=web, stream=stream, secret=secrets.token_urlsafe(SECRET_BYTES)
     )
     try:
-        # Whoever can read it can make tokens.
+        # Anyone who can read the file can create tokens.
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         raise ConfigError(f"{file} is there already; name another file, or remove it") from None
@@ -76,6 +76,6 @@ def init(file: str) -> None:
 
 
 def _usual() -> tuple[Listener, Listener]:
-    """The two listeners of a node without a configuration."""
+    """Return the default web and stream listeners."""
     web, stream = Config().listeners
     return web, stream

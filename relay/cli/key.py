@@ -1,4 +1,4 @@
-"""``relay key``: keys of the secure channel (docs/secure.md), a node's and a client's own, and of the HTTP API."""
+"""``relay key``: manages node and client keys for the secure channel (docs/secure.md), and HTTP API keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 
 @click.group()
 def key() -> None:
-    """Show and make keys: of the secure channel, and of the HTTP API."""
+    """Show and create keys for the secure channel and the HTTP API."""
 
 
 @key.command()
@@ -20,7 +20,7 @@ def key() -> None:
 @click.option("--data", type=click.Path(), default=None, help="The node's data directory, instead of --config.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"fingerprint": …, "public": …}.')
 def show(file: str | None, data: str | None, as_json: bool) -> None:
-    """Print the fingerprint of a node's key, which clients pin; makes the key when there is none yet."""
+    """Print the fingerprint of a node's key, for clients to pin. The key is created if it does not exist."""
     from relay.config.loader.load import load
     from relay.node.key_files import load_identity
     from relay.wire.secure import public_identity
@@ -32,7 +32,7 @@ def show(file: str | None, data: str | None, as_json: bool) -> None:
 @click.argument("file", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help='Print {"fingerprint": …, "public": …}.')
 def make(file: str, as_json: bool) -> int:
-    """Make a client's key in FILE (PEM) and print its public half, for auth.keys of the server's configuration."""
+    """Create a client key in FILE (PEM), and print its public key for the server's auth.keys setting."""
     from relay.node.key_files import write_identity
     from relay.wire.secure import public_identity
 
@@ -55,9 +55,9 @@ def make(file: str, as_json: bool) -> int:
 )
 @click.option("--json", "as_json", is_flag=True, help='Print {"key": …, "hash": …}.')
 def api(name: str, role: str, as_json: bool) -> None:
-    """Make a key of the HTTP API for the program NAME, and print what the node's configuration needs.
+    """Create an HTTP API key for the application NAME, and print the configuration to add to the node.
 
-    The key itself is printed this once, and kept nowhere.
+    The key is printed only once and is not stored.
     """
     import secrets
 

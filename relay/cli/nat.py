@@ -1,4 +1,4 @@
-"""``relay nat``: what this machine's network is like for direct paths, in words."""
+"""``relay nat``: explains how this host's NAT affects peer-to-peer connections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PATHS: Final = {
 @click.command()
 @connection
 def nat(**options: Any) -> None:  # Any: click's parameters
-    """Say what this machine's network is like, and what that means for direct paths to other clients."""
+    """Detect this host's NAT type, and explain what it means for peer-to-peer connections."""
     from relay.cli.client_run import run_command
 
     raise SystemExit(run_command(_tell, options))
@@ -49,7 +49,7 @@ async def _tell(client: Client, options: dict[str, Any]) -> int:  # Any: as abov
 
 
 def in_words(network: NatReport) -> list[str]:
-    """Sentences: what was seen, and what follows."""
+    """Describe the report and its consequences as a list of sentences."""
     if not network.servers:
         return [
             "The node names no STUN server, so only clients in one network find a direct path.",

@@ -1,10 +1,8 @@
-"""The standard output of commands.
+"""Writes command results to standard output, escaping untrusted text for terminals.
 
-``show_result`` writes one result. ``Output`` is for what may be given up only when somebody has it: it waits for a slow
-reader without holding the event loop (a client that does not run loses its session), and at a pipe until the line was
-read: a pipe has room for a thousand messages of which `head -1` shows one.
-
-    write ─▶ room in the file, terminal or pipe ─▶ written ─▶ read from the pipe ─▶ returns
+``show_result`` prints one result. ``Output`` is for queue messages, which must not be acknowledged until a reader has
+them. It waits for a slow reader without blocking the event loop, which would lose the session. On a pipe it also waits
+until the line has been read, because the pipe could buffer a thousand messages of which ``head -1`` shows one.
 """
 
 from __future__ import annotations
@@ -26,35 +24,34 @@ from relay.errors import RelayError
 from relay.util.backoff import Backoff
 
 PIECE_BYTES: Final = 512
-"""A pipe that has any room takes so much at once (POSIX, PIPE_BUF)."""
+"""A writable pipe accepts this many bytes without blocking (POSIX PIPE_BUF)."""
 TURNS: Final = 20
-"""A reader that waits takes a line within so many turns of the event loop; after them there are pauses."""
+"""Poll without sleeping for this many loop iterations, which is enough for a reader that is already waiting."""
 PAUSE_S_MIN: Final = 0.0005
 PAUSE_S_MAX: Final = 0.05
 
 
 _CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0))
 IN_TEXT: Final = {code: f"\\x{code:02x}" for code in _CONTROLS if chr(code) not in "\t\n"}
-"""What would move the cursor of a terminal, or worse, is shown as what it is: the text may be anybody's."""
+"""Escapes control characters, so that untrusted text cannot manipulate the terminal."""
 IN_JSON: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
 
 
 class CannotWrite(RelayError):
-    """The standard output takes no more."""
+    """Writing to standard output failed."""
 
     label = "output"
 
 
 def cannot_write(error: OSError) -> OSError | CannotWrite:
-    """``error`` of the standard output as it ends a command. A reader that has gone (`relay sub … | head`) is no
-    failure: that error stays what it is."""
+    """Convert a write error to ``CannotWrite``. A broken pipe (``relay subscribe … | head``) is returned as it is."""
     if isinstance(error, BrokenPipeError):
         return error
     return CannotWrite(f"cannot write to the standard output: {error.strerror}")
 
 
 def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:  # Any: what JSON can hold
-    """Write one result: as a JSON object, or as ``line``. Raises ``BrokenPipeError``, ``CannotWrite``."""
+    """Print ``result`` as JSON, or else print ``line``. Raises ``BrokenPipeError`` or ``CannotWrite``."""
     text = json.dumps(result, ensure_ascii=False) if as_json else line
     if sys.stdout.isatty():
         text = text.translate(IN_JSON if as_json else IN_TEXT)
@@ -66,12 +63,12 @@ def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:  # An
 
 
 def one_line(text: str) -> str:
-    """``text`` of somebody else for a line on a terminal, which it cannot end to begin another."""
+    """Escape line breaks on a terminal, so that untrusted text cannot forge another line."""
     return text.replace("\r", "\\r").replace("\n", "\\n") if sys.stdout.isatty() else text
 
 
 def show_bytes(data: bytes) -> None:
-    """Write ``data`` as it is. Raises as :func:`show_result`."""
+    """Write raw bytes. Raises the same errors as :func:`show_result`."""
     try:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
@@ -80,12 +77,12 @@ def show_bytes(data: bytes) -> None:
 
 
 def abandon() -> None:
-    """Nobody reads the standard output, or it is full: Python must not try again when it ends."""
+    """Redirect a broken or full standard output to /dev/null, so that Python's final flush does not fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 class Output:
-    """Lines for the standard output, one after the other."""
+    """Writes lines to standard output in order, without blocking the event loop."""
 
     def __init__(self) -> None:
         self._file = sys.stdout.fileno()
@@ -96,8 +93,10 @@ class Output:
         self._turn = asyncio.Lock()
 
     async def write(self, line: str) -> None:
-        """Returns when ``line`` is written, and read where that can be seen. Raises as :func:`show_result`: then a part
-        of it may have been written."""
+        """Write ``line`` and, on a pipe, wait until it has been read.
+
+        Raises the same errors as :func:`show_result`, possibly after a partial write.
+        """
         if sys.stdout.isatty():
             line = line.translate(IN_TEXT)
         data = memoryview(f"{line}\n".encode(self._encoding, "backslashreplace"))
@@ -119,7 +118,7 @@ class Output:
             await asyncio.sleep(0 if turn < TURNS else backoff.next_s())
 
     def _has_room(self) -> bool:
-        return bool(self._poll.poll(0))  # also when nobody reads: writing says so
+        return bool(self._poll.poll(0))  # Also true if the reader has gone; the write then fails.
 
     def _was_read(self) -> bool:
         left = array.array("i", [0])
@@ -130,10 +129,10 @@ class Output:
 
 
 def utc(at_ms: int) -> str:
-    """A time as programs read it."""
+    """Format a timestamp as ISO 8601 in UTC."""
     return datetime.fromtimestamp(at_ms / 1000, UTC).isoformat("T", "milliseconds")
 
 
 def local(at_ms: int) -> str:
-    """A time as whoever sits there reads it."""
+    """Format a timestamp in the local time zone."""
     return datetime.fromtimestamp(at_ms / 1000).astimezone().isoformat(" ", "seconds")

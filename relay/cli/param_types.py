@@ -1,4 +1,4 @@
-"""Numbers on the command line."""
+"""Custom Click parameter types."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import click
 
 
 class FiniteRange(click.FloatRange):
-    """As click's, which lets ``nan`` through, and ``inf`` where there is no upper bound."""
+    """A ``click.FloatRange`` that also rejects ``nan`` and ``inf``."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:  # Any: click's
-        """A number within the range. Fails for whatever is not one."""
+        """Return the value as a float, or fail if it is out of range or not finite."""
         found: float = super().convert(value, param, ctx)
         if not math.isfinite(found):
             self.fail(f"{value} is no finite number.", param, ctx)

@@ -1,4 +1,4 @@
-"""A progress bar with rate and time left, on the standard error."""
+"""The progress bar for file transfers, with the rate and the time left."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from relay.client.files.transfer import Progress
 
 DRAW_S: Final = 0.1
 RATE_S: Final = 3.0
-"""The rate is that of the last so many seconds."""
+"""The rate is averaged over this many seconds."""
 BAR_LETTERS: Final = 12
 PATHS: Final = {"node": "via node", "direct": "directly", "store": "store"}
 
 
 def size_text(size: float) -> str:
-    """Such as ``1.5 GB``."""
+    """Format a size in bytes, such as ``1.5 GB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if size < 999.95:
             return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
@@ -28,7 +28,7 @@ def size_text(size: float) -> str:
 
 
 def line_of(progress: Progress, rate: float, columns: int) -> str:
-    """What is drawn; ``rate`` in bytes per second, 0 while it is not known."""
+    """Format the progress line. ``rate`` is in bytes per second, or 0 if it is not known yet."""
     part = progress.done / progress.size if progress.size else 1.0
     filled = int(part * BAR_LETTERS)
     facts = [f"[{'#' * filled}{'-' * (BAR_LETTERS - filled)}] {int(part * 100):3d}% of {size_text(progress.size)}"]
@@ -46,7 +46,8 @@ def line_of(progress: Progress, rate: float, columns: int) -> str:
 
 
 class ProgressBar:
-    """On a terminal one line that is drawn again; with ``as_json`` an object each time, on the standard output."""
+    """Redraws one line on standard error if that is a terminal, or with ``as_json`` prints objects to standard output.
+    """
 
     def __init__(self, as_json: bool, now: Callable[[], float]) -> None:
         self.hidden = False
@@ -57,7 +58,7 @@ class ProgressBar:
         self._drawn = False
 
     def show(self, progress: Progress) -> None:
-        """Take note of it, and draw it if it is time."""
+        """Update the display, at most once every ``DRAW_S``."""
         now = self._now()
         if now - self._drawn_at < DRAW_S or self.hidden:
             return
@@ -74,7 +75,7 @@ class ProgressBar:
             print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
 
     def clear(self) -> None:
-        """Make room for another line."""
+        """Erase the bar so that another line can be printed."""
         if self._drawn:
             self._drawn = False
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""``relay queue``: put messages into queues, take them, look after them; exit statuses as ``relay.cli.client``."""
+"""Declares the ``relay queue`` commands. Their implementation is in ``queue_run``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.cli.client import _body, _options, connection
 from relay.cli.param_types import FiniteRange
 
 YEAR_S: Final = 366 * 86_400
-"""No time of relay's is longer."""
+"""The longest duration that relay accepts."""
 
 _numbers = _options(
     click.option("--offset", "offsets", multiple=True, type=click.IntRange(min=1),
@@ -31,9 +31,9 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
 
 @click.group()
 def queue() -> None:
-    """Put messages into queues, take them, look after queues.
+    """Enqueue and consume messages, and manage queues and their dead letters.
 
-    A queue keeps a message until somebody has acknowledged it. "$inbox" is your own.
+    A queue keeps each message until a consumer acknowledges it. "$inbox" is your user's own queue.
     """
 
 
@@ -57,7 +57,10 @@ def queue() -> None:
 @_body
 @connection
 def put(**options: Any) -> None:  # Any: click's parameters
-    """Put VALUE (without it or with "-": the standard input) into QUEUE; done when the server has stored it."""
+    """Add VALUE to QUEUE, and wait until the server has stored it.
+
+    If VALUE is omitted or "-", it is read from standard input.
+    """
     _run("put", options)
 
 
@@ -70,10 +73,10 @@ def put(**options: Any) -> None:  # Any: click's parameters
               help="Seconds until another consumer gets an unanswered message; default: the queue's.")  # fmt: skip
 @connection
 def consume(**options: Any) -> None:  # Any: click's parameters
-    """Take messages from QUEUE, print and acknowledge them; or give each to a shell COMMAND.
+    """Print and acknowledge the messages of QUEUE, or run COMMAND for each.
 
-    The command gets the body on its standard input and what "relay serve" sets in its environment. Status 0
-    acknowledges the message, any other gives it back, to be delivered again later.
+    The command gets the body on standard input, and the same environment variables as with "relay serve". Exit status 0
+    acknowledges the message; any other returns it to the queue for redelivery.
     """
     _run("consume", options)
 

@@ -1,4 +1,4 @@
-"""What ``relay queue`` does, on the asyncio client."""
+"""Implements the ``relay queue`` commands on the asyncio client."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from relay.wire.message import Message
 
 
 def run(name: str, options: Options) -> int:
-    """Run one command; its exit status."""
+    """Run the named command and return its exit status."""
     return run_command(COMMANDS[name], options, endless=name == "consume")
 
 

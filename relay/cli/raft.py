@@ -1,10 +1,7 @@
-"""``relay raft``: look after a cluster, and read and write its keys.
+"""Declares the ``relay raft`` commands, which manage a cluster's Raft membership and its key-value store.
 
-    exit status   0 done · 1 failed, or no such key · 2 wrong usage · 3 cannot connect · 4 refused · 5 timed out
-                  6 the end of a write is unknown: it may have been done
-
-Only the options stand here; what a command does, and all it needs, is imported when it runs. A node lets in who may
-call ``$raft.…``: with the default ``cluster.api: local`` that is this machine, over a plain stream listener.
+Their implementation is in ``raft_run``. They need permission to call ``$raft.…``, which the default ``cluster.api:
+local`` grants to local clients on a plain stream listener.
 """
 
 from __future__ import annotations
@@ -18,12 +15,15 @@ from relay.cli.client import connection
 
 @click.group()
 def raft() -> None:
-    """Manage a cluster, and read and write its keys."""
+    """Manage a cluster's Raft membership, and read and write its key-value store.
+
+    The exit status is 1 if a key does not exist, and 6 if it is unknown whether a write took effect.
+    """
 
 
 @raft.group()
 def member() -> None:
-    """Change who belongs to the cluster; on the node that leads, so give --url of several."""
+    """Change the cluster's membership. This runs on the leader, so pass --url for each node that might be it."""
 
 
 def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's own
@@ -47,7 +47,7 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the files' names as JSON.")
 def init(**options: Any) -> int:  # Any: click's parameters
-    """Write the configuration of each node of a new cluster into DIRECTORY: n1.yaml, n2.yaml …"""
+    """Write a configuration file for each node of a new cluster to DIRECTORY: n1.yaml, n2.yaml and so on."""
     from relay.cli.raft_init import write_files
 
     return write_files(**options)
@@ -56,7 +56,7 @@ def init(**options: Any) -> int:  # Any: click's parameters
 @raft.command()
 @connection
 def status(**options: Any) -> None:  # Any: click's parameters
-    """Show how the cluster is, as each node of --url sees it; fails when one cannot be asked or knows no leader."""
+    """Show the Raft state of each node in --url. Fail if one is unreachable or has no leader."""
     _run("status", options)
 
 
@@ -71,7 +71,7 @@ def status(**options: Any) -> None:  # Any: click's parameters
 @click.option("--equals", default=None, metavar="TEXT", help="Only if the current value is this text.")
 @connection
 def put(**options: Any) -> None:  # Any: click's parameters
-    """Set KEY to VALUE (without it or with "-": the standard input)."""
+    """Set KEY to VALUE. If VALUE is omitted or "-", it is read from standard input."""
     _run("put", options)
 
 
@@ -82,15 +82,14 @@ def put(**options: Any) -> None:  # Any: click's parameters
 @click.option("--stale", is_flag=True, help="Read what this node has, without asking the others: it may be old.")
 @connection
 def get(**options: Any) -> None:  # Any: click's parameters
-    """Print the value of KEY; with --prefix a line for each key."""
+    """Print the value of KEY or, with --prefix, one line for each matching key."""
     _run("get", options)
 
 
 @raft.command()
 @connection
 def load(**options: Any) -> None:  # Any: click's parameters
-    """Set the keys on the standard input, as "relay raft get --prefix --json" printed them; keys of leases are left
-    out."""
+    """Import the output of "relay raft get --prefix --json" from standard input. Keys with leases are skipped."""
     _run("load", options)
 
 
@@ -114,7 +113,7 @@ def delete(**options: Any) -> None:  # Any: click's parameters
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many changes.")
 @connection
 def watch(**options: Any) -> None:  # Any: click's parameters
-    """Print changes of keys that begin with PREFIX (default: all), without a gap, over lost connections too."""
+    """Print changes to keys that start with PREFIX (by default all keys). None are missed across reconnects."""
     _run("watch", options)
 
 
@@ -122,7 +121,7 @@ def watch(**options: Any) -> None:  # Any: click's parameters
 @click.argument("node", type=click.IntRange(min=1))
 @connection
 def member_add(**options: Any) -> None:  # Any: click's parameters
-    """Make NODE a learner: it gets the log, without a vote."""
+    """Add NODE as a learner, which receives the log but does not vote."""
     _run("member_add", options)
 
 
@@ -130,7 +129,7 @@ def member_add(**options: Any) -> None:  # Any: click's parameters
 @click.argument("node", type=click.IntRange(min=1))
 @connection
 def member_promote(**options: Any) -> None:  # Any: click's parameters
-    """Make the learner NODE a voter, once it has caught up."""
+    """Promote the learner NODE to a voter, once it has caught up."""
     _run("member_promote", options)
 
 
@@ -138,7 +137,7 @@ def member_promote(**options: Any) -> None:  # Any: click's parameters
 @click.argument("node", type=click.IntRange(min=1))
 @connection
 def member_remove(**options: Any) -> None:  # Any: click's parameters
-    """Take NODE out for good: it comes back only under another id, with an empty directory."""
+    """Remove NODE permanently. It can rejoin only with a new ID and an empty data directory."""
     _run("member_remove", options)
 
 
@@ -146,12 +145,12 @@ def member_remove(**options: Any) -> None:  # Any: click's parameters
 @click.argument("node", type=click.IntRange(min=1), required=False, default=None)
 @connection
 def transfer(**options: Any) -> None:  # Any: click's parameters
-    """Hand the leadership to NODE, or to the best of the others."""
+    """Transfer leadership to NODE, or by default to the best candidate."""
     _run("transfer", options)
 
 
 @raft.command()
 @connection
 def snapshot(**options: Any) -> None:  # Any: click's parameters
-    """Have the node snapshot its state and compact its log."""
+    """Make the node take a snapshot and compact its log."""
     _run("snapshot", options)

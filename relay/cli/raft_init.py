@@ -1,4 +1,4 @@
-"""What ``relay raft init`` does: the configuration of each node of a new cluster, as a file to read and to edit."""
+"""Implements ``relay cluster init``, which writes a configuration file for each node of a new cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relay.cli.exit_codes import USAGE
 from relay.util.atomic_write import PRIVATE_MODE, atomic_write
 
 WEB_PORT: Final = 80
-"""The web listener is so much above the port for clients."""
+"""The offset of the web port from the TCP client port."""
 SECRET_FILE: Final = "cluster-secret"
 SECRET_BYTES: Final = 32
 
@@ -41,7 +41,7 @@ def write_files(
     directory: str, nodes: int, hosts: tuple[str, ...], port: int, cluster_port: int, name: str, force: bool,
     as_json: bool,
 ) -> int:  # fmt: skip
-    """Write them; the exit status."""
+    """Write the files and return the exit status."""
     if len(hosts) not in (1, nodes):
         raise click.UsageError(f"--host once, or {nodes} times")
     folder = Path(directory)
@@ -83,7 +83,7 @@ def write_files(
 
 
 def _write_secret(file: Path, force: bool) -> None:
-    """A new secret that only the owner reads; one that is there stays, unless ``force``."""
+    """Write a new secret that only the owner can read. An existing one is kept unless ``force`` is true."""
     if file.exists() and not force:
         return
     atomic_write(file, f"{secrets.token_hex(SECRET_BYTES)}\n".encode(), mode=PRIVATE_MODE)
@@ -97,10 +97,10 @@ def _is_local(host: str) -> bool:
 
 
 def _escaped(host: str) -> str:
-    """``host`` inside of an endpoint string."""
+    """Escape ``host`` for use in an endpoint string."""
     return host.replace(":", "\\:")
 
 
 def _text(value: str) -> str:
-    """``value`` as YAML."""
+    """Quote ``value`` for YAML."""
     return json.dumps(value, ensure_ascii=False)

@@ -1,4 +1,4 @@
-"""What the commands of ``relay raft`` do, by the procedures ``$raft.…`` of the nodes."""
+"""Implements the ``relay raft`` commands by calling the nodes' ``$raft.…`` procedures."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from relay.client.aio import Client
 from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavailable
 
 WATCH_S: Final = 300.0
-"""A watch is asked for again after this, from where it ended."""
+"""The timeout after which a watch is restarted from its last revision."""
 AGAIN_S: Final = 0.2
 
 Answer = dict[str, Any]  # Any: JSON
 
 
 def run(name: str, options: Options) -> int:
-    """Run one command; its exit status."""
+    """Run the named command and return its exit status."""
     options = {**options, "operates": True}
     if name == "status":
         return _status(options)
@@ -35,14 +35,14 @@ def run(name: str, options: Options) -> int:
 
 
 async def ask(client: Client, name: str, **arguments: Any) -> Answer:  # Any: JSON
-    """The answer of ``$raft.name``; arguments that are None are left out."""
+    """Call ``$raft.name`` with the arguments that are not None, and return the reply."""
     given = {key: value for key, value in arguments.items() if value is not None}
     answer: Answer = (await client.call(f"$raft.{name}", given)).value
     return answer
 
 
 def guarded(command: Command) -> Command:
-    """``command``, with an exit status of its own for an error that leaves open whether it was done."""
+    """Wrap a write command so that an error with an unknown outcome gives the exit status ``UNKNOWN``."""
 
     async def write(client: Client, options: Options) -> int:
         try:
@@ -136,7 +136,7 @@ async def _watch(client: Client, options: Options) -> int:
             async with client.call_stream("$raft.watch", asked, timeout_s=WATCH_S) as answers:
                 async for event in answers:
                     if not event.body:
-                        continue  # the end
+                        continue  # An empty reply ends the stream.
                     answer: Answer = event.value
                     if not answer["events"] and not revision and not options["as_json"]:
                         print(f"relay: watching from revision {answer['revision']}", file=sys.stderr, flush=True)
@@ -166,7 +166,7 @@ def _value(pair: Answer) -> bytes:
 
 
 def _shown(pair: Answer) -> str:
-    """A value on one line."""
+    """Format a value as one line."""
     if "value" not in pair:
         return f"({len(base64.b64decode(pair['data']))} bytes)"
     return json.dumps(pair["value"], ensure_ascii=False)[1:-1]
@@ -183,7 +183,7 @@ def _write(value: bytes) -> None:
 
 
 def _status(options: Options) -> int:
-    """Ask each node on a connection of its own."""
+    """Query each node on a separate connection."""
     statuses = []
     for url in options["urls"]:
         found: list[Answer] = []
@@ -200,7 +200,7 @@ def _status(options: Options) -> int:
 
 
 def _describe(url: str, answer: Answer) -> str:
-    """A node's view in a few lines."""
+    """Format one node's Raft status."""
     led_by = f"node {answer['leader']} leads" if answer["leader"] else "no leader"
     lines = [
         f"{url}  node {answer['node']} of {answer['cluster']}: {answer['role']}, {led_by}, term {answer['term']}",
@@ -225,7 +225,7 @@ def _words(state: str) -> str:
 
 
 def _on_the_leader(name: str, options: Options) -> int:
-    """Try the nodes of --url in turn until the one that leads has done it."""
+    """Try each node in --url until the leader is found, and run the command there."""
     command, urls = _ON_THE_LEADER[name], options["urls"]
     status = FAILED
     for url in urls:
@@ -233,7 +233,7 @@ def _on_the_leader(name: str, options: Options) -> int:
 
         async def one(client: Client, given: Options, leads: list[bool] = leads, last: bool = url == urls[-1]) -> int:
             leads.append((await ask(client, "status"))["leading"])
-            # The last one is asked in any case: it says who leads.
+            # Run it on the last node regardless, because its error names the leader.
             return await command(client, given) if leads[0] or last else 0
 
         status = run_command(guarded(one), {**options, "urls": [url]})

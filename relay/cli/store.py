@@ -1,10 +1,4 @@
-"""``relay store``: look into the file of the SQLite store, copy it and put copies back, repair it, make it smaller.
-
-FILE is the file, or the node's data directory. ``check``, ``dump`` and ``backup`` change nothing and may be used while
-the node runs; ``restore``, ``repair`` and ``compact`` need it stopped.
-
-Exit status 0: sound, or done; 1: damaged; 2: no store is there, or a node has it open.
-"""
+"""``relay store``: checks, dumps, backs up, restores, repairs and compacts a node's SQLite store."""
 
 from __future__ import annotations
 
@@ -32,14 +26,19 @@ from relay.store.sqlite.tools.repair import repair as repair_file
 
 @click.group()
 def store() -> None:
-    """Inspect, back up and repair the store of a node."""
+    """Inspect, back up and repair the SQLite store of a node.
+
+    FILE is the database file or the node's data directory. check, dump and backup are safe while the node runs; the
+    other commands require it to be stopped. The exit status is 1 if the store is damaged, and 2 if it is missing or in
+    use.
+    """
 
 
 @store.command()
 @click.argument("file", metavar="FILE", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(file: str, as_json: bool) -> int:
-    """Read all of the store in FILE and say whether it is sound. Exit status 1 when it is not."""
+    """Verify the whole store in FILE, and exit with 1 if it is damaged."""
     path = _path(file)
     try:
         report = examine(path)
@@ -68,9 +67,10 @@ def check(file: str, as_json: bool) -> int:
 @click.option("--log-bytes-max", type=click.IntRange(min=1), default=4 << 30, show_default=True,
               help="Give up if the node's write-ahead log grows beyond this while copying.")  # fmt: skip
 def backup(file: str, target: str, log_bytes_max: int) -> int:
-    """Copy the store in FILE to the file TARGET, or into that directory under the time of day, and read the copy.
+    """Back up the store in FILE to TARGET, and verify the copy.
 
-    The node may run: what it has acknowledged before is in the copy. An older backup in TARGET is replaced at the end.
+    If TARGET is a directory, the backup gets a timestamped name in it. An existing backup is replaced only once the new
+    one is complete. The node may be running; the copy contains everything it acknowledged beforehand.
     """
     path = _path(file)
     try:
@@ -90,9 +90,9 @@ def backup(file: str, target: str, log_bytes_max: int) -> int:
 @click.argument("file", metavar="FILE", type=click.Path())
 @click.option("--force", is_flag=True, help="Restore the copy even if it is damaged or incomplete.")
 def restore(copy: str, file: str, force: bool) -> int:
-    """Make BACKUP the store in FILE. The store that was there is kept beside it; the node must be stopped.
+    """Replace the store in FILE with BACKUP. The node must be stopped, and the old store is kept under another name.
 
-    Every channel begins another epoch: clients hear that their history is not whole, and read it anew.
+    Every channel starts a new epoch, so clients learn that their history is incomplete and fetch it again.
     """
     path = _path(file)
     try:
@@ -110,9 +110,9 @@ def restore(copy: str, file: str, force: bool) -> int:
 @store.command()
 @click.argument("file", metavar="FILE", type=click.Path())
 def repair(file: str) -> int:
-    """Make a store that the node can start from. What cannot be read is lost; the damaged file is kept beside it.
+    """Repair the store in FILE so that the node can start. The node must be stopped.
 
-    The node must be stopped.
+    Unreadable data is lost. The damaged file is kept under another name.
     """
     path = _path(file)
     done = repair_file(path)
@@ -137,7 +137,7 @@ def repair(file: str) -> int:
 @click.option("--channel", help="Only this channel, and no queues.")
 @click.option("--queue", help="Only this queue, and no channels.")
 def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -> int:
-    """Print publications and messages, an object a line, with their frames in base64."""
+    """Print the stored publications and queue messages as JSON lines, with their frames in base64."""
     path = _path(file)
     try:
         connection = opened(path, readonly=True)
@@ -157,7 +157,8 @@ def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -
 @store.command()
 @click.argument("file", metavar="FILE", type=click.Path())
 def compact(file: str) -> int:
-    """Write the store anew without its free pages. Needs as much room again; the node must be stopped."""
+    """Rewrite the store without its free pages. The node must be stopped, and the disk needs space for a second copy.
+    """
     path = _path(file)
     try:
         before, after = compact_file(path)
@@ -172,13 +173,13 @@ def compact(file: str) -> int:
 @store.command(name="import")
 @click.argument("data", metavar="DATA", type=click.Path(exists=True, file_okay=False))
 def import_(data: str) -> int:
-    """Hand histories and queues of a node that was on its own over to the cluster that it joins.
+    """Move a standalone node's histories and queues into the cluster that it is joining.
 
-    DATA is the node's data directory; the node must be stopped. At its next start all nodes take them over. Histories
-    keep their epochs and offsets: clients go on where they were. A channel that the cluster has already gets the
-    publications behind its own.
+    DATA is the node's data directory, and the node must be stopped. The cluster imports the data when the node next
+    starts. Histories keep their epochs and offsets, so clients continue where they were. If the cluster already has a
+    channel, the imported publications are appended to it.
     """
-    from relay.node.cluster.slot_stores import slots_directory  # it loads the cluster
+    from relay.node.cluster.slot_stores import slots_directory  # Lazy: it imports the cluster code.
 
     channels, queues = leave(_path(data), str(slots_directory(data)))
     if channels or queues:
@@ -200,7 +201,7 @@ def _holds(report: CheckReport) -> str:
 
 
 def _raise_if_told(path: str, error: sqlite3.Error) -> None:
-    """Raise what is no damage."""
+    """Raise ``ConfigError`` if the SQLite error has a cause other than damage."""
     if is_busy(error):
         raise ConfigError(
             f"{path} is in use by another process: is a node running with the same data directory?"

@@ -1,4 +1,4 @@
-"""Commands as parts of a trace, which stands in TRACEPARENT and TRACESTATE of their environment."""
+"""Propagates trace context into and out of commands through the TRACEPARENT and TRACESTATE environment variables."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ VARIABLES: Final = {kinds.TRACEPARENT: "TRACEPARENT", kinds.TRACESTATE: "TRACEST
 
 
 class EnvironmentTracing:
-    """What a command sends belongs to ``trace`` (``ClientOptions.tracing``)."""
+    """A ``ClientOptions.tracing`` hook that adds every outgoing message to ``trace``."""
 
     def __init__(self, trace: Fields) -> None:
         self._trace = trace
 
     def send(self, message: Message) -> None:
-        """``message`` is sent now."""
+        """Add the trace context to an outgoing message."""
         message.fields = continued(message.fields, self._trace)
 
     def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:  # Any: what handlers take and return
-        """As it is."""
+        """Return the handler unchanged."""
         return function
 
 
 def tracing(environ: Mapping[str, str]) -> EnvironmentTracing | None:
-    """For a command with this environment."""
+    """Return the tracing hook for the trace in ``environ``, or None if it has none."""
     trace = fields_of(*(environ.get(each, "") for each in VARIABLES.values()))
     return EnvironmentTracing(trace) if trace else None
 
 
 def environment(environ: Mapping[str, str], event: Event) -> dict[str, str]:
-    """``environ`` for a command that is run for ``event``."""
+    """Return a copy of ``environ`` with the trace context of ``event``, for a child process."""
     found = {name: value for name, value in environ.items() if name not in VARIABLES.values()}
     fields = event.message.fields or {}
-    # What is no text for an environment is no trace either.
+    # Unprintable values are invalid both as environment variables and as trace context.
     trace = {each: value for each in VARIABLES if (value := fields.get(each, "")) and value.isprintable()}
     return found | {VARIABLES[each]: value for each, value in trace.items()}

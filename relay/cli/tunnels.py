@@ -1,4 +1,4 @@
-"""``relay expose`` and ``relay forward``. Only the options stand here; ``tunnels_run`` does it."""
+"""Declares ``relay expose`` and ``relay forward``. Their implementation is in ``tunnels_run``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``relay expose`` and ``relay forward`` do, on the asyncio client."""
+"""Implements ``relay expose`` and ``relay forward`` on the asyncio client."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import ConfigError, Gone, RelayError
 
 HEARTBEAT_S: Final = 5.0
-"""A dead connection is noticed well within the time that the node keeps the tunnels."""
+"""Short enough to detect a dead connection well before the node closes the tunnels."""
 LOOK_S: Final = 0.1
 
 
 def run_expose(options: Options) -> int:
-    """``relay expose``; its exit status. Raises ``ConfigError``."""
+    """Run ``relay expose`` and return its exit status. Raises ``ConfigError``."""
     plan = _read(options["file"]) if options["file"] else TunnelsFile()
     given = {name: options[name] for name in Exposure.__struct_fields__ if options.get(name)}
     try:
@@ -41,7 +41,7 @@ def run_expose(options: Options) -> int:
 
 
 def run_forward(user: str, name: str, options: Options) -> int:
-    """``relay forward``; its exit status. Raises ``ConfigError``."""
+    """Run ``relay forward`` and return its exit status. Raises ``ConfigError``."""
     return _run(TunnelsFile(forward=(Forward(listen=options["listen"], user=user, name=name),)), options)
 
 
@@ -102,7 +102,7 @@ async def _between_clients(plan: TunnelsFile, forwards: Forwards, user: str, lin
 
 
 async def _drain(streams: Callable[[], int], drain_s: float) -> None:
-    await asyncio.sleep(LOOK_S)  # for streams that were on their way, and unused ones that the node closes
+    await asyncio.sleep(LOOK_S)  # Let streams in flight arrive, and the node close unused ones.
     if streams() and drain_s:
         print(f"relay: {streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
         with suppress(TimeoutError):
@@ -110,12 +110,12 @@ async def _drain(streams: Callable[[], int], drain_s: float) -> None:
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - it is made of many things, none of which has an event
+    while not condition():  # noqa: ASYNC110 - the condition depends on state that has no events
         await asyncio.sleep(LOOK_S)
 
 
 class _Lines:
-    """What is printed. Nobody who reads it may end a tunnel by going away."""
+    """Prints tunnel events. Write errors are ignored, so that a closed pipe does not end the tunnels."""
 
     def __init__(self, as_json: bool, quiet: bool) -> None:
         self._as_json = as_json

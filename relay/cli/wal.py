@@ -1,8 +1,4 @@
-"""``relay wal``: look into a write-ahead log without changing it, also one that a node is writing.
-
-Exit status 0: the log is sound, or ends in a torn tail that the node will cut; 1: it is damaged, and a node would
-refuse to start from it; 2: the directory is missing or holds no log.
-"""
+"""``relay wal``: inspects a write-ahead log without modifying it, even while a node is writing to it."""
 
 from __future__ import annotations
 
@@ -23,22 +19,26 @@ from relay.store.wal.recovery import SYNCED_NAME, Replay, list_segments, scan
 from relay.store.wal.segment import Segment
 from relay.store.wal.writer import LogOptions
 
-ATTEMPTS = 5  # when a node begins or removes segments between our looking at one and the next
-SHOWN_BYTES = 24  # of a payload, in lines for people
+ATTEMPTS = 5  # A running node may add or remove segments during a scan.
+SHOWN_BYTES = 24  # How much of a payload the text output shows.
 
 
 @click.group()
 def wal() -> None:
-    """Inspect a cluster node's write-ahead log."""
+    """Inspect a cluster node's write-ahead log. This is safe while the node runs.
+
+    The exit status is 0 if the log is intact or has only a torn tail, 1 if it is too damaged for a node to start, and 2
+    if the directory contains no log.
+    """
 
 
 @wal.command()
 @click.argument("directory", metavar="DIR", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(directory: str, as_json: bool) -> int:
-    """Read the whole log in DIR, as a starting node would, and say whether it is sound.
+    """Verify the whole log in DIR, as a node does when it starts.
 
-    Exit status 1 and one line with file, offset and reason when it is not.
+    If it is damaged, print the file, offset and reason, and exit with 1.
     """
     try:
         report = _report(directory)
@@ -71,7 +71,7 @@ def check(directory: str, as_json: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per record, with the payload in base64.")
 @click.option("--group", type=int, help="Only the records of this group.")
 def dump(directory: str, as_json: bool, group: int | None) -> int:
-    """Print the records of the log in DIR in order, up to its end or to where it is damaged."""
+    """Print the records of the log in DIR in order, stopping at any damage."""
 
     def show(segment: Segment, record: Record) -> None:
         if group is None or record.group == group:
@@ -90,7 +90,7 @@ def dump(directory: str, as_json: bool, group: int | None) -> int:
 
 @attrs.frozen
 class GroupReport:
-    """What the log holds of one group."""
+    """The log's state for one Raft group."""
 
     group: int
     first_index: int
@@ -103,7 +103,7 @@ class GroupReport:
 
 @attrs.frozen
 class Report:
-    """What ``check`` found in a sound log."""
+    """The result of checking an intact log."""
 
     first_segment: int
     last_segment: int
@@ -116,7 +116,7 @@ class Report:
 
 
 def _look(directory: str) -> list[int]:
-    """The segments in ``directory``. Raises ConfigError when there is no log at all, LogDamaged for gaps."""
+    """List the segments in ``directory``. Raises ``ConfigError`` if there is no log, or ``LogDamaged`` for a gap."""
     try:
         sequences, _ = list_segments(OsFileSystem(), directory)
     except (FileNotFoundError, NotADirectoryError) as error:
@@ -127,7 +127,7 @@ def _look(directory: str) -> list[int]:
 
 
 def _report(directory: str) -> Report:
-    """Scan the log; again when its segments were others afterwards, because a node is at work on it."""
+    """Scan the log, retrying after a failure if a running node has changed the set of segments."""
     for _ in range(ATTEMPTS):
         before = _look(directory)
         try:
