@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator
 
 from zope.interface import implementer
 
-from relay.app import Context, Reply, pull, route, unknown
+from relay.app import Context, Reply, call, route, unknown
 from relay.config_auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -45,7 +45,7 @@ class Demo:
 
     async def greet(self, ctx: Context) -> str:
         """A handler may ask its own caller. The node goes on meanwhile; the caller's deadline ends it."""
-        name = await ctx.pull("name?", type=str, deadline_s=5)
+        name = await ctx.call("name?", type=str, deadline_s=5)
         return f"hello {name}"
 
     async def countdown(self, ctx: Context, start: int, every_s: float = 1.0) -> AsyncIterator[int]:
@@ -54,14 +54,14 @@ class Demo:
             yield number
             await ctx.sleep(every_s)
 
-    @pull
+    @call
     def login(self, ctx: Context, token: str) -> str:
         """From now on the session speaks for the token's user."""
         ctx.bind(self._plugin.user_of(token))
         return ctx.user
 
     @unknown
-    @pull
+    @call
     def what_is_there(self, ctx: Context) -> dict[str, object]:
         """Takes the names below ``demo`` that nothing else answers."""
         return {"asked": ctx.message.name, "there is": ["say", "greet", "countdown", "login"]}

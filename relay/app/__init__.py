@@ -3,7 +3,7 @@
     class Home:                                  prefix "group" ─▶ group.home.test, group.home.count, group.home.ask
         def test(self, text: str) -> str
         async def count(self, upto: int): yield …            streams several replies
-        async def ask(self, ctx: Context) -> str             calls back to the client: await ctx.pull("name?")
+        async def ask(self, ctx: Context) -> str             calls back to the client: await ctx.call("name?")
 
     call ─▶ arguments from the body ─▶ method ─┬─ result ─────────────────▶ reply
                                                ├─ suspended coroutine ────▶ reply (cancelled if the call is)
@@ -61,10 +61,13 @@ Decorated = TypeVar("Decorated", bound=Any)
 # --- decorators ---------------------------------------------------------------------------------------------------
 
 
-def pull(function: F) -> F:
+def call(function: F) -> F:
     """Make a method handle calls only. Another method may handle pushes to the same name."""
     marks_of(function).pull = True
     return function
+
+
+pull = call  # The protocol's name for a call.
 
 
 def push(function: F) -> F:

@@ -64,7 +64,7 @@ class Context:
         """
         self._application.node.push_session(self.session, self._message(kinds.PUSH, name, value, metadata, extras))
 
-    async def pull(
+    async def call(
         self,
         name: str,
         value: Any = None,
@@ -79,9 +79,11 @@ class Context:
             BadBody: The reply cannot be decoded as ``type``.
         """
         question = self._message(kinds.PULL, name, value, metadata)
-        reply = await self._application.node.pull_session(self.session, question, deadline_s)
+        reply = await self._application.node.call_session(self.session, question, deadline_s)
         check_plain(reply)
         return decode_body(reply.body, reply.codec, type)
+
+    pull = call  # The protocol's name for a call.
 
     async def publish(
         self, channel: str, value: Any = None, metadata: dict[str, str] | None = None, as_caller: bool = False,

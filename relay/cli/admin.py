@@ -17,6 +17,7 @@ from relay.admin.schema.traces import FOLLOW
 from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.param_types import FiniteRange
+from relay.cli.raft import init
 from relay.config.loader.schema import bare, description
 
 
@@ -67,7 +68,7 @@ def _option(key: str, field: inspect.Field) -> click.Option:
     several = isinstance(shape, inspect.VarTupleType)
     if isinstance(shape, inspect.VarTupleType):
         shape = bare(shape.item_type)
-        about += "; may be given several times"
+        about += "; may be repeated"
     name = "--" + key.replace("_", "-")
     help_ = about[:1].upper() + about[1:] + "."
     if isinstance(shape, inspect.BoolType):
@@ -88,30 +89,31 @@ def _option(key: str, field: inspect.Field) -> click.Option:
 
 def everything(*nouns: click.Group) -> click.Group:
     """Build ``relay admin`` with all operations except those that send messages, reusing the groups in ``nouns``."""
-    about = "All that an operator may ask and tell a node, as the HTTP API has it; `relay pub`, `push` and `call` send."
+    about = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
     made = click.Group("admin", help=about)
     made.add_command(trace, "trace")
     known = {each.name: each for each in nouns}
     for noun in dict.fromkeys(name.partition(".")[0] for name in OPERATIONS if "." in name):
-        made.add_command(known.get(noun) or group(noun, f"Operations that begin with {noun}."))
+        made.add_command(known.get(noun) or group(noun, f"Run the {noun}.* operations."))
     return made
 
 
 trace: Final = _command(FOLLOW, "")
-channel: Final = group("channel", "List and inspect channels, and make users members of them.")
-cluster: Final = group("cluster", "Show the nodes that work together, and who leads.")
+channel: Final = group("channel", "List and inspect channels, and manage their subscribers.")
+cluster: Final = group("cluster", "Set up a cluster, and show its nodes and leaders.")
+cluster.add_command(init)
 cluster.add_command(status)
 cluster.add_command(token)
-drain: Final = group("drain", "Send a node's clients to other nodes, and let them back.")
+drain: Final = group("drain", "Move a node's clients to other nodes, or stop draining.")
 listener: Final = group("listener", "Start and stop listeners while a node runs.")
 logger: Final = group("logger", "Change log levels while a node runs.")
-node: Final = group("node", "Show a node's facts, log, refusals and configuration.")
+node: Final = group("node", "Show a node's details, log, rejections and configuration.")
 procedure: Final = group("procedure", "List the procedures that clients provide.")
-proxy: Final = group("proxy", "Change the reverse proxy's table, and see how its backends are.")
-session: Final = group("session", "List sessions, end them, or ask them for new tokens.")
+proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
+session: Final = group("session", "List and end sessions, or request new tokens from them.")
 tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
-user: Final = group("user", "List users who are here, or look for one.")
-webhook: Final = group("webhook", "List webhooks, and send again what waits for them.")
+user: Final = group("user", "List online users, or look one up.")
+webhook: Final = group("webhook", "List webhooks and retry their pending deliveries.")
 admin: Final = everything(
     channel, cluster, drain, listener, logger, node, procedure, proxy, session, tunnel, user, webhook
 )

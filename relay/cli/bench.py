@@ -32,36 +32,36 @@ FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tu
 """Workloads measured in this process instead of by a load generator. So is ``durable`` without ``--url``."""
 WORKLOADS = """\b
 echo             calls to a handler in the node
-fan-out[-paced]  one publisher, many subscribers; at a steady 20 a second
+fan-out[-paced]  one publisher, many subscribers (paced: 20 messages/s)
 one-to-one       pushes between pairs of users
 rpc              calls from client to client, through the router
-connect, idle    sessions opened a second; memory of idle connections
+connect, idle    sessions opened per second; memory of idle connections
 channels         publications to many channels
-queue            through a durable queue: put, delivered, acknowledged
-durable          publications answered when they are on the disk; with a
-                 node that is started, beside bare SQLite
-history          what a history in memory costs (the core, in this process)
-recovery         10 000 publications sent to who comes back
-queues           a start with 100 000 queues of one message each
-api              publish over HTTP, and in batches, beside the protocol
-proxy            the reverse proxy beside HAProxy and nginx; needs wrk
-rooms            16 players: processor time, and delay on a bad network
-dialects         due, Teleport and Cable beside relay's own protocol
+queue            enqueue, deliver and acknowledge through a durable queue
+durable          publications acknowledged once on disk; without --url,
+                 compared with plain SQLite
+history          the cost of in-memory history, measured in this process
+recovery         replaying 10,000 publications to a reconnecting client
+queues           start-up with 100,000 queues of one message each
+api              HTTP and batch publishing versus the native protocol
+proxy            the reverse proxy versus HAProxy and nginx; needs wrk
+rooms            16 players: CPU time, and latency on a bad network
+dialects         due, Teleport and Cable versus relay's own protocol
 tunnel           bytes and requests through a tunnel with TLS; needs wrk
-files            2 GiB from client to client, and with ten kills
+files            2 GiB from client to client, also with ten interruptions
 turn             datagrams through TURN, memory of --connections allocations;
-                 beside coturn, if it is installed
+                 compared with coturn, if it is installed
 engine           three nodes with their own links, on Redis and on NATS
 mixed            echo, fan-out-paced and one-to-one at once
-cluster          what three nodes cost beside one, and beside nats-server
+cluster          three nodes versus one node, and versus nats-server
 raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
-                 outstanding, with fsync, beside etcd's
+                 outstanding, with fsync, versus etcd
 """
 
 
 @click.command(epilog=WORKLOADS)
 @click.argument("workload", type=click.Choice((*NAMES, *FIGURES, RAFT, ENGINE)))
-@click.option("--url", help="Address of a running node, as clients use it. Default: start one.")
+@click.option("--url", help="Client address of a running node. Default: start one.")
 @click.option("--transport", type=click.Choice(TRANSPORTS), default="tcp", show_default=True)
 @click.option("--form", type=click.Choice(list(DIALECTS)), default="binary", show_default=True)
 @click.option("--reactor", default="auto", show_default=True, help="Event loop of the node that the command starts.")
@@ -71,7 +71,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 @click.option("--channels", type=click.IntRange(1), help="Number of channels, for the workload channels.")
 @click.option("--payload", type=click.IntRange(16), help="Size of a message's body in bytes.")
 @click.option("--seconds", type=FiniteRange(0.1), default=5.0, show_default=True)
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="For those that compare.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Rounds of a comparison.")
 @click.option("--warmup", type=FiniteRange(0), default=1.0, show_default=True)
 @click.option("--processes", type=click.IntRange(1, 64), default=1, show_default=True, help="Load processes.")
 @click.option("--token", help="Bearer token for the sessions.")
@@ -81,12 +81,13 @@ def bench(
     workload: str, url: str | None, transport: str, form: str, reactor: str, as_json: bool, plot: str | None,
     processes: int, rounds: int, **given: Any,  # Any: the options above by name
 ) -> None:  # fmt: skip
-    """Load a node with WORKLOAD and measure rate, latency and processor time.
+    """Run WORKLOAD against a node, and measure throughput, latency and CPU time.
 
-    Without --url a node is started, on a core of its own where there are two. Transports: secure is a stream in the
-    secure channel, udps UDP in it; for tls and quic at a --url RELAY_CA names the PEM file of the authority. The key of
-    kcp:// may stand in RELAY_KCP_KEY.
-    history, recovery, queues, api, proxy, rooms, tunnel and files take none of the options but --reactor, --seconds and
+    Without --url, a node is started, on its own CPU core if there are at least two. The transports "secure" and "udps"
+    are TCP and UDP with the secure channel. With --url, set RELAY_CA to the CA's PEM file for tls and quic, and
+    RELAY_KCP_KEY to the key for kcp.
+
+    The workloads history, recovery, queues, api, proxy, rooms, tunnel and files use only --reactor, --seconds and
     --json.
     """
     if workload == RAFT:
@@ -97,7 +98,7 @@ def bench(
         return
     if workload in FIGURES or (workload == "durable" and url is None):
         if url is not None:
-            raise ConfigError(f"{workload} starts what it measures; it takes no --url")
+            raise ConfigError(f"{workload} starts its own node, so it does not accept --url")
         _figures(workload, transport, reactor, as_json, given | {"rounds": rounds})
         return
     _bench(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, given)
@@ -107,7 +108,7 @@ def _bench(
     workload: str, url: str | None, transport: str, dialect: str, reactor: str, processes: int, as_json: bool,
     plot: str | None, given: dict[str, Any],  # Any: values of the other options
 ) -> None:  # fmt: skip
-    """What the command does; a node that was started ends with it."""
+    """Run a workload with the load generator, starting and stopping a node if there is no ``url``."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(node(reactor, transport=transport)) if url is None else None
         address = server.addresses[transport] if server is not None else _checked(url or "")
@@ -138,7 +139,7 @@ def _bench(
 
 
 def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> None:  # Any: values of the options
-    """The clusters of ``relay.bench.raft``, which are started here."""
+    """Run the Raft benchmark, which starts its own clusters."""
     from relay.bench import raft
 
     outstanding = raft.OUTSTANDING if given["window"] is None else (given["window"],)
@@ -151,7 +152,7 @@ def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> No
 
 
 def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:  # Any: values of the options
-    """The nodes of ``relay.bench.cluster_backends``, which are started here."""
+    """Run the cluster backend benchmark, which starts its own nodes."""
     from relay.bench import cluster_backends
 
     figures = cluster_backends.measure(
@@ -163,8 +164,8 @@ def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:  # Any:
 def _figures(
     workload: str, transport: str, reactor: str, as_json: bool, given: dict[str, Any]  # Any: values of the options
 ) -> None:  # fmt: skip
-    """Figures with what must be reached, each workload by its module."""
-    # Imported here: the stores and the core are a third of a second that no other workload needs.
+    """Run a workload that has its own module, and print its measurements with their targets."""
+    # Imported lazily: the stores and the core take a third of a second to load, and other workloads do not need them.
     from relay.bench import api, files, history, proxy, recovery, rooms, tunnel
 
     seconds: float = given["seconds"]
@@ -205,7 +206,7 @@ def _figures(
     for each in found:
         click.echo(each.line())
     if load_before is not None:
-        click.echo(f"load of the machine before: {load_before:.1f}")
+        click.echo(f"load average before the run: {load_before:.1f}")
 
 
 def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Measurement]:  # Any: as above
@@ -266,7 +267,7 @@ def _print(workload: str, result: Result, per_connection: float | None) -> None:
     for name, text in rows:
         click.echo(f"{name:9} {text}")
     if result.generator_is_limit:
-        click.echo("the generator was busy all the time: the server can do more than this")
+        click.echo("the load generator was saturated, so the server can do more than this")
 
 
 def _latencies(workload: str, result: Result) -> str:

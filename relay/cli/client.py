@@ -29,25 +29,25 @@ def _options(*options: Callable[[F], F]) -> Callable[[F], F]:
 _json = click.option("--json", "as_json", is_flag=True, help="Print results and errors as JSON, one object per line.")
 _url = click.option(
     "--url", "urls", multiple=True, envvar="RELAY_URL", default=[DEFAULT_URL], show_default=True,
-    help="tcp://, tls://, unix:, udp://, kcp://, quic://, ws://, wss:// or auto://, with ?form=json for the JSON form, "
-         "?key=SHA256:… or ?key=first-use for the secure channel, ?cipher=…&profile=… for KCP; several: any of them. "
-         "[RELAY_URL]",
+    help="Node address: tcp://, tls://, unix:, udp://, kcp://, quic://, ws://, wss:// or auto://. Add ?form=json for "
+         "the JSON encoding, ?key=SHA256:… or ?key=first-use for the secure channel, or ?cipher=…&profile=… for KCP. "
+         "Repeat it for failover. [RELAY_URL]",
 )  # fmt: skip
 _connection = _options(
     _url,
-    click.option("--prefer", is_flag=True, help="Several --url lead to one server: use the first that connects."),
+    click.option("--prefer", is_flag=True, help="Treat the URLs as transports to one server, best first."),
     click.option("--kcp-key", default="", envvar="RELAY_KCP_KEY",
                  help="Key for kcp://. Safer in the environment, where other users cannot see it. [RELAY_KCP_KEY]"),
     click.option("--user", default="", envvar="RELAY_USER", help="User name. [RELAY_USER]"),
     click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token. [RELAY_TOKEN]"),
     click.option("--password", default="", envvar="RELAY_PASSWORD", help="Password of --user. [RELAY_PASSWORD]"),
-    click.option("--realm", default="", envvar="RELAY_REALM", help="Realm (name space). [RELAY_REALM]"),
-    click.option("--device", default="", help="Name of this device of the user."),
-    click.option("--ca", default="", envvar="RELAY_CA", help="PEM file of the authority to trust. [RELAY_CA]"),
+    click.option("--realm", default="", envvar="RELAY_REALM", help="Realm (tenant). [RELAY_REALM]"),
+    click.option("--device", default="", help="Device name to connect with."),
+    click.option("--ca", default="", envvar="RELAY_CA", help="PEM file of the CA to trust. [RELAY_CA]"),
     click.option("--key", default="", envvar="RELAY_KEY",
-                 help="PEM file with your key for the secure channel; `relay key make` makes one. [RELAY_KEY]"),
+                 help="PEM file with your key for the secure channel; see `relay key make`. [RELAY_KEY]"),
     click.option("--timeout", "timeout_s", type=FiniteRange(min=0.001), default=10.0, show_default=True,
-                 help="Longest wait for the connection and for each answer, in seconds."),
+                 help="Timeout in seconds for connecting and for each response."),
     _json,
 )  # fmt: skip
 connection = _connection
@@ -74,14 +74,15 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
 @click.argument("value", required=False)
 @click.option("--lines", is_flag=True, help="Publish each line of standard input as a message.")
 @click.option("--no-echo", is_flag=True, help="Do not send it back to this session.")
-@click.option("--retain", is_flag=True, help="Make it the channel's last value; an empty one removes that.")
+@click.option("--retain", is_flag=True, help="Retain it as the channel's last value; an empty one deletes it.")
 @click.option(
-    "--once", default="", metavar="KEY", help="Publish only once with this KEY; needs a channel with history."
-)
-@click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Lifetime of the message.")
+    "--idempotency-key", "--once", "once", default="", metavar="KEY",
+    help="Publish only once with this KEY; needs a channel with history.",
+)  # fmt: skip
+@click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Time to live in milliseconds.")
 @_body
 @_connection
-def pub(**options: Any) -> None:  # Any: click's parameters
+def publish(**options: Any) -> None:  # Any: click's parameters
     """Publish VALUE to CHANNEL, and print how many sessions it reached.
 
     If VALUE is omitted or "-", it is read from standard input.
@@ -93,18 +94,18 @@ def pub(**options: Any) -> None:  # Any: click's parameters
 @click.argument("patterns", nargs=-1, metavar="PATTERN...")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many messages.")
 @click.option("--for", "for_s", type=FiniteRange(min=0.001), default=None,
-              help="Stop after this many seconds; with --count: exit with 5 if fewer messages came.")  # fmt: skip
+              help="Stop after this many seconds, and exit with 5 if --count was not reached.")  # fmt: skip
 @click.option(
     "--last", type=click.IntRange(min=1), default=None, help="First print the newest N messages of each channel."
 )
 @click.option(
     "--since", default="", metavar="OFFSET:EPOCH", help="First print what the channel published after this position."
 )
-@click.option("--retained", is_flag=True, help="First print the last value of each channel.")
+@click.option("--retained", is_flag=True, help="First print each channel's last value (retained message).")
 @click.option("--presence", is_flag=True, help="Also print who joins and leaves.")
-@click.option("--pushes", multiple=True, metavar="PATTERN", help="Also print pushes with this name to the user.")
+@click.option("--pushes", multiple=True, metavar="PATTERN", help="Also print direct messages with matching names.")
 @_connection
-def sub(**options: Any) -> None:  # Any: click's parameters
+def subscribe(**options: Any) -> None:  # Any: click's parameters
     """Subscribe to channels and print their messages until interrupted.
 
     Each PATTERN is a channel name or a pattern such as "room.*" or "**".
@@ -134,7 +135,7 @@ def history(**options: Any) -> None:  # Any: click's parameters
 @click.command()
 @click.argument("pattern")
 @click.option("--limit", type=click.IntRange(min=1), default=1000, show_default=True, help="At most this many.")
-@click.option("--after", default="", metavar="CHANNEL", help="Only channels behind this one, in the order of names.")
+@click.option("--after", default="", metavar="CHANNEL", help="Only channels whose names sort after this one.")
 @_connection
 def last(**options: Any) -> None:  # Any: click's parameters
     """Print the last value (retained message) of each channel that matches PATTERN, such as "pos.*".
@@ -170,7 +171,7 @@ def push(**options: Any) -> None:  # Any: click's parameters
 @click.argument("value", required=False, default="")
 @click.option("--to", default="", metavar="USER", help="Call this user instead of the procedure NAME.")
 @click.option("--provider", default="", help="Call this provider (a session).")
-@click.option("--stream", is_flag=True, help="Print each of several answers as it arrives.")
+@click.option("--stream", is_flag=True, help="Print each streamed reply as it arrives.")
 @_target
 @_body
 @_connection
@@ -189,7 +190,7 @@ def call(**options: Any) -> None:  # Any: click's parameters
               type=click.Choice(["single", "round_robin", "random", "least_pending", "weighted", "sticky", "first",
                                  "last"]),
               help="How several providers of NAME share the calls.")  # fmt: skip
-@click.option("--parallel", type=click.IntRange(min=1), default=8, show_default=True, help="Commands that run at once.")
+@click.option("--parallel", type=click.IntRange(min=1), default=8, show_default=True, help="Concurrent commands.")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many calls.")
 @_connection
 def serve(**options: Any) -> None:  # Any: click's parameters

@@ -119,7 +119,7 @@ class _State:
     def __call__(self, changed: Changed) -> None:
         if changed.state == "ready":
             if self._lost and not self._as_json:
-                how = "nothing was missed" if changed.resumed else "as a new session; what is not kept may be missing"
+                how = "nothing was missed" if changed.resumed else "as a new session; messages may have been missed"
                 print(f"relay: connected again, {how}", file=sys.stderr)
             self._ready, self._lost = True, False
         elif changed.state == "waiting" and self._ready and not self._lost:
@@ -130,7 +130,7 @@ class _State:
 
 def _recovered(channel: str, recovered: bool) -> None:
     """Report on standard error whether a channel's missed events were recovered."""
-    how = "nothing was missed" if recovered else "what was missed is not kept any more"
+    how = "nothing was missed" if recovered else "the missed messages are no longer available"
     print(f"relay: {channel}: {how}", file=sys.stderr)
 
 
@@ -152,7 +152,7 @@ def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:  # Any: as
     except ValueError as error:
         if codec is None:
             return data, "raw"
-        raise BadBody(f"the value is no {codec}: {error}") from None
+        raise BadBody(f"the value is not valid {codec}: {error}") from None
 
 
 def _shown(event: Event) -> tuple[Any, str]:  # Any: what JSON can hold
@@ -256,7 +256,7 @@ async def _sub(client: Client, options: Options) -> int:
     for each in subscriptions:
         await each
         if recover and each.recovered is False:
-            print(f"relay: {each.name}: its history is not kept, or not so far back", file=sys.stderr)
+            print(f"relay: {each.name}: the requested history is not available", file=sys.stderr)
     if not as_json:
         print(f"relay: listening as {client.welcome.user or 'nobody'}", file=sys.stderr)
     closed = asyncio.ensure_future(client.wait_closed())
@@ -469,7 +469,7 @@ async def _presence(client: Client, options: Options) -> int:
     channel, as_json = options["channel"], options["as_json"]
     if not channel:
         found = await client.online(options["of"])
-        line = f"here, {_count(found.sessions, 'session')}"
+        line = f"online, {_count(found.sessions, 'session')}"
         if not found.online:
             line = f"last seen {local(found.last_seen)}" if found.last_seen else "never seen"
         show_result(

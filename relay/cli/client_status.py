@@ -48,7 +48,7 @@ def page_of(url: str, port: int | None = None) -> str:
     parts = urlsplit(url)
     scheme = SCHEMES.get(parts.scheme)
     if scheme is None or not parts.hostname:
-        raise ConfigError(f"{url}: give the node's page, http://HOST:PORT")
+        raise ConfigError(f"{url}: expected the node's HTTP address, http://HOST:PORT")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     port = port or parts.port or (HTTP_PORT if parts.scheme in ("tcp", "tls") else None)
     return f"{scheme}://{host}" + (f":{port}" if port else "")
@@ -77,7 +77,7 @@ def _get(url: str, timeout_s: float) -> tuple[int, str, str]:
         with error:
             return error.code, error.read(BYTES_MAX).decode(errors="replace"), error.url or url
     except RemoteDisconnected:
-        raise NotAnHttpServer(f"{url}: no HTTP is spoken there") from None
+        raise NotAnHttpServer(f"{url}: not an HTTP server") from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", error)
         raise CannotConnect(f"cannot reach {url}: {getattr(reason, 'strerror', None) or reason}") from None

@@ -19,7 +19,7 @@ UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 @click.command()
 @click.option("--wait", "wait_s", type=FiniteRange(0, SECONDS_MAX), default=0.0, metavar="SECONDS",
-              help="Ask again until all is well, for so long at most.")  # fmt: skip
+              help="Wait up to this long for the cluster to become healthy.")  # fmt: skip
 @connection
 def status(wait_s: float, **options: Any) -> None:  # Any: click's parameters
     """Show the nodes, links and Raft groups as every node sees them. Exit with 1 unless the cluster is healthy."""
@@ -37,9 +37,9 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> i
 
 @click.command()
 @click.option("--config", "file", type=click.Path(), default="relay.yaml", show_default=True,
-              help="The configuration of a node that has the cluster's secret.")  # fmt: skip
+              help="A node configuration that contains the cluster's secret.")  # fmt: skip
 @click.option("--expires", "lifetime_s", required=True, callback=_seconds, metavar="TIME",
-              help="When members with this token have to leave: 12h, 30d.")  # fmt: skip
+              help="Time until members that use this token must leave, such as 12h or 30d.")  # fmt: skip
 def token(file: str, lifetime_s: int) -> None:
     """Print a join token, with which a node joins as a non-voting member without knowing the cluster's secret."""
     from relay.cluster.membership.join_tokens import ID_BYTES, make_token

@@ -63,7 +63,7 @@ def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, 
         rows.append({
             "node": node,
             "answers": node in views,
-            "part": next((each.member for each in seen if each.member), ""),
+            "role": next((each.member for each in seen if each.member), ""),
             "address": next((each.address for each in seen if each.address), ""),
             "reaches": f"{len(others)} of {len(views) + len(silent) - 1}" if node in views else "",
             "through others": sum(bool(each.via) for each in others),
@@ -103,6 +103,6 @@ def _groups(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
             "entries": newest.committed,
             "voters": list(newest.voters),
             "learners": len(newest.learners),
-            "who lacks entries": [f"node {node}: {count}" for node, count in lacks.items() if count > 0],
+            "lagging": [f"node {node}: {count}" for node, count in lacks.items() if count > 0],
         })  # fmt: skip
     return rows

@@ -11,21 +11,21 @@ import click
 from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
 
-_through = click.option("--through-node", is_flag=True, help="Use no direct path, which shows each side's address.")
+_through = click.option("--through-node", is_flag=True, help="Relay through the node, so that addresses stay private.")
 
 
 @click.command()
 @click.argument("paths", nargs=-1, required=True, metavar="FILE...",
                 type=click.Path(exists=True, dir_okay=False, path_type=Path))  # fmt: skip
-@click.option("--to", required=True, metavar="USER", help="Who gets it.")
+@click.option("--to", required=True, metavar="USER", help="The recipient.")
 @click.option("--to-device", default="", help="Only this device of the user.")
 @click.option("--name", default="", help="Send it under this name.")
-@click.option("--store", is_flag=True, help="If the user is away, the node keeps it.")
-@click.option("--always-store", is_flag=True, help="The node keeps it, whether the user is there or not.")
-@click.option("--keep", "keep_s", type=FiniteRange(min=1), help="Seconds that the node keeps it. Default: its limit.")
-@click.option("--wait", is_flag=True, help="If the user is away, wait as for a receiver that has broken off.")
+@click.option("--store", is_flag=True, help="Store it on the node if the user is offline.")
+@click.option("--always-store", is_flag=True, help="Store it on the node even if the user is online.")
+@click.option("--keep", "keep_s", type=FiniteRange(min=1), help="Seconds to store it for. Default: the node's limit.")
+@click.option("--wait", is_flag=True, help="If the user is offline, wait for up to --patience seconds.")
 @click.option("--patience", "patience_s", type=FiniteRange(min=0), default=60.0, show_default=True,
-              help="Give up after this many seconds without progress; sending again goes on.")  # fmt: skip
+              help="Give up after this many seconds without progress.")  # fmt: skip
 @_through
 @connection
 def send(**options: Any) -> None:  # Any: click's parameters
@@ -34,7 +34,7 @@ def send(**options: Any) -> None:  # Any: click's parameters
     An interrupted transfer resumes when you send the file again.
     """
     if options["name"] and len(options["paths"]) > 1:
-        raise click.UsageError("--name is for one FILE")
+        raise click.UsageError("--name can be used with only one FILE")
     from relay.cli.files_run import run_send
 
     raise SystemExit(run_send(options))
@@ -42,12 +42,12 @@ def send(**options: Any) -> None:  # Any: click's parameters
 
 @click.command()
 @click.argument("folder", default=".", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path))
-@click.option("--from", "users", multiple=True, metavar="USER", help="Accept from this user, and from no other.")
-@click.option("--yes", "-y", is_flag=True, help="Accept from everybody without asking.")
-@click.option("--size-max", type=click.IntRange(min=0), help="Decline files of more bytes.")
+@click.option("--from", "users", multiple=True, metavar="USER", help="Accept only from this user; may be repeated.")
+@click.option("--yes", "-y", is_flag=True, help="Accept from anyone without prompting.")
+@click.option("--size-max", type=click.IntRange(min=0), help="Decline files larger than this many bytes.")
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many files.")
 @click.option("--window", "window_bytes", type=click.IntRange(min=16_384), default=786_432, show_default=True,
-              help="Bytes under way through the node; at most 3/4 of its slow.queue_bytes_max.")  # fmt: skip
+              help="Bytes in flight through the node; at most 3/4 of its slow.queue_bytes_max.")  # fmt: skip
 @_through
 @connection
 def receive(**options: Any) -> None:  # Any: click's parameters
@@ -56,7 +56,7 @@ def receive(**options: Any) -> None:  # Any: click's parameters
     Existing files are never overwritten.
     """
     if not (options["users"] or options["yes"] or sys.stdin.isatty()):
-        raise click.UsageError("there is no terminal to ask at: give --from USER or --yes")
+        raise click.UsageError("cannot prompt without a terminal; give --from USER or --yes")
     from relay.cli.files_run import run_receive
 
     raise SystemExit(run_receive(options))

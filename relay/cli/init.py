@@ -17,25 +17,25 @@ from relay.node.checks.preflight import free_port
 SECRET_BYTES: Final = 32
 TEXT: Final = """\
 # A relay node: relay run --config={name}
-# "relay config check {name}" tells what is wrong here, "relay config show {name}" what is in effect.
+# Validate this file with "relay config check {name}". See all settings with "relay config show {name}".
 
-data: {data}                 # what the node keeps
+data: {data}                 # the data directory
 
-listeners:                          # on this machine only; for others: tcp:{stream}, with tls
-  - name: web                       # the page, HTTP and WebSocket
+listeners:                          # local only; for remote clients use tcp:{stream} with tls
+  - name: web                       # the demo app, HTTP and WebSocket
     address: tcp:{web}:interface=127.0.0.1
     protocols: [http, websocket]
-  - name: stream                    # programs
+  - name: stream                    # TCP clients
     address: tcp:{stream}:interface=127.0.0.1
     protocols: [relay]
 
-auth:                               # nobody comes in without a token: relay token --user ann
+auth:                               # every client needs a token: relay token create ann
   order: [jwt]
   jwt:
     - name: own
       algorithms: [HS256]
       secret: {secret}
-      permissions:                  # of tokens that bring none
+      permissions:                  # for tokens that specify none
         publish: [lobby, "room.**", "user.{{user}}.**"]
         subscribe: [lobby, "room.**", "user.{{user}}.**"]
         presence: [lobby, "room.**"]
@@ -44,7 +44,7 @@ auth:                               # nobody comes in without a token: relay tok
         register: ["hello.{{user}}"]
 
 channels:
-  - {{pattern: lobby, history: {{}}}}   # the newest messages are kept for who comes later
+  - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
 """
 
 
@@ -54,7 +54,7 @@ def init(file: str) -> None:
     """Write a starter configuration with a new secret to FILE (by default relay.yaml), and print the next steps."""
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
-        raise ConfigError(f"{file}: a name that ends in .yaml is expected")
+        raise ConfigError(f"{file}: the file name must end in .yaml or .yml")
     web, stream = (free_port(each) for each in _usual())
     text = TEXT.format(
         name=path.name, data="./relay-data", web=web, stream=stream, secret=secrets.token_urlsafe(SECRET_BYTES)
@@ -63,14 +63,14 @@ def init(file: str) -> None:
         # Anyone who can read the file can create tokens.
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
-        raise ConfigError(f"{file} is there already; name another file, or remove it") from None
+        raise ConfigError(f"{file} already exists; choose another name or remove it") from None
     with open(descriptor, "w", encoding="utf-8") as out:
         out.write(text)
     quoted = shlex.quote(file)
     click.echo(
         f"wrote {file}\n"
         f"  start the node   relay run --config={quoted}\n"
-        f"  make a token     relay token --user ann --config={quoted}\n"
+        f"  create a token   relay token create ann --config={quoted}\n"
         f"  sign in with it  http://127.0.0.1:{web}/, under “Token and realm”"
     )
 

@@ -37,7 +37,7 @@ def make(file: str, as_json: bool) -> int:
     from relay.wire.secure import public_identity
 
     if Path(file).exists():
-        click.echo(f"{file}: there is a file of that name already", err=True)
+        click.echo(f"{file}: the file already exists", err=True)
         return 2
     try:
         private = write_identity(Path(file))
@@ -68,7 +68,7 @@ def api(name: str, role: str, as_json: bool) -> None:
         click.echo(json.dumps({"key": made, "hash": hash_of(made)}))
         return
     section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {hash_of(made)}}}"
-    click.echo(f"{made}\n\nThe program sends it as `Authorization: Bearer KEY`. For the configuration:\n\n{section}")
+    click.echo(f"{made}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}")
 
 
 def _print(public: bytes, as_json: bool) -> None:

@@ -1,20 +1,20 @@
-"""The ``relay`` command: a group whose commands are imported when they are used, and exit statuses.
+"""The entry point of the ``relay`` command, and its table of lazily imported subcommands.
 
-======  =============================================================================================
+======  =======================================================================
 status  meaning
-======  =============================================================================================
-0       done
-1       it failed: an answer was an error, a file is broken
-2       the command line or the configuration is wrong
-3       no connection
-4       refused: not let in, or not allowed
-5       no answer in time
-6       a write to the cluster whose end is unknown: it may have been done
+======  =======================================================================
+0       success
+1       failure, such as an error response or a damaged file
+2       invalid command line or configuration
+3       cannot connect
+4       authentication failed or permission denied
+5       timed out
+6       the outcome of a cluster write is unknown, so it may have taken effect
 130     interrupted (Ctrl-C)
-======  =============================================================================================
+======  =======================================================================
 
-A failure is one line on standard error. A command returns its status, or None for 0, or raises ``RelayError``, whose
-status ``relay.cli.exit_codes`` knows.
+A command returns its exit status (None means 0) or raises ``RelayError``, which is printed as one line on standard
+error and mapped to a status by ``relay.cli.exit_codes``.
 """
 
 from __future__ import annotations
@@ -23,101 +23,143 @@ import importlib
 import importlib.util
 import os
 import sys
+from difflib import get_close_matches
 from typing import Final, cast
 
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
+from relay.cli.aliases import alias
 from relay.errors import RelayError
 
 FAILED: Final = 1
 INTERRUPTED: Final = 130
 
 COMPLETION_VARIABLE: Final = "_RELAY_COMPLETE"
+EPILOG: Final = """\
+Exit status: 0 success, 1 failure, 2 invalid usage or configuration, 3 cannot connect, 4 not authorized, 5 timed out,
+6 outcome of a write unknown, 130 interrupted."""
 
-COMMANDS: Final = {
-    "run": ("relay.cli.server:run", "Run a node in the foreground."),
-    "start": ("relay.cli.server:start", "The same as run."),
-    "init": ("relay.cli.init:init", "Write a configuration with a new secret."),
-    "pub": ("relay.cli.client:pub", "Publish a message to a channel."),
-    "sub": ("relay.cli.client:sub", "Print what is published to channels."),
-    "history": ("relay.cli.client:history", "Print what was published to a channel."),
-    "last": ("relay.cli.client:last", "Print the last values of channels."),
-    "push": ("relay.cli.client:push", "Send a message to a user, a session or a procedure."),
-    "call": ("relay.cli.client:call", "Call a procedure and print the answer."),
-    "serve": ("relay.cli.client:serve", "Answer a procedure with a shell command."),
-    "presence": ("relay.cli.client:presence", "Print who is in a channel, or whether a user is online."),
-    "queue": ("relay.cli.queue:queue", "Put messages into queues, consume them, and manage queues."),
-    "expose": ("relay.cli.tunnels:expose", "Make a service of this machine reachable through a node."),
-    "forward": ("relay.cli.tunnels:forward", "Forward a local port to another client's service."),
-    "send": ("relay.cli.files:send", "Send files to a user."),
-    "receive": ("relay.cli.files:receive", "Receive files into a folder."),
-    "admin": ("relay.cli.admin:admin", "All that an operator may ask and tell a node."),
-    "channel": ("relay.cli.admin:channel", "List and inspect channels, and make users members of them."),
-    "cluster": ("relay.cli.admin:cluster", "Show the nodes that work together, and who leads."),
-    "drain": ("relay.cli.admin:drain", "Send a node's clients to other nodes, and let them back."),
-    "listener": ("relay.cli.admin:listener", "Start and stop listeners while a node runs."),
-    "logger": ("relay.cli.admin:logger", "Change log levels while a node runs."),
-    "node": ("relay.cli.admin:node", "Show a node's facts, log, refusals and configuration."),
-    "procedure": ("relay.cli.admin:procedure", "List the procedures that clients provide."),
-    "session": ("relay.cli.admin:session", "List sessions, end them, or ask them for new tokens."),
-    "trace": ("relay.cli.admin:trace", "Follow messages with the microseconds of each step."),
-    "tunnel": ("relay.cli.admin:tunnel", "List tunnels, and open and close them on clients."),
-    "user": ("relay.cli.admin:user", "List users who are here, or look for one."),
-    "proxy": ("relay.cli.admin:proxy", "Change the reverse proxy's table, and see how its backends are."),
-    "webhook": ("relay.cli.admin:webhook", "List webhooks, and send again what waits for them."),
-    "token": ("relay.cli.tokens:token", "Make tokens with a configuration's secret, and revoke tokens."),
-    "status": ("relay.cli.client:status", "Show a node's health and main metrics."),
-    "nat": ("relay.cli.nat:nat", "Say what this network means for direct paths to other clients."),
-    "config": ("relay.cli.config:config", "Check and print configurations."),
-    "key": ("relay.cli.key:key", "Show and make keys for the secure channel and the HTTP API."),
-    "raft": ("relay.cli.raft:raft", "Manage a cluster, and read and write its keys."),
-    "store": ("relay.cli.store:store", "Inspect, back up and repair the store of a node."),
-    "wal": ("relay.cli.wal:wal", "Inspect a cluster node's write-ahead log."),
-    "bench": ("relay.cli.bench:bench", "Measure a node under load."),
+OTHER: Final = "Other commands"
+SECTIONS: Final = {
+    "Set up and run a node": {
+        "init": ("relay.cli.init:init", "Write a starter configuration with a new secret."),
+        "run": ("relay.cli.server:run", "Run a node in the foreground."),
+        "config": ("relay.cli.config:config", "Check and print configurations."),
+        "token": ("relay.cli.tokens:token", "Create, check and revoke tokens."),
+        "key": ("relay.cli.key:key", "Show and create secure channel and HTTP API keys."),
+    },
+    "Send and receive messages": {
+        "publish": ("relay.cli.client:publish", "Publish a message to a channel."),
+        "subscribe": ("relay.cli.client:subscribe", "Subscribe to channels and print their messages."),
+        "history": ("relay.cli.client:history", "Print the stored history of a channel."),
+        "last": ("relay.cli.client:last", "Print the last values (retained messages) of channels."),
+        "push": ("relay.cli.client:push", "Send a one-way message to a user, session or provider."),
+        "call": ("relay.cli.client:call", "Call a procedure and print the reply."),
+        "serve": ("relay.cli.client:serve", "Provide a procedure by running a shell command."),
+        "presence": ("relay.cli.client:presence", "Show who is in a channel, or whether a user is online."),
+        "queue": ("relay.cli.queue:queue", "Enqueue and consume messages, and manage queues."),
+    },
+    "Tunnels and files": {
+        "expose": ("relay.cli.tunnels:expose", "Make a local service reachable through a node."),
+        "forward": ("relay.cli.tunnels:forward", "Forward a local port to another client's service."),
+        "send": ("relay.cli.files:send", "Send files to a user."),
+        "receive": ("relay.cli.files:receive", "Receive files into a directory."),
+        "nat": ("relay.cli.nat:nat", "Detect the NAT type for peer-to-peer connections."),
+    },
+    "Manage a running node": {
+        "status": ("relay.cli.client:status", "Show a node's health and main metrics."),
+        "node": ("relay.cli.admin:node", "Show a node's details, log, rejections and configuration."),
+        "session": ("relay.cli.admin:session", "List and end sessions, or request new tokens from them."),
+        "user": ("relay.cli.admin:user", "List online users, or look one up."),
+        "channel": ("relay.cli.admin:channel", "List and inspect channels, and manage their subscribers."),
+        "procedure": ("relay.cli.admin:procedure", "List the procedures that clients provide."),
+        "trace": ("relay.cli.admin:trace", "Follow messages and time each step."),
+        "listener": ("relay.cli.admin:listener", "Start and stop listeners while a node runs."),
+        "logger": ("relay.cli.admin:logger", "Change log levels while a node runs."),
+        "drain": ("relay.cli.admin:drain", "Move a node's clients to other nodes, or stop draining."),
+        "proxy": ("relay.cli.admin:proxy", "Manage the reverse proxy's routes and backends."),
+        "tunnel": ("relay.cli.admin:tunnel", "List tunnels, and open and close them on clients."),
+        "webhook": ("relay.cli.admin:webhook", "List webhooks and retry their pending deliveries."),
+        "admin": ("relay.cli.admin:admin", "Run any operation of the admin API."),
+    },
+    "Clusters and storage": {
+        "cluster": ("relay.cli.admin:cluster", "Set up a cluster, and show its nodes and leaders."),
+        "raft": ("relay.cli.raft:raft", "Manage Raft membership and the key-value store."),
+        "store": ("relay.cli.store:store", "Inspect, back up and repair the store of a node."),
+        "wal": ("relay.cli.wal:wal", "Inspect a cluster node's write-ahead log."),
+    },
+    OTHER: {
+        "bench": ("relay.cli.bench:bench", "Measure a node under load."),
+    },
 }
-"""Name -> (module:attribute, one line of help). The line is here so that ``relay --help`` imports no command."""
+"""The sections of ``relay --help``. Each maps a command's name to its ``module:attribute`` and its summary, which is
+repeated here so that the help imports no command."""
+COMMANDS: Final = {name: row for section in SECTIONS.values() for name, row in section.items()}
+ALIASES: Final = {"start": "run", "pub": "publish", "sub": "subscribe"}
+"""Other names for commands. They are accepted, but not listed or completed."""
 
 
 class LazyGroup(click.Group):
-    """A group of the commands in ``COMMANDS`` beside its own."""
+    """A command group that imports the commands in ``COMMANDS`` on demand, and lists them in sections."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names, in the table's order; commands whose module is not installed are left out."""
-        there = [name for name, (target, _) in COMMANDS.items() if _is_there(target)]
-        return [*there, *sorted(self.commands)]
+        """Return all command names, including aliases."""
+        names = self._listed()
+        return [*names, *(name for name, target in ALIASES.items() if target in names)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command; imports its module."""
-        if cmd_name not in COMMANDS or not _is_there(COMMANDS[cmd_name][0]):
+        """Import and return a command, or return None if there is none with this name."""
+        name = ALIASES.get(cmd_name, cmd_name)
+        if name not in COMMANDS or not _is_installed(COMMANDS[name][0]):
             return super().get_command(ctx, cmd_name)
-        module, _, attribute = COMMANDS[cmd_name][0].partition(":")
-        return cast(click.Command, getattr(importlib.import_module(module), attribute))
+        module, _, attribute = COMMANDS[name][0].partition(":")
+        command = cast(click.Command, getattr(importlib.import_module(module), attribute))
+        return command if name == cmd_name else alias(command, cmd_name)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that ``args`` starts with, suggesting similar names if it is unknown."""
+        name = args[0]
+        if not ctx.resilient_parsing and not name.startswith("-") and self.get_command(ctx, name) is None:
+            matches = get_close_matches(name, self.list_commands(ctx))
+            similar = " or ".join(dict.fromkeys(repr(ALIASES.get(each, each)) for each in matches))
+            ctx.fail(f"No such command {name!r}." + (f" Did you mean {similar}?" if similar else ""))
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The list of commands, without importing them."""
-        rows = [(name, self._help(name)) for name in self.list_commands(ctx)]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        """List the commands by section, without importing them."""
+        names = self._listed()
+        width = max(map(len, names))
+        for title, section in SECTIONS.items():
+            members = [name for name in names if name in section or (title == OTHER and name in self.commands)]
+            if members:
+                with formatter.section(title):
+                    formatter.write_dl([(name.ljust(width), self._help(name)) for name in members])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Names of commands and options that begin so, without importing the commands."""
-        names = [name for name in self.list_commands(ctx) if name.startswith(incomplete)]
+        """Complete the names of commands and options, without importing the commands."""
+        names = [name for name in self._listed() if name.startswith(incomplete)]
         commands = [CompletionItem(name, help=self._help(name)) for name in names]
         return [*commands, *click.Command.shell_complete(self, ctx, incomplete)]
+
+    def _listed(self) -> list[str]:
+        """Return the names to show, skipping commands whose module is not installed."""
+        return [*(name for name, (target, _) in COMMANDS.items() if _is_installed(target)), *sorted(self.commands)]
 
     def _help(self, name: str) -> str:
         return COMMANDS[name][1] if name in COMMANDS else self.commands[name].get_short_help_str(100)
 
 
-def _is_there(target: str) -> bool:
+def _is_installed(target: str) -> bool:
     return importlib.util.find_spec(target.partition(":")[0]) is not None
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]}, epilog=EPILOG)
 @click.version_option(package_name="relay-messaging", prog_name="relay", message="%(prog)s %(version)s")
 def cli() -> None:
-    """Run a relay node, talk to one, and manage one."""
+    """Run, use and manage relay, a real-time messaging server."""
 
 
 @cli.command()
@@ -131,12 +173,12 @@ def completion(shell: str) -> None:
     fish:  relay completion fish | source            in ~/.config/fish/config.fish
     """
     of_shell = get_completion_class(shell)
-    assert of_shell is not None  # click knows these three
+    assert of_shell is not None  # Click supports all three.
     click.echo(of_shell(cli, {}, "relay", COMPLETION_VARIABLE).source())
 
 
 def run(arguments: list[str]) -> int:
-    """Run the command; its exit status. What went wrong is one line on standard error."""
+    """Run a command line and return its exit status. An error is printed as one line on standard error."""
     try:
         status = cli.main(arguments, prog_name="relay", standalone_mode=False, complete_var=COMPLETION_VARIABLE)
     except click.exceptions.Abort:
@@ -147,24 +189,24 @@ def run(arguments: list[str]) -> int:
         error.show()
         return error.exit_code
     except RelayError as error:
-        from relay.cli.exit_codes import exit_status  # it imports the client
+        from relay.cli.exit_codes import exit_status  # Lazy: it imports the client.
 
-        return _complain(str(error), exit_status(error))
+        return _print_error(str(error), exit_status(error))
     except BrokenPipeError:
-        # Whoever read our output has enough of it; nothing may be flushed into the closed pipe at exit.
+        # The reader has closed the pipe. Redirect stdout so that the flush at exit does not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILED
     except OSError as error:
         where = f"{error.filename}: " if error.filename else ""
-        return _complain(f"{where}{error.strerror or error}", FAILED)
+        return _print_error(f"{where}{error.strerror or error}", FAILED)
     return status if isinstance(status, int) else 0
 
 
-def _complain(sentence: str, status: int) -> int:
-    click.echo(f"relay: {' '.join(sentence.split())}", err=True)
+def _print_error(message: str, status: int) -> int:
+    click.echo(f"relay: {' '.join(message.split())}", err=True)
     return status
 
 
 def main() -> None:
-    """The entry point ``relay``."""
+    """Run the ``relay`` console script."""
     sys.exit(run(sys.argv[1:]))

@@ -52,20 +52,20 @@ def in_words(network: NatReport) -> list[str]:
     """Describe the report and its consequences as a list of sentences."""
     if not network.servers:
         return [
-            "The node names no STUN server, so only clients in one network find a direct path.",
+            "The node has no STUN server, so only clients on the same network can connect directly.",
             "Its operator can add a listener with `transport: stun`.",
         ]
     browsers = "the node's TURN server" if network.turn else "the node, which has no TURN server for sound and video"
     if network.kind == "silent":
         return [
             "No answer came over UDP: this network blocks it, or a firewall hides the node's STUN ports.",
-            f"Conversations work all the same, through the node. Browsers use {browsers}.",
+            f"Conversations still work, through the node. Browsers use {browsers}.",
         ]
     said = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
     said.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
     if network.admits != "unknown":
         whom = network.admits.removeprefix("known ")
-        said.append(f"Datagrams come in from {whom}{'' if whom == 'everybody' else ' that you have sent to'}.")
+        said.append(f"Datagrams can reach you from {whom}{'' if whom == 'everybody' else ' that you have sent to'}.")
     said.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
     if network.kind in ("stepping", "random"):
         said.append(f"Browsers in this network mostly use {browsers}.")

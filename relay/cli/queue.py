@@ -6,6 +6,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from relay.cli.aliases import alias
 from relay.cli.client import _body, _options, connection
 from relay.cli.param_types import FiniteRange
 
@@ -15,7 +16,7 @@ YEAR_S: Final = 366 * 86_400
 _numbers = _options(
     click.option("--offset", "offsets", multiple=True, type=click.IntRange(min=1),
                  help="Only the message with this offset; may be repeated."),
-    click.option("--all", "everything", is_flag=True, help="All dead messages."),
+    click.option("--all", "everything", is_flag=True, help="All dead letters."),
 )  # fmt: skip
 _page = _options(
     click.option("--after", type=click.IntRange(min=0), default=0, help="Only messages with higher offsets."),
@@ -42,21 +43,21 @@ def queue() -> None:
 @click.argument("value", required=False)
 @click.option("--name", default="", help="Name of the message for the consumer; default: the queue's name.")
 @click.option(
-    "--to", default="", metavar="USER", help="Put it into this user's inbox; QUEUE is then the message's name."
+    "--to", default="", metavar="USER", help="Store it in this user's inbox; QUEUE is then the message's name."
 )
-@click.option("--lines", is_flag=True, help="Put each line of standard input as a message.")
-@click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Lifetime of the message.")
+@click.option("--lines", is_flag=True, help="Enqueue each line of standard input as a message.")
+@click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Time to live in milliseconds.")
 @click.option("--in", "delay_s", type=FiniteRange(0, YEAR_S), default=0.0, help="Deliver it after this many seconds.")
 @click.option(
     "--priority", type=click.IntRange(0, 2), default=None, help="Priority: 0 is delivered first, 2 last; default: 1."
 )
 @click.option(
-    "--order", "ordering_key", default="", help="Messages with the same KEY are delivered one after the other."
+    "--order", "ordering_key", default="", help="Ordering key: messages that share it are delivered in order."
 )
-@click.option("--once", "idempotency_key", default="", metavar="KEY", help="Store the message only once with this KEY.")
+@click.option("--idempotency-key", "--once", default="", metavar="KEY", help="Store it only once with this KEY.")
 @_body
 @connection
-def put(**options: Any) -> None:  # Any: click's parameters
+def enqueue(**options: Any) -> None:  # Any: click's parameters
     """Add VALUE to QUEUE, and wait until the server has stored it.
 
     If VALUE is omitted or "-", it is read from standard input.
@@ -68,9 +69,9 @@ def put(**options: Any) -> None:  # Any: click's parameters
 @click.argument("queue")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many messages.")
-@click.option("--credits", type=click.IntRange(min=1), default=8, show_default=True, help="Messages handled at once.")
+@click.option("--credits", type=click.IntRange(min=1), default=8, show_default=True, help="Prefetch count.")
 @click.option("--lease", "lease_s", type=FiniteRange(0.001, YEAR_S), default=None,
-              help="Seconds until another consumer gets an unanswered message; default: the queue's.")  # fmt: skip
+              help="Ack timeout in seconds, after which a message is redelivered; default: the queue's.")  # fmt: skip
 @connection
 def consume(**options: Any) -> None:  # Any: click's parameters
     """Print and acknowledge the messages of QUEUE, or run COMMAND for each.
@@ -81,23 +82,27 @@ def consume(**options: Any) -> None:  # Any: click's parameters
     _run("consume", options)
 
 
-def _simple(name: str, text: str, *decorators: Any) -> None:  # Any: decorators of click's
+def _simple(op: str, text: str, *decorators: Any, name: str = "") -> None:
+    """Add a command for the queue operation ``op``, named after it unless ``name`` is given."""
+
     def command(**options: Any) -> None:  # Any: click's parameters
         if "everything" in options and bool(options["offsets"]) == options["everything"]:
             raise click.UsageError("give either --offset or --all")
-        _run(name, {**options, "op": name})
+        _run(op, {**options, "op": op})
 
     command.__doc__ = text
     for decorator in (connection, *decorators, click.argument("queue")):
         command = decorator(command)
-    queue.command(name)(command)
+    queue.command(name or op)(command)
 
 
-_simple("info", "Show how many messages wait, are delivered or are dead, and whether QUEUE is paused.")
-_simple("peek", "Show messages that wait, without taking them.", _page)
-_simple("dead", "Show the dead messages, each with the reason.", _page)
+_simple("info", "Count the waiting messages, unacknowledged ones and dead letters, and show whether QUEUE is paused.")
+_simple("peek", "Show waiting messages without consuming them.", _page)
+_simple("dead", "Show the dead letters, each with the reason it failed.", _page, name="dead-letters")
 _simple("pause", "Stop delivering from QUEUE.")
-_simple("resume", "Deliver again.")
-_simple("purge", "Remove all messages that wait.")
-_simple("requeue", "Deliver dead messages again.", _numbers)
-_simple("remove", "Remove dead messages.", _numbers)
+_simple("resume", "Resume delivering from QUEUE.")
+_simple("purge", "Remove all waiting messages.")
+_simple("requeue", "Move dead letters back into QUEUE.", _numbers)
+_simple("remove", "Remove dead letters.", _numbers)
+queue.add_command(alias(enqueue, "put"))
+queue.add_command(alias(queue.commands["dead-letters"], "dead"))

@@ -95,7 +95,7 @@ async def _consume(client: Client, options: Options) -> int:
     )
     await consumption
     if not as_json:
-        print(f"relay: taking from {options['queue']}", file=sys.stderr)
+        print(f"relay: consuming from {options['queue']}", file=sys.stderr)
     error = await over
     if error is not None:
         raise error

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import click
 
+from relay.cli.aliases import alias
 from relay.cli.client import connection
 
 
@@ -32,7 +33,7 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
     raise SystemExit(run(name, options))
 
 
-@raft.command()
+@click.command()
 @click.argument("directory", type=click.Path(file_okay=False))
 @click.option(
     "--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes; an odd number."
@@ -51,6 +52,9 @@ def init(**options: Any) -> int:  # Any: click's parameters
     from relay.cli.raft_init import write_files
 
     return write_files(**options)
+
+
+raft.add_command(alias(init, "init"))  # Listed as ``relay cluster init``.
 
 
 @raft.command()
@@ -79,7 +83,7 @@ def put(**options: Any) -> None:  # Any: click's parameters
 @click.argument("name", metavar="KEY")
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--keys", is_flag=True, help="Print only the names.")
-@click.option("--stale", is_flag=True, help="Read what this node has, without asking the others: it may be old.")
+@click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @connection
 def get(**options: Any) -> None:  # Any: click's parameters
     """Print the value of KEY or, with --prefix, one line for each matching key."""

@@ -88,14 +88,14 @@ async def _load(client: Client, options: Options) -> int:
             pair = json.loads(line)
             key, value, data = pair["key"], pair.get("value"), pair.get("data")
         except (ValueError, TypeError, KeyError, AttributeError):
-            print(f'relay: line {number} is no key as "relay raft get --prefix --json" prints it', file=sys.stderr)
+            print(f'relay: line {number} is not in the format of "relay raft get --prefix --json"', file=sys.stderr)
             return USAGE
         if pair.get("lease"):
             left += 1
             continue
         await ask(client, "put", key=key, value=value, data=data)
         loaded += 1
-    _print(options, {"loaded": loaded, "left": left}, f"set {loaded} keys; left out {left} keys that belong to leases")
+    _print(options, {"loaded": loaded, "left": left}, f"set {loaded} keys; skipped {left} keys that belong to leases")
     return 0
 
 

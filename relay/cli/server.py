@@ -6,7 +6,6 @@ those of ``twistd --nodaemon relay``, and no ``twistd`` script has to be on the 
 
 from __future__ import annotations
 
-import copy
 import os
 from typing import Final
 
@@ -49,8 +48,3 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     options = ServerOptions()
     options.parseOptions(["--nodaemon", "--pidfile=", "relay", *arguments, *context.args])
     runApp(options)
-
-
-start = copy.copy(run)
-"""``relay start``, an alias of ``relay run``."""
-start.name = "start"

@@ -81,7 +81,7 @@ def backup(file: str, target: str, log_bytes_max: int) -> int:
         return 1
     for problem in report.problems:
         click.echo(f"{name}: {problem}", err=True)
-    click.echo(f"{name}: {'damaged, as the store is' if report.problems else 'sound'}: {_holds(report)}")
+    click.echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_holds(report)}")
     return 1 if report.problems else 0
 
 
@@ -120,7 +120,7 @@ def repair(file: str) -> int:
         click.echo(f"{path}: {problem}", err=True)
     if done.kept_as:
         kept = ", ".join(f"{count} {table}" for table, count in done.rows.items() if count)
-        click.echo(f"{path}: written anew with {kept or 'nothing'}; the damaged file is {done.kept_as}")
+        click.echo(f"{path}: rewritten with {kept or 'nothing'}; the damaged file is {done.kept_as}")
         if done.unread:
             click.echo(f"{path}: parts of {', '.join(done.unread)} could not be read")
         click.echo(f"{path}: every channel has a new epoch")
@@ -196,7 +196,7 @@ def _path(file: str) -> str:
 def _holds(report: CheckReport) -> str:
     return (
         f"{report.realms} realms; {report.publications} publications in {report.channels} channels; {report.messages} "
-        f"messages and {report.dead} dead ones in {report.queues} queues; {report.keys} keys; {report.users} users"
+        f"messages and {report.dead} dead letters in {report.queues} queues; {report.keys} keys; {report.users} users"
     )
 
 
@@ -208,8 +208,8 @@ def _raise_if_told(path: str, error: sqlite3.Error) -> None:
         ) from None
     if is_interrupted(error):
         raise ConfigError(
-            f"{path}-wal has grown to more than {LOG_BYTES_MAX} bytes while the store was read, and cannot begin anew"
-            " before the end: look into a copy, made by `relay store backup`"
+            f"{path}-wal has grown to more than {LOG_BYTES_MAX} bytes while the store was being read;"
+            " run this on a copy made by `relay store backup`"
         ) from None
 
 

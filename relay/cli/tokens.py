@@ -1,11 +1,12 @@
-"""``relay token``: the operations on tokens, and tokens made from the secret that a configuration has."""
+"""``relay token``: creates tokens from a configuration's secret, and runs the admin API's token operations."""
 
 from __future__ import annotations
 
 import json
 import os
 import time
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 import click
 
@@ -21,74 +22,111 @@ from relay.wire.names import check_pattern
 
 CONFIG: Final = "relay.yaml"
 ACTIONS: Final = Permit.__struct_fields__
+DAY_S: Final = 86_400.0
+
+_issuer = click.option(
+    "--issuer", default="", metavar="NAME", help="Name of the auth.jwt entry; needed if several have a secret."
+)
+_realm = click.option("--realm", default="", help="Realm (tenant).")
+_json = click.option("--json", "as_json", is_flag=True, help='Print {"token": …, "claims": …}.')
+_lifetime = partial(click.option, "--for", "lifetime_s", type=FiniteRange(1, SECONDS_MAX), help="Lifetime in seconds.")
+_config = partial(click.option, "--config", "file", type=click.Path(), help="The node's configuration file.")
 
 
-def _permission(action: str) -> click.Option:
-    return click.Option([f"--{action}"], multiple=True, metavar="PATTERN", help=f"May {action}; may be repeated.")
+def _permission_options(hidden: bool = False) -> list[click.Option]:
+    return [
+        click.Option(
+            [f"--{action}"], multiple=True, metavar="PATTERN", hidden=hidden, help=f"Grant {action}; may be repeated."
+        )
+        for action in ACTIONS
+    ]
 
 
+# The hidden options support ``relay token --user NAME``, an older form of ``relay token create NAME``.
 @click.group(invoke_without_command=True, no_args_is_help=True)
-@click.option("--user", default="", help="Print a token for this user.")
-@click.option("--config", "file", type=click.Path(), default=CONFIG, show_default=True,
-              help="The node's configuration, with the secret.")  # fmt: skip
-@click.option("--for", "lifetime_s", type=FiniteRange(1, SECONDS_MAX), default=86_400.0, show_default=True,
-              help="Lifetime in seconds.")  # fmt: skip
+@click.option("--user", default="", hidden=True)
+@_config(default=CONFIG, hidden=True)
+@_lifetime(default=DAY_S, hidden=True)
 @click.pass_context
-def token(context: click.Context, /, user: str, file: str, lifetime_s: float, **actions: tuple[str, ...]) -> None:
-    """Make tokens with a configuration's secret, and revoke tokens.
+def token(context: click.Context, /, user: str, **options: Any) -> None:
+    """Create, check and revoke tokens.
 
-    \b
-    relay token --user ann                                    with the permissions of the configuration
-    relay token --user ann --publish 'room.*' --call '**'     with these alone
+    "create" signs a token locally, using the node's configuration file. The other commands call a running node.
     """
     if context.invoked_subcommand is not None:
         return
     if not user:
-        raise click.UsageError("--user is needed: whom the token is for")
-    may = tuple(f"{action}={pattern}" for action in ACTIONS for pattern in actions[action])
-    context.invoke(make, user=user, file=file, issuer="", may=may, lifetime_s=lifetime_s, realm="", as_json=False)
+        raise click.UsageError("--user is needed; or use: relay token create USER")
+    context.invoke(create, user=user, **options)
 
 
-token.params += [_permission(action) for action in ACTIONS]
+token.params += _permission_options(hidden=True)
 for _verb, _command in group("token", "").commands.items():
     token.add_command(_command, _verb)
 
 
 @token.command()
 @click.argument("user")
-@click.option("--config", "file", type=click.Path(), required=True, help="The node's configuration, with the secret.")
-@click.option(
-    "--issuer", default="", metavar="NAME", help="Name of the auth.jwt entry; needed if several have a secret."
-)
-@click.option("--may", multiple=True, metavar="ACTION=PATTERN",
-              help="Permission of the token; may be repeated. Default: those of the entry.")  # fmt: skip
-@click.option("--for", "lifetime_s", type=FiniteRange(1, SECONDS_MAX), default=3600.0, show_default=True,
-              help="Lifetime in seconds.")  # fmt: skip
-@click.option("--realm", default="", help="Realm (name space).")
-@click.option("--json", "as_json", is_flag=True, help='Print {"token": …, "claims": …}.')
+@_config(default=CONFIG, show_default=True)
+@_lifetime(default=DAY_S, show_default=True)
+@_issuer
+@_realm
+@_json
+def create(
+    user: str, file: str, lifetime_s: float, issuer: str, realm: str, as_json: bool, **actions: tuple[str, ...]
+) -> None:
+    """Print a token for USER, signed with a secret from the node's configuration.
+
+    The token has the permissions of the auth.jwt entry, unless you grant some here; then it has only those.
+
+    \b
+    relay token create ann
+    relay token create ann --publish 'room.*' --subscribe 'room.*'
+    relay token create ops --call '$admin.**' --for 600
+    """
+    granted = {action: list(actions[action]) for action in ACTIONS if actions[action]}
+    for action, patterns in granted.items():
+        for pattern in patterns:
+            _check(f"--{action} {pattern}", pattern)
+    _print_token(user, file, issuer, granted, lifetime_s, realm, as_json)
+
+
+create.params += _permission_options()
+
+
+@token.command(hidden=True)
+@click.argument("user")
+@_config(required=True)
+@_lifetime(default=3600.0, show_default=True)
+@click.option("--may", multiple=True, metavar="ACTION=PATTERN", help="Grant a permission; may be repeated.")
+@_issuer
+@_realm
+@_json
 def make(
     user: str, file: str, issuer: str, may: tuple[str, ...], lifetime_s: float, realm: str, as_json: bool
 ) -> None:
-    """Print a token with which USER is let in: for trying things, and for operators.
-
-    \b
-    relay session list --token "$(relay token make ops --config relay.yaml --may 'call=$admin.**')"
-    """
-    entry = issuer_of(config_load.load(file, os.environ).auth.jwt, issuer)
-    made, claims = make_token(entry, user, _permissions(may), lifetime_s, time.time(), realm)
-    click.echo(json.dumps({"token": made, "claims": claims}, ensure_ascii=False) if as_json else made)
-
-
-def _permissions(may: tuple[str, ...]) -> dict[str, list[str]]:
-    """``ACTION=PATTERN`` as the claim has it. Raises ``ConfigError``."""
-    found: dict[str, list[str]] = {}
+    """Print a token for USER. This is an older form of "relay token create"."""
+    granted: dict[str, list[str]] = {}
     for each in may:
         action, _, pattern = each.partition("=")
-        if action not in Permit.__struct_fields__:
-            raise ConfigError(f"--may {each}: ACTION=PATTERN, with one of {', '.join(Permit.__struct_fields__)}")
-        try:
-            check_pattern(pattern)
-        except BadName as error:
-            raise ConfigError(f"--may {each}: {error}") from None
-        found.setdefault(action, []).append(pattern)
-    return found
+        if action not in ACTIONS:
+            raise ConfigError(f"--may {each}: expected ACTION=PATTERN, where ACTION is one of {', '.join(ACTIONS)}")
+        _check(f"--may {each}", pattern)
+        granted.setdefault(action, []).append(pattern)
+    _print_token(user, file, issuer, granted, lifetime_s, realm, as_json)
+
+
+def _check(option: str, pattern: str) -> None:
+    """Raise ``ConfigError``, naming the ``option``, if ``pattern`` is not valid."""
+    try:
+        check_pattern(pattern)
+    except BadName as error:
+        raise ConfigError(f"{option}: {error}") from None
+
+
+def _print_token(
+    user: str, file: str, issuer: str, granted: dict[str, list[str]], lifetime_s: float, realm: str, as_json: bool
+) -> None:
+    entry = issuer_of(config_load.load(file, os.environ).auth.jwt, issuer)
+    signed, claims = make_token(entry, user, granted, lifetime_s, time.time(), realm)
+    click.echo(json.dumps({"token": signed, "claims": claims}, ensure_ascii=False) if as_json else signed)

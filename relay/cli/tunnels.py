@@ -11,7 +11,7 @@ from relay.cli.param_types import FiniteRange
 
 _drain = click.option(
     "--drain", "drain_s", type=FiniteRange(min=0), default=30.0, show_default=True,
-    help="After Ctrl-C or SIGTERM, open connections have this many seconds to end; a second signal cuts them off.",
+    help="After Ctrl-C or SIGTERM, wait this many seconds for open connections. A second signal closes them.",
 )  # fmt: skip
 _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and no line for each request.")
 
@@ -25,14 +25,14 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @click.option("--path", default="", help="http: only this path and all below it.")
 @click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
 @click.option("--balance", type=click.Choice(["round_robin", "weighted", "sticky"]),
-              help="Share the name with your other clients that say the same, instead of taking it over.")  # fmt: skip
+              help="Share the name with your other clients that use this option, instead of taking it over.")  # fmt: skip
 @click.option("--weight", type=click.IntRange(1, 256), help="This client's share, for weighted and sticky.")
-@click.option("--from", "allow", multiple=True, metavar="NETWORK", help="Admit only visitors from here (CIDR).")
-@click.option("--not-from", "deny", multiple=True, metavar="NETWORK", help="Admit no visitors from here.")
+@click.option("--from", "allow", multiple=True, metavar="NETWORK", help="Allow only this network (CIDR).")
+@click.option("--not-from", "deny", multiple=True, metavar="NETWORK", help="Deny this network (CIDR).")
 @click.option("--rate", "bytes_per_s_max", type=click.IntRange(min=1), help="Bytes per second in each direction.")
-@click.option("--proxy-protocol", type=click.IntRange(1, 2), help="Tell the service who visits, in this version.")
-@click.option("--health", "health_s", type=FiniteRange(min=0.01), help="Check the service every so many seconds.")
-@click.option("--health-path", default="", help="Check it by a GET of this path instead of a connection.")
+@click.option("--proxy-protocol", type=click.IntRange(1, 2), help="Send a PROXY protocol header of this version.")
+@click.option("--health", "health_s", type=FiniteRange(min=0.01), help="Health check interval in seconds.")
+@click.option("--health-path", default="", help="Check health with a GET of this path, instead of only connecting.")
 @click.option("--allow", "targets", multiple=True, metavar="TARGET",
               help="Let the node's operators open tunnels to TARGET (relay tunnel open).")  # fmt: skip
 @click.option("--config", "file", type=click.Path(dir_okay=False), help="Tunnels and forwards from a file.")
@@ -61,8 +61,9 @@ def expose(**options: Any) -> None:  # Any: click's parameters
 @_quiet
 @connection
 def forward(**options: Any) -> None:  # Any: click's parameters
-    """Forward connections to LISTEN (PORT, HOST:PORT or unix:PATH) to a service of another client, directly where
-    the networks allow it.
+    """Forward connections to LISTEN (PORT, HOST:PORT or unix:PATH) to another client's service.
+
+    The traffic goes peer to peer if the networks allow it.
 
     \b
     bob:  relay expose tcp 22 --to ann

@@ -133,7 +133,7 @@ class _Lines:
             why = str(tunnel.error or "")
             self.say({"event": "closed", **facts, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
         elif not tunnel.told_healthy:
-            self.say({"event": "down", **facts}, f"{target} does not answer; {tunnel.url} sends it no visitors")
+            self.say({"event": "down", **facts}, f"{target} does not answer; {tunnel.url} sends it no traffic")
         else:
             self.say({"event": "open", **facts}, f"{tunnel.url} -> {target}")
             if self._code and tunnel.wanted.kind == "http":

@@ -122,7 +122,7 @@ def _look(directory: str) -> list[int]:
     except (FileNotFoundError, NotADirectoryError) as error:
         raise ConfigError(f"{directory}: {error.strerror}") from None
     if not sequences and not os.path.exists(os.path.join(directory, SYNCED_NAME)):
-        raise ConfigError(f"{directory}: no write-ahead log is here")
+        raise ConfigError(f"{directory}: no write-ahead log found")
     return sequences
 
 
@@ -135,7 +135,7 @@ def _report(directory: str) -> Report:
         except (LogDamaged, FileNotFoundError):
             if _look(directory) == before:
                 raise
-    raise ConfigError(f"{directory}: segments come and go too fast; look when the node is less busy")
+    raise ConfigError(f"{directory}: the segments are changing too fast; try again when the node is less busy")
 
 
 def _scan(directory: str) -> Report:

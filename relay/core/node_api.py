@@ -71,7 +71,7 @@ class NodeApi:
         else:
             session.send(push)
 
-    def pull_session(self, session: Session, message: Message, deadline_s: float | None) -> Deferred[Message]:
+    def call_session(self, session: Session, message: Message, deadline_s: float | None) -> Deferred[Message]:
         """Call a procedure on one session and return its response."""
         limits = self._hub.config.limits
         if session.ended:
@@ -91,6 +91,8 @@ class NodeApi:
             pending.finish()
             raise
         return pending.deferred
+
+    pull_session = call_session  # The protocol's name for a call.
 
     def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         """Push to a user's sessions, or to one device. Return how many were addressed and how many reached."""

@@ -31,7 +31,7 @@ class INode(Interface):
             NoReceiver: The session has ended.
         """
 
-    def pull_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
+    def call_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
         """Call a procedure on one session.
 
         Args:
@@ -41,6 +41,9 @@ class INode(Interface):
             A Deferred that fires with the final reply. It fails with the ``RelayError`` that the client sent, with
             ``DeadlineExceeded`` or with ``ConnectionClosed``. Cancelling it cancels the call.
         """
+
+    def pull_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
+        """Call a procedure on one session. This is an alias of ``call_session``."""
 
     def push_user(realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         """Send a one-way message to all of a user's sessions, or only to ``device``.

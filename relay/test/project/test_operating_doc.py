@@ -90,7 +90,7 @@ class InitTests(CopyCase):
         for name in ("one.yaml", "other.yaml"):
             file = self.folder / name
             done = runner.invoke(cli, ["init", str(file)])
-            self.assertIn(f"relay token --user ann --config={file}", done.stdout)
+            self.assertIn(f"relay token create ann --config={file}", done.stdout)
             self.assertEqual((examine(str(file), {})[0], file.stat().st_mode & 0o777), ([], 0o600))
             secrets.add(str(config_load.load(str(file), {}).auth.jwt[0].secret))
         self.assertEqual(len(secrets), 2)

@@ -132,10 +132,12 @@ class FakeNode:
     def push_session(self, session: Any, message: Message) -> None:
         self.pushed.append((session, message))
 
-    def pull_session(self, session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
+    def call_session(self, session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
         waiting: Deferred[Message] = Deferred(self.taken_back.append)
         self.pulled.append((session, message, deadline_s, waiting))
         return waiting
+
+    pull_session = call_session
 
     def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         self.told.append((realm, user, device, message))

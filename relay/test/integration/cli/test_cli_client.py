@@ -268,7 +268,7 @@ class CommandTests(unittest.TestCase):
         (member,) = [json.loads(line) for line in (await self.output("presence", "room.1", "--json")).splitlines()]
         self.assertEqual(member["user"], "bob")
         self.assertEqual(await self.output("presence", "room.1", "--count"), "1\n")
-        self.assertEqual(await self.output("presence", "--of", "bob"), "here, 1 session\n")
+        self.assertEqual(await self.output("presence", "--of", "bob"), "online, 1 session\n")
         self.assertEqual(await self.output("presence", "--of", "eve"), "never seen\n")
         found = json.loads(await self.output("presence", "--of", "eve", "--json"))
         self.assertEqual(found, {"user": "eve", "online": False, "sessions": 0, "last_seen": 0})

@@ -133,7 +133,7 @@ class BannerTests(SynchronousTestCase):
         ):  # fmt: skip
             self.assertIn(f"\n  {line}\n", shown)
         shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
-        self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token --user ann --config /etc/relay.yaml\)")
+        self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
 
 
 class RunningTests(StartCase):

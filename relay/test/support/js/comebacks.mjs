@@ -25,7 +25,7 @@ const wrong = {
   "flags: a list is expected": () => client.publish("x", 1, { flags: "more" }),
   "codec text beside body": () => client.publish("x", 1, { codec: "text" }),
   "timeoutMs must be a number of at least 0": () => client.pull("x", 1, { timeoutMs: -1 }),
-  cancelled: () => client.pull("x", 1, { signal: AbortSignal.abort() }),
+  cancelled: () => client.call("x", 1, { signal: AbortSignal.abort() }),
 };
 for (const [message, call] of Object.entries(wrong)) await assert.rejects(call, { message, outcome: "not_done" });
 await assert.rejects(client.publish("x", new Uint8Array(900_000)), /has 12000\d\d bytes, the server's limit is 1048576/);
@@ -42,7 +42,7 @@ await client.publish("deep", deep, { metadata: null });
 await until("what is nested deep arrives", () => heard.length === 1);
 assert.equal(JSON.stringify(heard[0]), JSON.stringify(deep));
 await client.register("large", () => "x".repeat(2_000_000));
-await assert.rejects(client.pull("large", 1, { timeoutMs: 2 ** 33 }), /the answer cannot be sent/);
+await assert.rejects(client.call("large", 1, { timeoutMs: 2 ** 33 }), /the answer cannot be sent/);
 await assert.rejects(client.pull("nobody", 1, { timeoutMs: 1500.5 }), { code: 31 });
 assert.equal(client.state, "open");
 

@@ -185,7 +185,7 @@ class Waits:
         return self.gate
 
     async def asks(self, ctx: Context) -> str:
-        point = await ctx.pull("where", {"map": 1}, type=Point, deadline_s=2)
+        point = await ctx.call("where", {"map": 1}, type=Point, deadline_s=2)
         return f"{point.x}/{point.y}"
 
     async def sleeps(self, ctx: Context, seconds: float) -> str:
@@ -207,6 +207,10 @@ class WaitingTests(AppTestCase):
         super().setUp()
         self.handlers = Waits()
         self.app.add(self.handlers)
+
+    def test_pull_is_call(self):
+        """``Context.pull`` is an alias of ``Context.call``."""
+        self.assertIs(Context.pull, Context.call)
 
     def test_at_once(self):
         """A coroutine that does not wait has answered when the call returns."""

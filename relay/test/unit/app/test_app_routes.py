@@ -6,7 +6,7 @@ from typing import Any
 
 from zope.interface.verify import verifyObject
 
-from relay.app import Context, alias, pull, push, route, unknown
+from relay.app import Context, alias, call, pull, push, route, unknown
 from relay.errors import ConfigError, NoProvider
 from relay.interfaces import ILocalProvider, IResponder
 from relay.test.support.fakes_app import FakeAnswer
@@ -37,7 +37,7 @@ class Home:
     def now(self) -> str:
         return "now"
 
-    @pull
+    @call
     @route("both")
     def both_pulled(self) -> str:
         return "pulled"

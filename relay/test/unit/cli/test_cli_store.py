@@ -207,7 +207,7 @@ class StoreCommandTests(TestCase):
         self.patch(check, "LOG_BYTES_MAX", 1000)
         self.patch(check, "STEPS_BETWEEN_LOOKS", 10)
         error = self.run_command("check", self.path).exception
-        self.assertRegex(str(error), "relay.db-wal has grown to more than .* look into a copy, made by `relay store")
+        self.assertRegex(str(error), "relay.db-wal has grown to more than .* run this on a copy made by `relay store")
 
     def test_compact(self) -> None:
         """A compacted file has no free pages, and everything that it had."""

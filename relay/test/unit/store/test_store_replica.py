@@ -232,7 +232,7 @@ class ViewTests(SynchronousTestCase):
             result = CliRunner().invoke(cli, ["store", "import", data], standalone_mode=False)
             self.assertEqual((result.output, result.exception), (text, None))
         self.assertEqual(held_by(path), (0, 0))
-        self.assertIn("1 messages and 0 dead ones in 1 queues", self.check(path))
+        self.assertIn("1 messages and 0 dead letters in 1 queues", self.check(path))
         log, view = Log(), self.view()
         found = [*parts(str(slots_directory(data)))]
         self.assertEqual([type(each) for each in found], [Import, Import])

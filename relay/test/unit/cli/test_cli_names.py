@@ -1,0 +1,130 @@
+"""Tests for the names of the ``relay`` commands: help sections, aliases, suggestions and ``token create``."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import jwt
+from click.testing import CliRunner
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cli import client_run, queue_run
+from relay.cli.main import COMMANDS, SECTIONS, cli
+
+SECRET = "a secret that is long enough for HS256"
+
+
+def relay(*arguments):
+    """Run a command in this process."""
+    return CliRunner().invoke(cli, arguments, prog_name="relay")
+
+
+def listed(*group):
+    """Return the command names that a group's help lists."""
+    return re.findall(r"^  ([a-z-]+)  ", relay(*group, "--help").output, re.MULTILINE)
+
+
+class HelpTests(SynchronousTestCase):
+    """The help lists each command once, under its preferred name."""
+
+    def test_sections(self):
+        """Commands are listed under their section's title."""
+        output = relay("--help").output
+        self.assertEqual(re.findall(r"^(\w[\w ]+):$", output, re.MULTILINE), ["Options", *SECTIONS])
+        self.assertRegex(output, r"Send and receive messages:\n  publish +Publish .*\n  subscribe ")
+        self.assertEqual(listed(), [*COMMANDS, "completion"])
+
+    def test_aliases_are_not_listed(self):
+        """Only the preferred name of a command appears."""
+        for group, shown, hidden in (
+            ((), {"run", "publish", "subscribe"}, {"start", "pub", "sub"}),
+            (("queue",), {"enqueue", "dead-letters"}, {"put", "dead"}),
+            (("token",), {"create"}, {"make"}),
+            (("cluster",), {"init"}, set()),
+            (("raft",), {"status"}, {"init"}),
+        ):
+            self.assertEqual(set(listed(*group)) & (shown | hidden), shown)
+
+    def test_suggestions(self):
+        """An unknown command is a usage error that names similar commands, if there are any."""
+        for typed, ending in (
+            ("subscibe", "Did you mean 'subscribe'?"),
+            ("subb", "Did you mean 'subscribe'?"),
+            ("confg", "Did you mean 'config'?"),
+            ("xyzzy", "No such command 'xyzzy'."),
+        ):
+            result = relay(typed)
+            self.assertEqual(result.exit_code, 2)
+            self.assertTrue(result.output.rstrip().endswith(ending), result.output)
+
+
+class AliasTests(SynchronousTestCase):
+    """An alias does the same as the command's preferred name."""
+
+    def test_same_request(self):
+        """Both names run the same implementation with the same options."""
+        runs = []
+        for module in (client_run, queue_run):
+            self.patch(module, "run", lambda name, options: runs.append((name, options)) or 0)
+        for new, old in (
+            ("publish c v --idempotency-key k", "pub c v --once k"),
+            ("subscribe c --count 1", "sub c --count 1"),
+            ("queue enqueue q v --idempotency-key k", "queue put q v --once k"),
+            ("queue dead-letters q --limit 3", "queue dead q --limit 3"),
+        ):
+            self.assertEqual([relay(*line.split()).exit_code for line in (new, old)], [0, 0])
+            self.assertEqual(runs[-2], runs[-1])
+        self.assertEqual([name for name, _ in runs[::2]], ["pub", "sub", "put", "dead"])
+        self.assertEqual((runs[0][1]["once"], runs[4][1]["idempotency_key"]), ("k", "k"))
+
+    def test_cluster_init(self):
+        """``cluster init`` and ``raft init`` write the same files."""
+        directory = Path(self.mktemp())
+        written = []
+        for group in ("cluster", "raft"):
+            self.assertEqual(relay(group, "init", str(directory)).exit_code, 0)
+            written.append({file.name: file.read_text() for file in directory.iterdir()})
+            for file in directory.iterdir():
+                file.unlink()
+        self.assertEqual(sorted(written[0]), ["n1.yaml", "n2.yaml", "n3.yaml"])
+        self.assertEqual(written[0], written[1])
+
+
+class TokenTests(SynchronousTestCase):
+    """``relay token create`` and its older forms."""
+
+    def setUp(self):
+        self.file = self.mktemp() + ".json"
+        entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
+        Path(self.file).write_text(json.dumps({"auth": {"jwt": [entry]}}))
+
+    def claims(self, line):
+        """Return the lifetime and the other claims of the token that ``relay token LINE`` prints."""
+        output = relay("token", *line.split(), "--config", self.file).output
+        claims = jwt.decode(output.strip(), SECRET, ["HS256"])
+        del claims["jti"]
+        return claims.pop("exp") - claims.pop("iat"), claims
+
+    def test_defaults(self):
+        """A token lasts a day and has no permissions of its own."""
+        self.assertEqual(self.claims("create ann"), (86_400, {"sub": "ann"}))
+
+    def test_options(self):
+        """The options set the lifetime, realm and permissions."""
+        self.assertEqual(
+            self.claims("create ann --for 60 --issuer shop --realm r --publish a.* --publish b --call **"),
+            (60, {"sub": "ann", "realm": "r", "permissions": {"publish": ["a.*", "b"], "call": ["**"]}}),
+        )
+
+    def test_older_forms(self):
+        """``--user`` and ``make`` create the same claims, each with its own default lifetime."""
+        _, claims = self.claims("create ann --publish a.*")
+        self.assertEqual(self.claims("--user ann --publish a.*"), (86_400, claims))
+        self.assertEqual(self.claims("make ann --may publish=a.*"), (3600, claims))
+
+    def test_invalid_pattern(self):
+        """The error names the option."""
+        result = relay("token", "create", "ann", "--call", "**.a", "--config", self.file)
+        self.assertIn("--call **.a: ", str(result.exception))
