@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 
 from relay.cli.admin import group
+from relay.cli.aliases import alias
 from relay.cli.param_types import FiniteRange
 from relay.config.auth import Permit
 from relay.config.loader import load as config_load
@@ -51,7 +52,8 @@ def _permission_options(hidden: bool = False) -> list[click.Option]:
 def token(context: click.Context, /, user: str, **options: Any) -> None:
     """Create, check and revoke tokens.
 
-    "create" signs a token locally, using the node's configuration file. The other commands call a running node.
+    "create" signs a token locally, using the node's configuration file. Without that file, use "relay admin token
+    issue" to have a running node sign one.
     """
     if context.invoked_subcommand is not None:
         return
@@ -62,7 +64,8 @@ def token(context: click.Context, /, user: str, **options: Any) -> None:
 
 token.params += _permission_options(hidden=True)
 for _verb, _command in group("token", "").commands.items():
-    token.add_command(_command, _verb)
+    # "issue" is listed as ``relay admin token issue``, so that this group shows one way to create a token.
+    token.add_command(alias(_command, _verb) if _verb == "issue" else _command, _verb)
 
 
 @token.command()

@@ -25,7 +25,7 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @click.option("--path", default="", help="http: only this path and all below it.")
 @click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
 @click.option("--balance", type=click.Choice(["round_robin", "weighted", "sticky"]),
-              help="Share the name with your other clients that use this option, instead of taking it over.")  # fmt: skip
+              help="Share the name with your other clients that use this option; do not take it over.")  # fmt: skip
 @click.option("--weight", type=click.IntRange(1, 256), help="This client's share, for weighted and sticky.")
 @click.option("--from", "allow", multiple=True, metavar="NETWORK", help="Allow only this network (CIDR).")
 @click.option("--not-from", "deny", multiple=True, metavar="NETWORK", help="Deny this network (CIDR).")

@@ -41,7 +41,7 @@ class HelpTests(SynchronousTestCase):
         for group, shown, hidden in (
             ((), {"run", "publish", "subscribe"}, {"start", "pub", "sub"}),
             (("queue",), {"enqueue", "dead-letters"}, {"put", "dead"}),
-            (("token",), {"create"}, {"make"}),
+            (("token",), {"create"}, {"make", "issue"}),
             (("cluster",), {"init"}, set()),
             (("raft",), {"status"}, {"init"}),
         ):
