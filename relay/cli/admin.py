@@ -37,8 +37,8 @@ def _command(operation: Operation[Any, Any], noun: str) -> click.Command:  # Any
 
         raise SystemExit(run(operation, {name: options.pop(key) for key, name in names.items()}, options))
 
-    made = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
-    taken = {each.name for each in made.params}
+    built = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
+    taken = {each.name for each in built.params}
     names: dict[str, str] = {}
     options: list[click.Parameter] = []
     for field in _fields(operation.request):
@@ -52,8 +52,8 @@ def _command(operation: Operation[Any, Any], noun: str) -> click.Command:  # Any
             key = f"of_{field.name}" if field.name in taken else field.name
             options.append(_option(key, field))
         names[key] = field.name
-    made.params = [*options, *made.params]
-    return made
+    built.params = [*options, *built.params]
+    return built
 
 
 def _fields(struct: type) -> tuple[inspect.Field, ...]:
@@ -90,12 +90,12 @@ def _option(key: str, field: inspect.Field) -> click.Option:
 def everything(*nouns: click.Group) -> click.Group:
     """Build ``relay admin`` with all operations except those that send messages, reusing the groups in ``nouns``."""
     about = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
-    made = click.Group("admin", help=about)
-    made.add_command(trace, "trace")
+    built = click.Group("admin", help=about)
+    built.add_command(trace, "trace")
     known = {each.name: each for each in nouns}
     for noun in dict.fromkeys(name.partition(".")[0] for name in OPERATIONS if "." in name):
-        made.add_command(known.get(noun) or group(noun, f"Run the {noun}.* operations."))
-    return made
+        built.add_command(known.get(noun) or group(noun, f"Run the {noun}.* operations."))
+    return built
 
 
 trace: Final = _command(FOLLOW, "")

@@ -38,10 +38,10 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int: 
         return 0
 
     options = {**options, "operates": True}
-    return run_command(_followed(operation, request) if operation.follows else command, options, operation.follows)
+    return run_command(_streaming(operation, request) if operation.follows else command, options, operation.follows)
 
 
-def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: as above
+def _streaming(operation: Operation[Any, Any], request: Row) -> Command:  # Any: as above
     """Return a command that prints each reply of a streaming operation until it is interrupted."""
     given = {name: value for name, value in request.items() if value is not None}
 
@@ -55,7 +55,7 @@ def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: 
                             if options["as_json"]:
                                 print(json.dumps(row, ensure_ascii=False), flush=True)
                             else:
-                                print(way(row) if "steps" in row else summary(row), flush=True)
+                                print(format_trace(row) if "steps" in row else summary(row), flush=True)
                 return 0
             except DeadlineExceeded:
                 continue
@@ -63,7 +63,7 @@ def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: 
     return command
 
 
-def way(row: Row) -> str:
+def format_trace(row: Row) -> str:
     """Format a message trace (``relay.admin.schema.traces``) as one line."""
     at = datetime.fromtimestamp(row["at_ms"] / 1000, UTC).strftime("%H:%M:%S.%f")[:-3]
     who = _text("user", row.get("user", "")) or row.get("session", "") or "the node"

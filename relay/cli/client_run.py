@@ -92,7 +92,7 @@ async def _connected(command: Command, options: Options) -> int:
     client = await connect(
         *options["urls"], prefer=options["prefer"],
         user=options["user"], token=options["token"], password=options["password"], realm=options["realm"],
-        device=options["device"], options=settings, on_state=_State(options["as_json"]),
+        device=options["device"], options=settings, on_state=_StateReporter(options["as_json"]),
         on_recovered=_recovered,
     )  # fmt: skip
     async with client:
@@ -108,7 +108,7 @@ def _secure(options: Options) -> SecureChannel:
     return SecureChannel(private=private, known=KnownKeys(home / "relay" / "known_keys.json"))
 
 
-class _State:
+class _StateReporter:
     """Reports disconnects and reconnects on standard error."""
 
     def __init__(self, as_json: bool) -> None:
@@ -376,19 +376,19 @@ async def _call(client: Client, options: Options) -> int:
 async def _serve(client: Client, options: Options) -> int:
     wanted, as_json = options["count"], options["as_json"]
     over: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
-    room = asyncio.Semaphore(options["parallel"])
+    slots = asyncio.Semaphore(options["parallel"])
     answered = 0
 
     async def answer(pull: Call) -> Answer:
         nonlocal answered
-        async with room:
+        async with slots:
             status, result = await run_shell(options["command"], pull)
         answered += 1
         who = pull.sender_user or pull.sender_session[-8:]
-        told = {"name": pull.name, "user": pull.sender_user, "session": pull.sender_session, "status": status}
+        entry = {"name": pull.name, "user": pull.sender_user, "session": pull.sender_session, "status": status}
         how = "answered" if status == 0 else f"failed with status {status}"
         try:
-            show_result(as_json, told, f"{pull.name}  <{who}>  {how}")
+            show_result(as_json, entry, f"{pull.name}  <{who}>  {how}")
         except (BrokenPipeError, CannotWrite) as error:  # The caller still gets the reply.
             if not over.done():
                 over.set_exception(error)
@@ -427,7 +427,7 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
         text = f"{words[0]}: {error.strerror}"
         return 127, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
     try:
-        output, complaint, _ = await asyncio.gather(_read(process.stdout), _read(process.stderr), _feed(process, pull))
+        output, stderr_bytes, _ = await asyncio.gather(_read(process.stdout), _read(process.stderr), _feed(process, pull))
         status = await process.wait()
     except FrameTooLarge as error:
         return -signal.SIGKILL, error
@@ -436,7 +436,7 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     if status != 0:
-        text = complaint[-STDERR_BYTES_SHOWN:].decode(errors="replace").strip() or f"the command ended with {status}"
+        text = stderr_bytes[-STDERR_BYTES_SHOWN:].decode(errors="replace").strip() or f"the command ended with {status}"
         return status, ApplicationError(text, app_code=COMMAND_FAILED, data={"status": status})
     value, codec = _typed(output, None)
     return 0, Answer(value, codec)

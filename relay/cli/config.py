@@ -71,12 +71,12 @@ def import_(server: str, file: str) -> None:
 
     old = ForeignConfig(read_file(file)[0])
     try:
-        made = {"cable": cable, "due": due, "majula": majula}[server].imported(old)
-        msgspec.convert(made, Config)
+        converted = {"cable": cable, "due": due, "majula": majula}[server].imported(old)
+        msgspec.convert(converted, Config)
     except (ConfigError, msgspec.ValidationError) as error:
         raise ConfigError(f"{file}: {error}") from None
     remarks = "".join(f"# {' '.join(each.split())}\n" for each in old.remarks())
-    click.echo(remarks + dump_yaml(msgspec.to_builtins(made)), nl=False)
+    click.echo(remarks + dump_yaml(msgspec.to_builtins(converted)), nl=False)
 
 
 @config.command()
@@ -100,7 +100,7 @@ def password(from_stdin: bool) -> None:
     from relay.core.auth.passwords import SALT_BYTES, hash_password
     from relay.errors import ConfigError
 
-    text = _asked(from_stdin)
+    text = _read_password(from_stdin)
     try:
         click.echo(hash_password(text, os.urandom(SALT_BYTES)).line())
     except ValueError as error:
@@ -113,10 +113,10 @@ def wamp_password(from_stdin: bool) -> None:
     """Prompt for a password and print the auth.wamp credentials for the wampcra and scram methods."""
     from relay.core.auth.wamp import hidden
 
-    click.echo("\n".join(f"{name}: {text}" for name, text in hidden(_asked(from_stdin)).items()))
+    click.echo("\n".join(f"{name}: {text}" for name, text in hidden(_read_password(from_stdin)).items()))
 
 
-def _asked(from_stdin: bool) -> str:
+def _read_password(from_stdin: bool) -> str:
     if from_stdin:
         return sys.stdin.readline().rstrip("\r\n")
     return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))

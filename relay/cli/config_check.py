@@ -27,12 +27,12 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
         each for each in (*problems(config), *_plugins(config, file)) if not any(follows(each, one) for one in places)
     ]
     noted: list[str] = []
-    for sentence, always in folders(config):
-        (more if always else noted).append(sentence)
+    for message, always in folders(config):
+        (more if always else noted).append(message)
     found += [f"{file}: {each}" for each in more]
     if found:
         return found, []
-    return found, [*(sentence for sentence, _ in notes(config)), *noted, *ports(config)]
+    return found, [*(message for message, _ in notes(config)), *noted, *ports(config)]
 
 
 def _plugins(config: Config, file: str) -> list[str]:

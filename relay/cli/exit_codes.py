@@ -29,7 +29,7 @@ _STATUSES: Final[tuple[tuple[type[RelayError], int], ...]] = (
 )
 
 
-CURES: Final = {
+HINTS: Final = {
     "Connection refused": "is the node running, and is this its port?",
     "ConnectionResetError": "does the node have TLS at this port?",
 }
@@ -52,7 +52,7 @@ def show_error(error: RelayError, as_json: bool) -> None:
         print(json.dumps(facts, ensure_ascii=False), file=sys.stderr)
     else:
         if isinstance(error, CannotConnect):
-            text += next((f"; {cure}" for cause, cure in CURES.items() if text.endswith(cause)), "")
+            text += next((f"; {hint}" for cause, hint in HINTS.items() if text.endswith(cause)), "")
         label = error.label.replace("_", " ")
         line = f"relay: {text}" if label in text else f"relay: {label}: {text}"
         print(line.translate(IN_TEXT), file=sys.stderr)

@@ -21,9 +21,9 @@ from relay.client.files.sending import send
 from relay.errors import RelayError
 from relay.wire.files import STORE
 
-LOOK_S: Final = 60.0
+POLL_S: Final = 60.0
 """The poll interval for stored files, in case a notification was lost with a session."""
-ANSWER_S: Final = 0.1
+LINGER_S: Final = 0.1
 """How long to wait before exiting, so that the last reply reaches its sender."""
 
 
@@ -62,9 +62,9 @@ async def _send(client: Client, options: Options) -> int:
 
 
 async def _receive(client: Client, options: Options) -> int:
-    desk, as_json = _Desk(options), options["as_json"]
+    inbox, as_json = _Inbox(options), options["as_json"]
     receiver = Receiver(
-        client, options["folder"], desk.accept, desk.received, desk.bar.show, not options["through_node"],
+        client, options["folder"], inbox.accept, inbox.received, inbox.bar.show, not options["through_node"],
         options["window_bytes"],
     )  # fmt: skip
     async with receiver:
@@ -74,23 +74,23 @@ async def _receive(client: Client, options: Options) -> int:
             print(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", file=sys.stderr)
         tasks = [
             asyncio.ensure_future(each)
-            for each in (desk.enough.wait(), client.wait_closed(), _fetch(client, receiver, desk, as_json))
+            for each in (inbox.enough.wait(), client.wait_closed(), _fetch(client, receiver, inbox, as_json))
         ]
         try:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for outcome in [each.result() for each in ended]:
                 if isinstance(outcome, RelayError):
                     raise outcome
-            async with desk.fetching:
-                await asyncio.sleep(ANSWER_S)
+            async with inbox.fetching:
+                await asyncio.sleep(LINGER_S)
         finally:
-            desk.bar.clear()
+            inbox.bar.clear()
             for task in tasks:
                 task.cancel()
     return 0
 
 
-async def _fetch(client: Client, receiver: Receiver, desk: _Desk, as_json: bool) -> None:
+async def _fetch(client: Client, receiver: Receiver, inbox: _Inbox, as_json: bool) -> None:
     """Download stored files now and as they arrive. A file that fails permanently is not retried."""
     stored, refused = asyncio.Event(), set[str]()
     client.on_push(f"{STORE}.stored", lambda _: stored.set())
@@ -102,20 +102,20 @@ async def _fetch(client: Client, receiver: Receiver, desk: _Desk, as_json: bool)
             if not error.temporary and client.state == "ready":
                 raise
             waiting = []
-        for each in (each for each in waiting if each.id not in refused and not desk.enough.is_set()):
+        for each in (each for each in waiting if each.id not in refused and not inbox.enough.is_set()):
             try:
-                async with desk.fetching:
+                async with inbox.fetching:
                     await receiver.fetch(each)
             except RelayError as error:
-                desk.bar.clear()
+                inbox.bar.clear()
                 show_error(error, as_json)
                 if not error.temporary:
                     refused.add(each.id)
         with suppress(TimeoutError):
-            await asyncio.wait_for(stored.wait(), LOOK_S)
+            await asyncio.wait_for(stored.wait(), POLL_S)
 
 
-class _Desk:
+class _Inbox:
     """Decides which files to accept, prompting if necessary, and reports the received ones."""
 
     def __init__(self, options: Options) -> None:
@@ -124,7 +124,7 @@ class _Desk:
         self.fetching = asyncio.Lock()
         self._options = options
         self._count = 0
-        self._asking = asyncio.Lock()
+        self._prompting = asyncio.Lock()
 
     async def accept(self, incoming: Incoming) -> bool:
         options = self._options
@@ -132,7 +132,7 @@ class _Desk:
             return False
         if options["users"]:
             return incoming.user in options["users"]
-        return options["yes"] or incoming.resumed or await self._ask(incoming)
+        return options["yes"] or incoming.resumed or await self._prompt(incoming)
 
     def received(self, received: Received) -> None:
         self.bar.clear()
@@ -143,10 +143,10 @@ class _Desk:
         if self._count == self._options["count"]:
             self.enough.set()
 
-    async def _ask(self, incoming: Incoming) -> bool:
+    async def _prompt(self, incoming: Incoming) -> bool:
         loop, typed = asyncio.get_running_loop(), asyncio.Event()
         who = (incoming.user or "a client without a user").translate(IN_JSON)
-        async with self._asking:
+        async with self._prompting:
             self.bar.clear()
             self.bar.hidden = True
             question = f"{who} sends {incoming.name} ({size_text(incoming.size)}). Accept? [y/N] "

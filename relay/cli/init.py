@@ -55,7 +55,7 @@ def init(file: str) -> None:
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
         raise ConfigError(f"{file}: the file name must end in .yaml or .yml")
-    web, stream = (free_port(each) for each in _usual())
+    web, stream = (free_port(each) for each in _default_listeners())
     text = TEXT.format(
         name=path.name, data="./relay-data", web=web, stream=stream, secret=secrets.token_urlsafe(SECRET_BYTES)
     )
@@ -75,7 +75,7 @@ def init(file: str) -> None:
     )
 
 
-def _usual() -> tuple[Listener, Listener]:
+def _default_listeners() -> tuple[Listener, Listener]:
     """Return the default web and stream listeners."""
     web, stream = Config().listeners
     return web, stream

@@ -63,12 +63,12 @@ def api(name: str, role: str, as_json: bool) -> None:
 
     from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
 
-    made = PREFIX + secrets.token_urlsafe(KEY_BYTES)
+    new_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     if as_json:
-        click.echo(json.dumps({"key": made, "hash": hash_of(made)}))
+        click.echo(json.dumps({"key": new_key, "hash": hash_of(new_key)}))
         return
-    section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {hash_of(made)}}}"
-    click.echo(f"{made}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}")
+    section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {hash_of(new_key)}}}"
+    click.echo(f"{new_key}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}")
 
 
 def _print(public: bytes, as_json: bool) -> None:

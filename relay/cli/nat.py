@@ -34,10 +34,10 @@ def nat(**options: Any) -> None:  # Any: click's parameters
     """Detect this host's NAT type, and explain what it means for peer-to-peer connections."""
     from relay.cli.client_run import run_command
 
-    raise SystemExit(run_command(_tell, options))
+    raise SystemExit(run_command(_report, options))
 
 
-async def _tell(client: Client, options: dict[str, Any]) -> int:  # Any: as above
+async def _report(client: Client, options: dict[str, Any]) -> int:  # Any: as above
     from msgspec import to_builtins
 
     from relay.cli.output import show_result
@@ -61,12 +61,12 @@ def in_words(network: NatReport) -> list[str]:
             "No answer came over UDP: this network blocks it, or a firewall hides the node's STUN ports.",
             f"Conversations still work, through the node. Browsers use {browsers}.",
         ]
-    said = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
-    said.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
+    text = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
+    text.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
     if network.admits != "unknown":
         whom = network.admits.removeprefix("known ")
-        said.append(f"Datagrams can reach you from {whom}{'' if whom == 'everybody' else ' that you have sent to'}.")
-    said.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
+        text.append(f"Datagrams can reach you from {whom}{'' if whom == 'everybody' else ' that you have sent to'}.")
+    text.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
     if network.kind in ("stepping", "random"):
-        said.append(f"Browsers in this network mostly use {browsers}.")
-    return said
+        text.append(f"Browsers in this network mostly use {browsers}.")
+    return text

@@ -44,17 +44,17 @@ def write_files(
     """Write the files and return the exit status."""
     if len(hosts) not in (1, nodes):
         raise click.UsageError(f"give --host once or {nodes} times")
-    folder = Path(directory)
+    root = Path(directory)
     one_machine = len(hosts) == 1
     local = all(map(_is_local, hosts))
-    files = [folder / f"n{node}.yaml" for node in range(1, nodes + 1)]
-    there = [str(each) for each in files if each.exists()]
-    if there and not force:
-        click.echo(f"relay: {', '.join(there)}: already present; use --force to overwrite", err=True)
+    files = [root / f"n{node}.yaml" for node in range(1, nodes + 1)]
+    existing = [str(each) for each in files if each.exists()]
+    if existing and not force:
+        click.echo(f"relay: {', '.join(existing)}: already present; use --force to overwrite", err=True)
         return USAGE
-    folder.mkdir(parents=True, exist_ok=True)
+    root.mkdir(parents=True, exist_ok=True)
     if not local:
-        _write_secret(folder / SECRET_FILE, force)
+        _write_secret(root / SECRET_FILE, force)
     places = [
         (hosts[0] if one_machine else hosts[node - 1], cluster_port + node if one_machine else cluster_port)
         for node in range(1, nodes + 1)
@@ -69,7 +69,7 @@ def write_files(
             node=node, nodes=nodes, file=file, name=_text(name), peers=peers,
             data=f"./relay-data/n{node}", web=port + WEB_PORT + offset, stream=port + offset,
             listen=_text(f"tcp:{link}:interface={_escaped(host)}"),
-            secret="" if local else f"  secret: {{file: {_text(str(folder / SECRET_FILE))}}}\n",
+            secret="" if local else f"  secret: {{file: {_text(str(root / SECRET_FILE))}}}\n",
         )  # fmt: skip
         file.write_text(content, "utf-8")
     if as_json:
@@ -78,7 +78,7 @@ def write_files(
         for each in files:
             click.echo(f"relay run --config={each}")
         if not local:
-            click.echo(f"{folder / SECRET_FILE} must be copied to every host and kept private", err=True)
+            click.echo(f"{root / SECRET_FILE} must be copied to every host and kept private", err=True)
     return 0
 
 

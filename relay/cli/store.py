@@ -43,7 +43,7 @@ def check(file: str, as_json: bool) -> int:
     try:
         report = examine(path)
     except sqlite3.Error as error:
-        _raise_if_told(path, error)
+        _raise_unless_damage(path, error)
         if as_json:
             click.echo(json.dumps({"sound": False, "problems": [str(error)]}, ensure_ascii=False))
         else:
@@ -55,7 +55,7 @@ def check(file: str, as_json: bool) -> int:
         for problem in report.problems:
             click.echo(f"{path}: {problem}", err=True)
         click.echo(
-            f"{path}: {'damaged' if report.problems else 'sound'}: version {report.version}; {_holds(report)}; "
+            f"{path}: {'damaged' if report.problems else 'sound'}: version {report.version}; {_contents(report)}; "
             f"{report.bytes} bytes, {report.free_bytes} of them free"
         )
     return 1 if report.problems else 0
@@ -76,12 +76,12 @@ def backup(file: str, target: str, log_bytes_max: int) -> int:
     try:
         name, report = backup_file(path, target, log_bytes_max)
     except sqlite3.Error as error:
-        _raise_if_told(path, error)
+        _raise_unless_damage(path, error)
         click.echo(f"{path}: {error}", err=True)
         return 1
     for problem in report.problems:
         click.echo(f"{name}: {problem}", err=True)
-    click.echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_holds(report)}")
+    click.echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_contents(report)}")
     return 1 if report.problems else 0
 
 
@@ -98,10 +98,10 @@ def restore(copy: str, file: str, force: bool) -> int:
     try:
         kept_as, report = restore_file(copy, path, even_if_damaged=force)
     except sqlite3.Error as error:
-        _raise_if_told(copy, error)
+        _raise_unless_damage(copy, error)
         click.echo(f"{copy}: {error}", err=True)
         return 1
-    click.echo(f"{path}: restored: {_holds(report)}")
+    click.echo(f"{path}: restored: {_contents(report)}")
     if kept_as:
         click.echo(f"the previous store is {kept_as} now: remove it when you do not need it")
     return 0
@@ -148,7 +148,7 @@ def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -
         finally:
             connection.close()
     except sqlite3.Error as error:
-        _raise_if_told(path, error)
+        _raise_unless_damage(path, error)
         click.echo(f"{path}: {error}", err=True)
         return 1
     return 0
@@ -163,7 +163,7 @@ def compact(file: str) -> int:
     try:
         before, after = compact_file(path)
     except sqlite3.Error as error:
-        _raise_if_told(path, error)
+        _raise_unless_damage(path, error)
         click.echo(f"{path}: {error}", err=True)
         return 1
     click.echo(f"{path}: {before} bytes, now {after}")
@@ -193,14 +193,14 @@ def _path(file: str) -> str:
     return os.path.join(file, Store().file) if os.path.isdir(file) else file
 
 
-def _holds(report: CheckReport) -> str:
+def _contents(report: CheckReport) -> str:
     return (
         f"{report.realms} realms; {report.publications} publications in {report.channels} channels; {report.messages} "
         f"messages and {report.dead} dead letters in {report.queues} queues; {report.keys} keys; {report.users} users"
     )
 
 
-def _raise_if_told(path: str, error: sqlite3.Error) -> None:
+def _raise_unless_damage(path: str, error: sqlite3.Error) -> None:
     """Raise ``ConfigError`` if the SQLite error has a cause other than damage."""
     if is_busy(error):
         raise ConfigError(

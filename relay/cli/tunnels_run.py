@@ -24,7 +24,7 @@ from relay.errors import ConfigError, Gone, RelayError
 
 HEARTBEAT_S: Final = 5.0
 """Short enough to detect a dead connection well before the node closes the tunnels."""
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 
 
 def run_expose(options: Options) -> int:
@@ -61,7 +61,7 @@ def _run(plan: TunnelsFile, options: Options) -> int:
 
 
 async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
-    lines = _Lines(options["as_json"], options["quiet"])
+    lines = _Reporter(options["as_json"], options["quiet"])
     public = [each for each in plan.expose if not each.to]
     lasts = bool(plan.allow or plan.forward or len(public) < len(plan.expose))
     on_visit = None if options["quiet"] else lambda tunnel, visit: lines.visit(tunnel.wanted.name, visit)
@@ -73,7 +73,7 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
         opened = [await tunnels.expose(each) for each in public]
         await _between_clients(plan, forwards, client.welcome.user, lines)
         if plan.allow:
-            lines.say({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
+            lines.emit({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
         try:
             await _until(lambda: client.state == "closed" or not (lasts or tunnels.tunnels or tunnels.streams))
         except asyncio.CancelledError:
@@ -90,19 +90,19 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
     return 0
 
 
-async def _between_clients(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Lines) -> None:
+async def _between_clients(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Reporter) -> None:
     for exposure in (each for each in plan.expose if each.to):
         name = forwards.offer(exposure)
         words = f"{target_of(exposure.target)} is for {', '.join(exposure.to)}: relay forward PORT {user}:{name}"
-        lines.say({"event": "offered", "name": name, "to": exposure.to}, words)
+        lines.emit({"event": "offered", "name": name, "to": exposure.to}, words)
     for forward in plan.forward:
         await forwards.forward(forward)
         listen, service = str(target_of(forward.listen)), f"{forward.user}:{forward.name}"
-        lines.say({"event": "forwarding", "listen": listen, "service": service}, f"{listen} -> {service}")
+        lines.emit({"event": "forwarding", "listen": listen, "service": service}, f"{listen} -> {service}")
 
 
 async def _drain(streams: Callable[[], int], drain_s: float) -> None:
-    await asyncio.sleep(LOOK_S)  # Let streams in flight arrive, and the node close unused ones.
+    await asyncio.sleep(POLL_S)  # Let streams in flight arrive, and the node close unused ones.
     if streams() and drain_s:
         print(f"relay: {streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
         with suppress(TimeoutError):
@@ -111,10 +111,10 @@ async def _drain(streams: Callable[[], int], drain_s: float) -> None:
 
 async def _until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110 - the condition depends on state that has no events
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
-class _Lines:
+class _Reporter:
     """Prints tunnel events. Write errors are ignored, so that a closed pipe does not end the tunnels."""
 
     def __init__(self, as_json: bool, quiet: bool) -> None:
@@ -122,7 +122,7 @@ class _Lines:
         self._quiet = quiet
         self._code = not (as_json or quiet) and sys.stdout.isatty()
 
-    def say(self, facts: dict[str, object], line: str) -> None:
+    def emit(self, facts: dict[str, object], line: str) -> None:
         with suppress(BrokenPipeError, RelayError):
             show_result(self._as_json, facts, line)
 
@@ -131,11 +131,11 @@ class _Lines:
         facts = {"name": name, "url": tunnel.url, "target": str(target)}
         if tunnel.closed.is_set():
             why = str(tunnel.error or "")
-            self.say({"event": "closed", **facts, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
+            self.emit({"event": "closed", **facts, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
         elif not tunnel.told_healthy:
-            self.say({"event": "down", **facts}, f"{target} does not answer; {tunnel.url} sends it no traffic")
+            self.emit({"event": "down", **facts}, f"{target} does not answer; {tunnel.url} sends it no traffic")
         else:
-            self.say({"event": "open", **facts}, f"{tunnel.url} -> {target}")
+            self.emit({"event": "open", **facts}, f"{tunnel.url} -> {target}")
             if self._code and tunnel.wanted.kind == "http":
                 import segno
 
@@ -144,7 +144,7 @@ class _Lines:
 
     def path(self, forward: Forward, path: str) -> None:
         how = "directly" if path == "direct" else "through the node"
-        self.say({"event": "path", "user": forward.user, "path": path}, f"to {forward.user} {how}")
+        self.emit({"event": "path", "user": forward.user, "path": path}, f"to {forward.user} {how}")
 
     def visit(self, name: str, visit: AccessRecord) -> None:
         if self._quiet:
@@ -153,4 +153,4 @@ class _Lines:
         if visit.what:
             what = f"{visit.status}  {visit.seconds * 1000:5.0f} ms  {visit.what}"
         facts = {"event": "visit", "name": name, **visit._asdict()}
-        self.say(facts, f"{time.strftime('%H:%M:%S')}  {visit.visitor:<15}  {what}")
+        self.emit(facts, f"{time.strftime('%H:%M:%S')}  {visit.visitor:<15}  {what}")

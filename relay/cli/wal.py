@@ -77,7 +77,7 @@ def dump(directory: str, as_json: bool, group: int | None) -> int:
         if group is None or record.group == group:
             click.echo(_as_json(segment, record) if as_json else _as_line(segment, record))
 
-    _look(directory)
+    _list_segments(directory)
     try:
         found = scan(OsFileSystem(), directory, show, repair=False)
     except LogDamaged as error:
@@ -115,7 +115,7 @@ class Report:
     groups: list[GroupReport]
 
 
-def _look(directory: str) -> list[int]:
+def _list_segments(directory: str) -> list[int]:
     """List the segments in ``directory``. Raises ``ConfigError`` if there is no log, or ``LogDamaged`` for a gap."""
     try:
         sequences, _ = list_segments(OsFileSystem(), directory)
@@ -129,11 +129,11 @@ def _look(directory: str) -> list[int]:
 def _report(directory: str) -> Report:
     """Scan the log, retrying after a failure if a running node has changed the set of segments."""
     for _ in range(ATTEMPTS):
-        before = _look(directory)
+        before = _list_segments(directory)
         try:
             return _scan(directory)
         except (LogDamaged, FileNotFoundError):
-            if _look(directory) == before:
+            if _list_segments(directory) == before:
                 raise
     raise ConfigError(f"{directory}: the segments are changing too fast; try again when the node is less busy")
 
