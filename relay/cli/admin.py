@@ -31,8 +31,8 @@ def group(noun: str, about: str) -> click.Group:
     return group
 
 
-def _command(operation: Operation[Any, Any], noun: str) -> click.Command:  # Any: one of all
-    def command(**options: Any) -> None:  # Any: click's parameters
+def _command(operation: Operation[Any, Any], noun: str) -> click.Command:
+    def command(**options: Any) -> None:
         from relay.cli.admin_run import run
 
         raise SystemExit(run(operation, {name: options.pop(key) for key, name in names.items()}, options))
@@ -73,7 +73,7 @@ def _option(key: str, field: inspect.Field) -> click.Option:
     help_ = about[:1].upper() + about[1:] + "."
     if isinstance(shape, inspect.BoolType):
         return click.Option([name, key], is_flag=True, default=None, help=help_)
-    kind: Any = str  # Any: click's types
+    kind: Any = str
     if isinstance(shape, inspect.IntType):
         kind = click.IntRange(min=shape.ge, max=shape.le)
     elif isinstance(shape, inspect.LiteralType):

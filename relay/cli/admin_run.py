@@ -22,10 +22,10 @@ NOTHING: Final = {"live": "nothing changes at once", "restart": "nothing needs a
 FOLLOW_S: Final = 3600.0
 """The timeout after which a streaming operation is restarted. The node may have a shorter limit."""
 
-Row = dict[str, Any]  # Any: JSON
+Row = dict[str, Any]
 
 
-def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:  # Any: one of all
+def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     """Run one operation and return the exit status."""
 
     async def command(client: Client, options: Options) -> int:
@@ -41,7 +41,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int: 
     return run_command(_streaming(operation, request) if operation.follows else command, options, operation.follows)
 
 
-def _streaming(operation: Operation[Any, Any], request: Row) -> Command:  # Any: as above
+def _streaming(operation: Operation[Any, Any], request: Row) -> Command:
     """Return a command that prints each reply of a streaming operation until it is interrupted."""
     given = {name: value for name, value in request.items() if value is not None}
 
@@ -120,7 +120,7 @@ def _heading(name: str) -> str:
     return "at" if name == TIME[1:] else name.removesuffix(TIME).replace("_", " ")
 
 
-def _text(name: str, value: Any) -> str:  # Any: JSON
+def _text(name: str, value: Any) -> str:
     """Format a value for display, or return "" if it is empty. Control characters are escaped."""
     if isinstance(value, bool):
         return "yes" if value else "no"

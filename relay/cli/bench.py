@@ -79,7 +79,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 @click.option("--plot", type=click.Path(dir_okay=False), help="Write the latencies as an SVG.")
 def bench(
     workload: str, url: str | None, transport: str, form: str, reactor: str, as_json: bool, plot: str | None,
-    processes: int, rounds: int, **given: Any,  # Any: the options above by name
+    processes: int, rounds: int, **given: Any,
 ) -> None:  # fmt: skip
     """Run WORKLOAD against a node, and measure throughput, latency and CPU time.
 
@@ -106,7 +106,7 @@ def bench(
 
 def _bench(
     workload: str, url: str | None, transport: str, dialect: str, reactor: str, processes: int, as_json: bool,
-    plot: str | None, given: dict[str, Any],  # Any: values of the other options
+    plot: str | None, given: dict[str, Any],
 ) -> None:  # fmt: skip
     """Run a workload with the load generator, starting and stopping a node if there is no ``url``."""
     with contextlib.ExitStack() as stack:
@@ -127,7 +127,7 @@ def _bench(
         each = (result.resident_bytes - before) / sum(load.connections for load in asked)
     reached = _reached(workload, result)
     if as_json:
-        beside: dict[str, Any] = {"figures": [each.as_json() for each in reached]}  # Any: JSON
+        beside: dict[str, Any] = {"figures": [each.as_json() for each in reached]}
         beside |= {"bytes_per_connection": each, "progress": seen, "generator": "python" if why else "go"}
         click.echo(json.dumps({"workload": workload, **result.as_json(), **beside}))
     else:
@@ -138,7 +138,7 @@ def _bench(
         Path(plot).write_text(_latencies(workload, result), "utf-8")
 
 
-def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> None:  # Any: values of the options
+def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> None:
     """Run the Raft benchmark, which starts its own clusters."""
     from relay.bench import raft
 
@@ -151,7 +151,7 @@ def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> No
         click.echo("\n".join(raft.table(figures)))
 
 
-def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:  # Any: values of the options
+def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:
     """Run the cluster backend benchmark, which starts its own nodes."""
     from relay.bench import cluster_backends
 
@@ -162,7 +162,7 @@ def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:  # Any:
 
 
 def _figures(
-    workload: str, transport: str, reactor: str, as_json: bool, given: dict[str, Any]  # Any: values of the options
+    workload: str, transport: str, reactor: str, as_json: bool, given: dict[str, Any]
 ) -> None:  # fmt: skip
     """Run a workload that has its own module, and print its measurements with their targets."""
     # Imported lazily: the stores and the core take a third of a second to load, and other workloads do not need them.
@@ -209,7 +209,7 @@ def _figures(
         click.echo(f"load average before the run: {load_before:.1f}")
 
 
-def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Measurement]:  # Any: as above
+def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Measurement]:
     from relay.bench import durable
 
     wanted = {name: given[name] for name in ("connections", "window", "channels") if given[name] is not None}

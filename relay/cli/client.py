@@ -12,7 +12,7 @@ import click
 
 from relay.cli.param_types import FiniteRange
 
-F = TypeVar("F", bound=Callable[..., Any])  # Any: a command's own parameters
+F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_URL = "tcp://127.0.0.1:8000"
 
@@ -63,7 +63,7 @@ _target = _options(
 )
 
 
-def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's own
+def _run(name: str, options: dict[str, Any]) -> NoReturn:
     from relay.cli.client_run import run
 
     raise SystemExit(run(name, options))
@@ -82,7 +82,7 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
 @click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Time to live in milliseconds.")
 @_body
 @_connection
-def publish(**options: Any) -> None:  # Any: click's parameters
+def publish(**options: Any) -> None:
     """Publish VALUE to CHANNEL, and print how many sessions it reached.
 
     If VALUE is omitted or "-", it is read from standard input.
@@ -105,7 +105,7 @@ def publish(**options: Any) -> None:  # Any: click's parameters
 @click.option("--presence", is_flag=True, help="Also print who joins and leaves.")
 @click.option("--pushes", multiple=True, metavar="PATTERN", help="Also print direct messages with matching names.")
 @_connection
-def subscribe(**options: Any) -> None:  # Any: click's parameters
+def subscribe(**options: Any) -> None:
     """Subscribe to channels and print their messages until interrupted.
 
     Each PATTERN is a channel name or a pattern such as "room.*" or "**".
@@ -125,7 +125,7 @@ def subscribe(**options: Any) -> None:  # Any: click's parameters
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most this many.")
 @click.option("--backwards", is_flag=True, help="Newest first.")
 @_connection
-def history(**options: Any) -> None:  # Any: click's parameters
+def history(**options: Any) -> None:
     """Print the stored history of CHANNEL, with each message's offset, time, user and value."""
     if options["last"] and (options["after"] or options["before"] or options["backwards"]):
         raise click.UsageError("--last cannot be combined with --after, --before or --backwards")
@@ -137,7 +137,7 @@ def history(**options: Any) -> None:  # Any: click's parameters
 @click.option("--limit", type=click.IntRange(min=1), default=1000, show_default=True, help="At most this many.")
 @click.option("--after", default="", metavar="CHANNEL", help="Only channels whose names sort after this one.")
 @_connection
-def last(**options: Any) -> None:  # Any: click's parameters
+def last(**options: Any) -> None:
     """Print the last value (retained message) of each channel that matches PATTERN, such as "pos.*".
 
     Each line shows the channel, time, user and value.
@@ -154,7 +154,7 @@ def last(**options: Any) -> None:  # Any: click's parameters
 @_target
 @_body
 @_connection
-def push(**options: Any) -> None:  # Any: click's parameters
+def push(**options: Any) -> None:
     """Send VALUE as a one-way message named NAME to a user, a session, a provider or everyone.
 
     If VALUE is omitted or "-", it is read from standard input. The exit status is 1 if the message was neither
@@ -175,7 +175,7 @@ def push(**options: Any) -> None:  # Any: click's parameters
 @_target
 @_body
 @_connection
-def call(**options: Any) -> None:  # Any: click's parameters
+def call(**options: Any) -> None:
     """Call the procedure NAME with VALUE and print the reply.
 
     If VALUE is "-", it is read from standard input.
@@ -193,7 +193,7 @@ def call(**options: Any) -> None:  # Any: click's parameters
 @click.option("--parallel", type=click.IntRange(min=1), default=8, show_default=True, help="Concurrent commands.")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many calls.")
 @_connection
-def serve(**options: Any) -> None:  # Any: click's parameters
+def serve(**options: Any) -> None:
     """Provide the procedure NAME by running COMMAND for each call.
 
     The command gets the request body on standard input, and RELAY_PROCEDURE, RELAY_FROM_USER, RELAY_FROM_SESSION and
@@ -210,7 +210,7 @@ def serve(**options: Any) -> None:  # Any: click's parameters
 @click.option("--of", default="", metavar="USER", help="Show whether this user is online, and when they last were.")
 @click.option("--count", "count_only", is_flag=True, help="Print only the number.")
 @_connection
-def presence(**options: Any) -> None:  # Any: click's parameters
+def presence(**options: Any) -> None:
     """List the members of CHANNEL, or show whether a user is online."""
     if bool(options["channel"]) == bool(options["of"]):
         raise click.UsageError("give either CHANNEL or --of")

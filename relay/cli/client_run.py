@@ -34,7 +34,7 @@ EARLIER: Final = " before, with the same key"
 COMMAND_FAILED: Final = 1000
 """The application error code for a command that exits with a non-zero status."""
 
-Options = dict[str, Any]  # Any: click's parameters, each command's own
+Options = dict[str, Any]
 Command = Callable[[Client, Options], Awaitable[int]]
 Loop = Callable[[], asyncio.AbstractEventLoop]
 
@@ -137,13 +137,13 @@ def _recovered(channel: str, recovered: bool) -> None:
 # --- values -------------------------------------------------------------------------------------------------------
 
 
-def _value(options: Options) -> tuple[Any, str | None]:  # Any: text, bytes or what JSON holds
+def _value(options: Options) -> tuple[Any, str | None]:
     """Read the message value from the command line or standard input, and return it with its codec."""
     given: str | None = options["value"]
     return _typed(sys.stdin.buffer.read() if given in (None, "-") else os.fsencode(given), options["codec"])
 
 
-def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:  # Any: as above
+def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:
     if codec == "raw":
         return data, codec
     try:
@@ -155,7 +155,7 @@ def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:  # Any: as
         raise BadBody(f"the value is not valid {codec}: {error}") from None
 
 
-def _shown(event: Event) -> tuple[Any, str]:  # Any: what JSON can hold
+def _shown(event: Event) -> tuple[Any, str]:
     """Return the event's value in two forms: for JSON output, and as a line of text."""
     try:
         value = event.value
@@ -197,7 +197,7 @@ async def _pub(client: Client, options: Options) -> int:
     channel, as_json = options["channel"], options["as_json"]
     flags = (*(("no_echo",) if options["no_echo"] else ()), *(("retained",) if options["retain"] else ()))
 
-    async def publish(value: Any, codec: str | None) -> None:  # Any: as above
+    async def publish(value: Any, codec: str | None) -> None:
         extras = {"metadata": options["metadata"]} | ({"ttl_ms": options["ttl_ms"]} if options["ttl_ms"] else {})
         if options["once"]:
             extras["idempotency_key"] = options["once"]
@@ -274,7 +274,7 @@ async def _sub(client: Client, options: Options) -> int:
     return 0
 
 
-def _recover(options: Options) -> dict[str, Any]:  # Any: of Client.subscribe
+def _recover(options: Options) -> dict[str, Any]:
     """Convert ``--since`` and ``--last`` to arguments for ``Client.subscribe``."""
     if options["since"]:
         offset, colon, epoch = options["since"].partition(":")
@@ -328,7 +328,7 @@ def _sender(event: Event) -> str:
 
 async def _push(client: Client, options: Options) -> int:
     value, codec = _value(options)
-    targets: dict[str, Any] = {  # Any: see relay.client.events.Targets
+    targets: dict[str, Any] = {
         "user": options["to"], "device": options["to_device"], "session": options["session"],
         "procedure": options["procedure"], "all": options["everybody"], "metadata": options["metadata"],
     }  # fmt: skip
@@ -348,7 +348,7 @@ async def _push(client: Client, options: Options) -> int:
 
 async def _call(client: Client, options: Options) -> int:
     value, codec = _value(options)
-    targets: dict[str, Any] = {  # Any: see relay.client.events.Targets
+    targets: dict[str, Any] = {
         "user": options["to"], "device": options["to_device"], "session": options["session"],
         "provider": options["provider"], "metadata": options["metadata"],
     }  # fmt: skip
@@ -427,7 +427,7 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
         text = f"{words[0]}: {error.strerror}"
         return 127, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
     try:
-        output, stderr_bytes, _ = await asyncio.gather(_read(process.stdout), _read(process.stderr), _feed(process, pull))
+        output, stderr, _ = await asyncio.gather(_read(process.stdout), _read(process.stderr), _feed(process, pull))
         status = await process.wait()
     except FrameTooLarge as error:
         return -signal.SIGKILL, error
@@ -436,7 +436,7 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     if status != 0:
-        text = stderr_bytes[-STDERR_BYTES_SHOWN:].decode(errors="replace").strip() or f"the command ended with {status}"
+        text = stderr[-STDERR_BYTES_SHOWN:].decode(errors="replace").strip() or f"the command ended with {status}"
         return status, ApplicationError(text, app_code=COMMAND_FAILED, data={"status": status})
     value, codec = _typed(output, None)
     return 0, Answer(value, codec)

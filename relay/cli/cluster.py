@@ -21,7 +21,7 @@ UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 @click.option("--wait", "wait_s", type=FiniteRange(0, SECONDS_MAX), default=0.0, metavar="SECONDS",
               help="Wait up to this long for the cluster to become healthy.")  # fmt: skip
 @connection
-def status(wait_s: float, **options: Any) -> None:  # Any: click's parameters
+def status(wait_s: float, **options: Any) -> None:
     """Show the nodes, links and Raft groups as every node sees them. Exit with 1 unless the cluster is healthy."""
     from relay.cli.cluster_status import run
 

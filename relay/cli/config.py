@@ -122,7 +122,7 @@ def _read_password(from_stdin: bool) -> str:
     return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
 
 
-def tree(value: Config) -> Any:  # Any: dicts, lists and scalars
+def tree(value: Config) -> Any:
     """Convert a configuration to plain data, as a file would hold it. Secret references keep only their set field."""
     return _trimmed(msgspec.to_builtins(value))
 
@@ -138,7 +138,7 @@ def dump_yaml(shown: object) -> str:
     return dump(False) if any(each in text for each in "\x85\u2028\u2029") else text
 
 
-def _trimmed(value: Any) -> Any:  # Any: as tree
+def _trimmed(value: Any) -> Any:
     if isinstance(value, dict):
         if value.keys() == {"file", "env"}:
             return {name: each for name, each in value.items() if each}

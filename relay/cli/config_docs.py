@@ -40,7 +40,7 @@ correction. When a running node reloads a file with an error, it logs the error 
 
 **Safe by default.** Anonymous sessions, which need no password or token, are accepted from this machine until `auth`
 says how users log in. Until then, a node refuses to start with an address that other machines can reach, unless you set
-`auth.allow_anonymous: true`. [A proxy](proxies.md) on this machine must tell relay the addresses of its clients.
+`auth.allow_anonymous: true`. [A proxy](proxies.md) on this machine must pass its clients' addresses to relay.
 
 **Environment.** `RELAY_LIMITS__FRAME_BYTES_MAX=65536` sets `limits.frame_bytes_max`: two underscores separate
 levels. In lists, numbers count from 0 (`RELAY_LISTENERS__0__ADDRESS`), and the next unused number appends an entry.
@@ -57,7 +57,7 @@ segment and a last `**` for all that follow; in permissions `{user}` is the sess
 lists everything that is allowed; any action that it omits is denied.
 
 **Files** (certificates, keys, secrets, the log, the data directory) are relative to the directory in which the node was
-started; files to read, and plugins, may also be beside the configuration. `~`, `$NAME` and `${NAME}` are replaced.
+started; files to read, and plugins, may also be next to the configuration. `~`, `$NAME` and `${NAME}` are replaced.
 """
 
 LIVE: Final = """\
@@ -207,7 +207,7 @@ def default_words(field: inspect.Field) -> str:
     return f"`{json.dumps(brief(value), ensure_ascii=False)}`"
 
 
-def brief(value: Any) -> Any:  # Any: a value of the structs in, one that JSON can hold out
+def brief(value: Any) -> Any:
     """Convert ``value`` to plain data, omitting fields that have their default values."""
     if isinstance(value, msgspec.Struct):
         pairs = {

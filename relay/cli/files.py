@@ -28,7 +28,7 @@ _through = click.option("--through-node", is_flag=True, help="Relay through the 
               help="Give up after this many seconds without progress.")  # fmt: skip
 @_through
 @connection
-def send(**options: Any) -> None:  # Any: click's parameters
+def send(**options: Any) -> None:
     """Send files to a user who is running "relay receive", peer to peer if the networks allow it.
 
     An interrupted transfer resumes when you send the file again.
@@ -50,7 +50,7 @@ def send(**options: Any) -> None:  # Any: click's parameters
               help="Bytes in flight through the node; at most 3/4 of its slow.queue_bytes_max.")  # fmt: skip
 @_through
 @connection
-def receive(**options: Any) -> None:  # Any: click's parameters
+def receive(**options: Any) -> None:
     """Receive files into FOLDER (by default the current directory), from other clients and from the node's store.
 
     Existing files are never overwritten.

@@ -30,14 +30,14 @@ PATHS: Final = {
 
 @click.command()
 @connection
-def nat(**options: Any) -> None:  # Any: click's parameters
+def nat(**options: Any) -> None:
     """Detect this host's NAT type, and explain what it means for peer-to-peer connections."""
     from relay.cli.client_run import run_command
 
     raise SystemExit(run_command(_report, options))
 
 
-async def _report(client: Client, options: dict[str, Any]) -> int:  # Any: as above
+async def _report(client: Client, options: dict[str, Any]) -> int:
     from msgspec import to_builtins
 
     from relay.cli.output import show_result

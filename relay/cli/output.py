@@ -50,7 +50,7 @@ def cannot_write(error: OSError) -> OSError | CannotWrite:
     return CannotWrite(f"cannot write to the standard output: {error.strerror}")
 
 
-def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:  # Any: what JSON can hold
+def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:
     """Print ``result`` as JSON, or else print ``line``. Raises ``BrokenPipeError`` or ``CannotWrite``."""
     text = json.dumps(result, ensure_ascii=False) if as_json else line
     if sys.stdout.isatty():

@@ -11,7 +11,7 @@ import click
 class FiniteRange(click.FloatRange):
     """A ``click.FloatRange`` that also rejects ``nan`` and ``inf``."""
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:  # Any: click's
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Return the value as a float, or fail if it is out of range or not finite."""
         found: float = super().convert(value, param, ctx)
         if not math.isfinite(found):

@@ -24,7 +24,7 @@ _page = _options(
 )  # fmt: skip
 
 
-def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's own
+def _run(name: str, options: dict[str, Any]) -> NoReturn:
     from relay.cli.queue_run import run
 
     raise SystemExit(run(name, options))
@@ -57,7 +57,7 @@ def queue() -> None:
 @click.option("--idempotency-key", "--once", default="", metavar="KEY", help="Store it only once with this KEY.")
 @_body
 @connection
-def enqueue(**options: Any) -> None:  # Any: click's parameters
+def enqueue(**options: Any) -> None:
     """Add VALUE to QUEUE, and wait until the server has stored it.
 
     If VALUE is omitted or "-", it is read from standard input.
@@ -73,7 +73,7 @@ def enqueue(**options: Any) -> None:  # Any: click's parameters
 @click.option("--lease", "lease_s", type=FiniteRange(0.001, YEAR_S), default=None,
               help="Ack timeout in seconds, after which a message is redelivered; default: the queue's.")  # fmt: skip
 @connection
-def consume(**options: Any) -> None:  # Any: click's parameters
+def consume(**options: Any) -> None:
     """Print and acknowledge the messages of QUEUE, or run COMMAND for each.
 
     The command gets the body on standard input, and the same environment variables as with "relay serve". Exit status 0
@@ -85,7 +85,7 @@ def consume(**options: Any) -> None:  # Any: click's parameters
 def _simple(op: str, text: str, *decorators: Any, name: str = "") -> None:
     """Add a command for the queue operation ``op``, named after it unless ``name`` is given."""
 
-    def command(**options: Any) -> None:  # Any: click's parameters
+    def command(**options: Any) -> None:
         if "everything" in options and bool(options["offsets"]) == options["everything"]:
             raise click.UsageError("give either --offset or --all")
         _run(op, {**options, "op": op})

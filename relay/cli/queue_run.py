@@ -27,13 +27,13 @@ def run(name: str, options: Options) -> int:
 
 async def _put(client: Client, options: Options) -> int:
     queue, as_json = options["queue"], options["as_json"]
-    extras: dict[str, Any] = {  # Any: by the field's name
+    extras: dict[str, Any] = {
         "metadata": options["metadata"], "ttl_ms": options["ttl_ms"], "priority": options["priority"],
         "ordering_key": options["ordering_key"] or None, "idempotency_key": options["idempotency_key"] or None,
         "delay_s": options["delay_s"] or None,
     }  # fmt: skip
 
-    async def put(value: Any, codec: str | None) -> None:  # Any: text, bytes or what JSON holds
+    async def put(value: Any, codec: str | None) -> None:
         if options["to"]:
             level = 2 if options["idempotency_key"] else 1
             pushed = await client.push(queue, value, codec=codec, user=options["to"], level=level, **extras)
@@ -103,7 +103,7 @@ async def _consume(client: Client, options: Options) -> int:
     return 0
 
 
-def _described(delivery: Delivery) -> tuple[dict[str, Any], str]:  # Any: what JSON can hold
+def _described(delivery: Delivery) -> tuple[dict[str, Any], str]:
     value, line = _shown(delivery)
     sender = delivery.sender_user or delivery.sender_session[-8:] or "server"
     found = {
@@ -115,7 +115,7 @@ def _described(delivery: Delivery) -> tuple[dict[str, Any], str]:  # Any: what J
 
 
 async def _command(client: Client, options: Options) -> int:
-    keys: dict[str, Any] = {key: options[key] for key in ("after", "limit") if key in options}  # Any: JSON
+    keys: dict[str, Any] = {key: options[key] for key in ("after", "limit") if key in options}
     if "everything" in options:
         keys["offsets"] = list(options["offsets"])
     reply = await client.queue(options["queue"], options["op"], **keys)
@@ -133,7 +133,7 @@ def _plain(value: object) -> str:
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)
 
 
-def _show_stored(found: dict[str, Any], as_json: bool) -> None:  # Any: what JSON can hold
+def _show_stored(found: dict[str, Any], as_json: bool) -> None:
     body = b64decode(found.pop("data"))
     value, line = _shown(Event(Message(kinds.PUSH, found.get("name", ""), body, found.get("codec", kinds.RAW))))
     sender = found.get("from_user", "")

@@ -27,7 +27,7 @@ def member() -> None:
     """Change the cluster's membership. This runs on the leader, so pass --url for each node that might be it."""
 
 
-def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's own
+def _run(name: str, options: dict[str, Any]) -> NoReturn:
     from relay.cli.raft_run import run
 
     raise SystemExit(run(name, options))
@@ -47,7 +47,7 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:  # Any: each command's
 @click.option("--name", default="relay", show_default=True, help="The cluster's name.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the files' names as JSON.")
-def init(**options: Any) -> int:  # Any: click's parameters
+def init(**options: Any) -> int:
     """Write a configuration file for each node of a new cluster to DIRECTORY: n1.yaml, n2.yaml and so on."""
     from relay.cli.raft_init import write_files
 
@@ -59,7 +59,7 @@ raft.add_command(alias(init, "init"))  # Listed as ``relay cluster init``.
 
 @raft.command()
 @connection
-def status(**options: Any) -> None:  # Any: click's parameters
+def status(**options: Any) -> None:
     """Show the Raft state of each node in --url. Fail if one is unreachable or has no leader."""
     _run("status", options)
 
@@ -74,7 +74,7 @@ def status(**options: Any) -> None:  # Any: click's parameters
 )
 @click.option("--equals", default=None, metavar="TEXT", help="Only if the current value is this text.")
 @connection
-def put(**options: Any) -> None:  # Any: click's parameters
+def put(**options: Any) -> None:
     """Set KEY to VALUE. If VALUE is omitted or "-", it is read from standard input."""
     _run("put", options)
 
@@ -85,14 +85,14 @@ def put(**options: Any) -> None:  # Any: click's parameters
 @click.option("--keys", is_flag=True, help="Print only the names.")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @connection
-def get(**options: Any) -> None:  # Any: click's parameters
+def get(**options: Any) -> None:
     """Print the value of KEY or, with --prefix, one line for each matching key."""
     _run("get", options)
 
 
 @raft.command()
 @connection
-def load(**options: Any) -> None:  # Any: click's parameters
+def load(**options: Any) -> None:
     """Import the output of "relay raft get --prefix --json" from standard input. Keys with leases are skipped."""
     _run("load", options)
 
@@ -104,7 +104,7 @@ def load(**options: Any) -> None:  # Any: click's parameters
     "--revision", type=click.IntRange(min=0), default=None, help="Only if it was last changed at this revision."
 )
 @connection
-def delete(**options: Any) -> None:  # Any: click's parameters
+def delete(**options: Any) -> None:
     """Remove KEY."""
     if options["prefix"] and options["revision"] is not None:
         raise click.UsageError("--revision works with one key only, not with --prefix")
@@ -116,7 +116,7 @@ def delete(**options: Any) -> None:  # Any: click's parameters
 @click.option("--revision", type=click.IntRange(min=0), default=0, help="Start at this revision; default: now.")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many changes.")
 @connection
-def watch(**options: Any) -> None:  # Any: click's parameters
+def watch(**options: Any) -> None:
     """Print changes to keys that start with PREFIX (by default all keys). None are missed across reconnects."""
     _run("watch", options)
 
@@ -124,7 +124,7 @@ def watch(**options: Any) -> None:  # Any: click's parameters
 @member.command("add")
 @click.argument("node", type=click.IntRange(min=1))
 @connection
-def member_add(**options: Any) -> None:  # Any: click's parameters
+def member_add(**options: Any) -> None:
     """Add NODE as a learner, which receives the log but does not vote."""
     _run("member_add", options)
 
@@ -132,7 +132,7 @@ def member_add(**options: Any) -> None:  # Any: click's parameters
 @member.command("promote")
 @click.argument("node", type=click.IntRange(min=1))
 @connection
-def member_promote(**options: Any) -> None:  # Any: click's parameters
+def member_promote(**options: Any) -> None:
     """Promote the learner NODE to a voter, once it has caught up."""
     _run("member_promote", options)
 
@@ -140,7 +140,7 @@ def member_promote(**options: Any) -> None:  # Any: click's parameters
 @member.command("remove")
 @click.argument("node", type=click.IntRange(min=1))
 @connection
-def member_remove(**options: Any) -> None:  # Any: click's parameters
+def member_remove(**options: Any) -> None:
     """Remove NODE permanently. It can rejoin only with a new ID and an empty data directory."""
     _run("member_remove", options)
 
@@ -148,13 +148,13 @@ def member_remove(**options: Any) -> None:  # Any: click's parameters
 @raft.command()
 @click.argument("node", type=click.IntRange(min=1), required=False, default=None)
 @connection
-def transfer(**options: Any) -> None:  # Any: click's parameters
+def transfer(**options: Any) -> None:
     """Transfer leadership to NODE, or by default to the best candidate."""
     _run("transfer", options)
 
 
 @raft.command()
 @connection
-def snapshot(**options: Any) -> None:  # Any: click's parameters
+def snapshot(**options: Any) -> None:
     """Make the node take a snapshot and compact its log."""
     _run("snapshot", options)

@@ -19,7 +19,7 @@ WATCH_S: Final = 300.0
 """The timeout after which a watch is restarted from its last revision."""
 AGAIN_S: Final = 0.2
 
-Answer = dict[str, Any]  # Any: JSON
+Answer = dict[str, Any]
 
 
 def run(name: str, options: Options) -> int:
@@ -34,7 +34,7 @@ def run(name: str, options: Options) -> int:
     return run_command(guarded(_WRITES[name]), options)
 
 
-async def ask(client: Client, name: str, **arguments: Any) -> Answer:  # Any: JSON
+async def ask(client: Client, name: str, **arguments: Any) -> Answer:
     """Call ``$raft.name`` with the arguments that are not None, and return the reply."""
     given = {key: value for key, value in arguments.items() if value is not None}
     answer: Answer = (await client.call(f"$raft.{name}", given)).value

@@ -215,7 +215,7 @@ def _raise_unless_damage(path: str, error: sqlite3.Error) -> None:
 
 def _lines(
     connection: sqlite3.Connection, realm: str | None, channel: str | None, queue: str | None
-) -> Iterator[dict[str, Any]]:  # Any: JSON
+) -> Iterator[dict[str, Any]]:
     if queue is None:
         yield from publications(connection, realm, channel)
     if channel is None:

@@ -23,7 +23,7 @@ class EnvironmentTracing:
         """Add the trace context to an outgoing message."""
         message.fields = continued(message.fields, self._trace)
 
-    def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:  # Any: what handlers take and return
+    def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return the handler unchanged."""
         return function
 

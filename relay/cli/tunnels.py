@@ -39,7 +39,7 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @_drain
 @_quiet
 @connection
-def expose(**options: Any) -> None:  # Any: click's parameters
+def expose(**options: Any) -> None:
     """Make the service at TARGET (PORT, HOST:PORT or unix:PATH) reachable through a node.
 
     \b
@@ -60,7 +60,7 @@ def expose(**options: Any) -> None:  # Any: click's parameters
 @_drain
 @_quiet
 @connection
-def forward(**options: Any) -> None:  # Any: click's parameters
+def forward(**options: Any) -> None:
     """Forward connections to LISTEN (PORT, HOST:PORT or unix:PATH) to another client's service.
 
     The traffic goes peer to peer if the networks allow it.

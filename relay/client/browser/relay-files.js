@@ -46,8 +46,8 @@ function meter(name, size, onProgress) {
 
 /** Sends the chunks that `to` lacks, resuming after temporary errors. */
 async function carry(client, source, to, { onProgress, signal, wait = false, patienceMs = 60_000 }) {
-  const tell = meter(source.offer.name, source.offer.size, onProgress);
-  const state = { transfer: "", done: 0, window: 0, tell, signal };
+  const report = meter(source.offer.name, source.offer.size, onProgress);
+  const state = { transfer: "", done: 0, window: 0, report, signal };
   let [most, stuckAt, damaged] = [-1, 0, 0];
   for (;;) {
     try {
@@ -61,7 +61,7 @@ async function carry(client, source, to, { onProgress, signal, wait = false, pat
       const passing = error instanceof RelayError && (error.temporary || error.outcome === "unknown");
       const over = signal?.aborted || client.state === "closed" || performance.now() - stuckAt > patienceMs;
       if (!passing || over || damaged > DAMAGED_MAX || !(state.transfer || wait)) throw error;
-      tell(state.done, "waiting");
+      report(state.done, "waiting");
       await new Promise((resolve) => setTimeout(resolve, 250));
     }
   }
@@ -79,7 +79,7 @@ async function attempt(source, to, state) {
   const landed = async () => {
     const { answer, length, path } = flying.shift();
     state.window = await answer;
-    state.tell((state.done += length), path);
+    state.report((state.done += length), path);
   };
   for (const chunk of missing) {
     const bytes = await source.read(chunk);
@@ -102,7 +102,7 @@ async function attempt(source, to, state) {
     }
   }
   while (flying.length) await landed();
-  state.tell(size, to.way().path);
+  state.report(size, to.way().path);
   return to.done(state.transfer, accepted.whole);
 }
 
@@ -216,8 +216,8 @@ class Receiver {
     const have = new Set((await this.chunks.all("getAllKeys", mark)).map(([, chunk]) => chunk));
     const done = [...have].reduce((sum, chunk) => sum + chunkBytes(size, chunk), 0);
     if (!this.transfers.has(mark)) await this.admit({ user, name, size, resumed: have.size > 0 }, size - done);
-    const tell = meter(name, size, this.options.onProgress);
-    this.transfers.set(mark, { user, name, size, root, have, done, tell, begun: new Map(), usedAt: performance.now() });
+    const report = meter(name, size, this.options.onProgress);
+    this.transfers.set(mark, { user, name, size, root, have, done, report, begun: new Map(), usedAt: performance.now() });
     const bits = new Uint8Array(Math.ceil(chunksOf(size) / 8));
     for (const chunk of have) bits[chunk >> 3] |= 1 << (chunk & 7);
     const text = btoa(Array.from(bits, (each) => String.fromCharCode(each)).join(""));
@@ -269,7 +269,7 @@ class Receiver {
     const hash = await sha256(part.bytes);
     if (hex(hash) !== hex(piece.subarray(16, HEAD))) throw failure("badBody", `chunk ${chunk} is not what its hash says`, true);
     await this.chunks.do("put", { hash, blob: new Blob([part.bytes]) }, [mark, chunk]);
-    if (!have.has(chunk)) transfer.tell((transfer.done += part.at), path);
+    if (!have.has(chunk)) transfer.report((transfer.done += part.at), path);
     have.add(chunk);
     return this.window();
   }

@@ -344,7 +344,7 @@ export class Client extends EventTarget {
     const url = this.redirect ?? this.urls[this.attempts % this.urls.length];
     this.redirect = null;
     const { attemptTimeoutMs, token, password, user, device, realm, info, heartbeatMs } = this.options;
-    const patience = attemptTimeoutMs * 2 ** Math.min(this.attempts, 3);
+    const timeoutMs = attemptTimeoutMs * 2 ** Math.min(this.attempts, 3);
     this.attempts += 1;
     const round = (this.round = new Set()); // Racing sockets; the first to open is used.
     const giveUp = (code) => {
@@ -391,7 +391,7 @@ export class Client extends EventTarget {
       this._lost({ code: 1006 });
       return;
     }
-    this.attempt = setTimeout(giveUp, Math.min(patience, TIMER_MS_MAX), 4012); // Covers the handshake too.
+    this.attempt = setTimeout(giveUp, Math.min(timeoutMs, TIMER_MS_MAX), 4012); // Covers the handshake too.
     if (this.welcome) this.again = setInterval(open, AGAIN_MS);
   }
 
@@ -782,11 +782,11 @@ export class Client extends EventTarget {
     entry.members = new Map(list.map((member) => [keyOf(member), member]));
     entry.whole = (body.count ?? 0) === list.length; // False if the list is truncated.
     if (!before || !whole || !entry.whole || pattern.split(".").some((each) => each === "*" || each === "**")) return;
-    const tell = (which, some, others) => {
+    const notify = (which, some, others) => {
       for (const [key, member] of some) if (!others.has(key)) this._present(which, { name: pattern, body: member });
     };
-    tell("onJoined", entry.members, before); // Joins first, so that a user with a new ID never appears absent.
-    tell("onLeft", before, entry.members);
+    notify("onJoined", entry.members, before); // Joins first, so that a user with a new ID never appears absent.
+    notify("onLeft", before, entry.members);
   }
 
   _on_occupied(message) {

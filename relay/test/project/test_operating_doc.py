@@ -95,7 +95,7 @@ class InitTests(CopyCase):
             secrets.add(str(config_load.load(str(file), {}).auth.jwt[0].secret))
         self.assertEqual(len(secrets), 2)
         again = runner.invoke(cli, ["init", str(self.folder / "one.yaml")])
-        self.assertIn("is there already", str(again.exception))
+        self.assertIn("already exists", str(again.exception))
 
     def test_token(self) -> None:
         """``relay token --user ann --publish 'room.*'`` prints a token with that permission alone."""

@@ -23,9 +23,9 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from relay import errors
-from relay.cli import client
 from relay.cli.client_status import page_of, samples
 from relay.cli.exit_codes import exit_status
+from relay.cli.main import cli
 from relay.client import tx
 from relay.client.protocol.connection import CannotConnect
 from relay.config.queues import PushRule
@@ -33,7 +33,7 @@ from relay.errors import ConfigError
 from relay.test.support.servers.client_node import ClientNode
 from relay.test.support.servers.node_process import inherited
 
-PROGRAM = "import sys; from relay.cli import client; getattr(client, sys.argv[1]).main(sys.argv[2:], sys.argv[1])"
+PROGRAM = "from relay.cli.main import main; main()"
 
 
 FULL = "relay: cannot write to the standard output: No space left on device"
@@ -397,7 +397,7 @@ class UsageTests(unittest.TestCase):
             ("call", ["p", "--timeout", "nan"], "finite"), ("sub", ["c", "--for", "inf"], "finite"),
             ("serve", ["p", "x", "--policy", "best"], "policy"),
         ):  # fmt: skip
-            result = CliRunner().invoke(getattr(client, name), words)
+            result = CliRunner().invoke(cli, [name, *words])
             self.assertEqual(result.exit_code, 2)
             self.assertIn(text, result.output)
 

@@ -118,5 +118,7 @@ class Queues(TestCase):
         """All commands have a line of help."""
         shown = CliRunner().invoke(cli, ["queue", "--help"])
         self.assertEqual(shown.exit_code, 0)
-        for name in ("put", "consume", "info", "peek", "dead", "pause", "resume", "purge", "requeue", "remove"):
+        for name in (
+            "enqueue", "consume", "info", "peek", "dead-letters", "pause", "resume", "purge", "requeue", "remove",
+        ):  # fmt: skip
             self.assertRegex(shown.output, rf"\n  {name} +\S")

@@ -60,7 +60,7 @@ for (let seed = 1; seed <= Number(seeds); seed += 1) {
 
 // What the other side cannot have sent is an error and changes nothing; the limit is told.
 const counted = new Counted({ write: () => {}, deliver: () => assert.fail("nothing was sent"), framesMax: 2 });
-for (const line of ["", "1", "1 0", "x 0 a", "1 1 a", "-1 0 a", "3 0 a", "1 0a"]) assert.throws(() => counted.take(line), /damaged/, line);
+for (const line of ["", "1", "1 0", "x 0 a", "1 1 a", "-1 0 a", "3 0 a", "1 0a"]) assert.throws(() => counted.take(line), /malformed conversation record/, line);
 const under = [counted.send("a"), counted.send("b")];
 await assert.rejects(counted.send("c"), /2 frames are already in flight/);
 counted.take("0 1");

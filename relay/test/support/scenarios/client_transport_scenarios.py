@@ -76,7 +76,7 @@ async def quic_apart_and_back(shell: Shell) -> None:
                 await ann.publish("room", "x" * size, flags=names, ack=False)
                 event = await first(events)
                 Check.equal((len(event.value), event.message.flags & APART), (size, flags))
-        transport: Any = ann._driver._adapter and ann._driver._line.transport
+        transport: Any = ann._driver._adapter and ann._driver._adapter.transport
         Check.equal((transport.resumed, transport.early), (early, early))
         for client in (ann, bob):
             Check.equal(client._driver.core.outbound.apart, APART)

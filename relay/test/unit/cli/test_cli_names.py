@@ -23,7 +23,7 @@ def relay(*arguments):
 
 def listed(*group):
     """Return the command names that a group's help lists."""
-    return re.findall(r"^  ([a-z-]+)  ", relay(*group, "--help").output, re.MULTILINE)
+    return re.findall(r"^  ([a-z][a-z-]*)  ", relay(*group, "--help").output, re.MULTILINE)
 
 
 class HelpTests(SynchronousTestCase):
