@@ -403,7 +403,7 @@ class UsageTests(unittest.TestCase):
 
     def test_metadata_must_be_pairs(self) -> None:
         """--meta KEY=VALUE."""
-        result = CliRunner().invoke(client.pub, ["c", "x", "--meta", "nothing"])
+        result = CliRunner().invoke(cli, ["publish", "c", "x", "--meta", "nothing"])
         self.assertEqual(result.exit_code, 2)
         self.assertIn("relay: configuration: --meta nothing: KEY=VALUE expected", result.output)
 

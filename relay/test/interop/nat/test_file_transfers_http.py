@@ -170,4 +170,4 @@ class Browser(Transfers):
         self.assertEqual(await self.run_in_page(kept), [])
         self.has("kept.bin")
         bad = 'await sendFile(relay, got["a.bin"], "page", { name: "../a", direct: false })'
-        self.assertIn("name is refused", await self.run_in_page(bad))
+        self.assertIn("invalid file name", await self.run_in_page(bad))
