@@ -130,5 +130,5 @@ class ChannelDetail extends Detail {
 
 /** @param {MessageShown} each */
 const message = (each) => h("li", {}, h("details", {},
-  h("summary", { "data-row": String(each.offset) }, h("small", {}, `${count(each.offset)} `, each.at_ms ? since(each.at_ms) : null, " ", each.user ? named(each.user) : null), h("span", { class: "line", dir: "auto" }, line(each))),
+  h("summary", { "data-row": String(each.offset) }, h("small", {}, `#${count(each.offset)}`, each.at_ms ? " · " : null, each.at_ms ? since(each.at_ms) : null, each.user ? " · " : null, each.user ? named(each.user) : null), h("span", { class: "line", dir: "auto" }, line(each))),
   whole(each)));

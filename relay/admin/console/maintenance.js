@@ -42,7 +42,7 @@ export class Maintenance extends Polled {
     this.settings = h("textarea", { id: "listener-settings", rows: 4, spellcheck: "false", class: "code", dir: "ltr", required: true }, "address: tcp:9000:interface=127.0.0.1\nprotocols: [relay, websocket]");
     this.loggers = h("tbody");
     this.names = h("datalist", { id: "logger-names" });
-    this.logger = h("input", { id: "logger", list: "logger-names", placeholder: "relay.core; empty for the default level", autocomplete: "off", spellcheck: "false", dir: "ltr" });
+    this.logger = h("input", { id: "logger", list: "logger-names", placeholder: "Such as relay.core; empty for the default level", autocomplete: "off", spellcheck: "false", dir: "ltr" });
     this.level = h("select", { "aria-label": "Level" }, ...LEVELS.map((each) => h("option", {}, each)));
     this.for = select("logger-for", FOR, "Duration");
     this.element.append(h("div", { class: "cards low" },

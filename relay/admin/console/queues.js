@@ -97,7 +97,7 @@ class QueueDetail extends Detail {
   /** @param {QueuedShown} each @param {boolean} dead */
   #message(each, dead) {
     return h("li", {}, h("details", {},
-      h("summary", { "data-row": `${dead} ${each.offset}` }, h("small", {}, `${count(each.offset)} `, each.at_ms ? since(each.at_ms) : null, " ", each.name ? named(each.name) : null),
+      h("summary", { "data-row": `${dead} ${each.offset}` }, h("small", {}, `#${count(each.offset)}`, each.at_ms ? " · " : null, each.at_ms ? since(each.at_ms) : null, each.name ? " · " : null, each.name ? named(each.name) : null),
         each.reason && h("span", { class: "reason" }, each.reason), h("span", { class: "line", dir: "auto" }, line(each))),
       whole(each),
       h("p", { class: "about" }, [

@@ -53,7 +53,7 @@ function operation(document, path, post, reads, open) {
   const { properties = {}, required = [] } = document.components.schemas[schema.$ref?.split("/").at(-1) ?? ""] ?? {};
   const body = example ?? Object.fromEntries(required.map((each) => [each, "…"]));
   const line = `curl -H 'Authorization: Bearer KEY' -H 'Content-Type: application/json' \\\n  -d '${JSON.stringify(body)}' ${location.origin}/api/v1${path}`;
-  return h("details", { open }, h("summary", {}, h("code", {}, path.slice(1)), " ", h("span", { class: "about" }, post.summary)),
+  return h("details", { open }, h("summary", {}, h("code", {}, path.slice(1)), " ", h("span", { class: "about" }, post.summary.replaceAll("`", ""))),
     h("p", { class: "about" }, post.description.replaceAll("`", ""), reads && " Also accepts GET, with the fields in the query string."),
     h("dl", { class: "settings" }, ...Object.entries(properties).map(([name, each]) => h("div", {},
       h("dt", {}, h("code", {}, name), required.includes(name) && h("small", {}, "required")),

@@ -30,7 +30,7 @@ OWN: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
 HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
-    "unauthorized": "The client must send a valid token or password, unless you set `auth.allow_anonymous`.",
+    "unauthorized": "Send a valid token or password. To admit clients that send none, set `auth.allow_anonymous`.",
     "unauthenticated": "The client must send a valid token or password.",
     "expired": "The client must fetch a new token before the old one expires. `leeway_s` allows for clock skew.",
     "auth_unavailable": "The authentication service did not respond. Check the URLs in `auth`, and the log.",
