@@ -1,4 +1,4 @@
-"""``$direct.…`` and ``$turn.credentials``, as clients call them. Source: ``docs/nat.md``, "Signaling"."""
+"""The ``$direct.…`` and ``$turn.credentials`` procedures for peer-to-peer calls. See ``docs/nat.md``, "Signaling"."""
 
 from __future__ import annotations
 
@@ -26,7 +26,11 @@ Name = Annotated[str, Meta(max_length=255)]
 
 @app.route(PREFIX)
 class DirectProcedures:
-    """Everybody may ask: who may call whom depends on the other side, and the rest is for the two of a call."""
+    """Sets up peer-to-peer calls and relays their signaling.
+
+    Any session may use these procedures. Permissions are checked for each callee, and only a call's two participants
+    can act on it.
+    """
 
     def __init__(self, calls: SignalingService, experience: StrategyStats) -> None:
         self._calls = calls
@@ -37,32 +41,32 @@ class DirectProcedures:
         self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", ways: Ways = (),
         info: Any = None,
     ) -> CallInvite:  # fmt: skip
-        """Ask a user's clients, or one session, for a direct path; the answer names who accepted."""
+        """Invite a user's clients, or one session, to a call. The reply describes the one that accepted."""
         return await self._calls.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
 
     @app.pull
     async def signal(self, ctx: app.Context, text: bytes) -> None:
-        """Descriptions and candidates for the other side: ``CALL rest``."""
+        """Forward a session description or candidates to the other party. The body is ``CALL payload``."""
         await self._calls.forward(ctx.session, "$direct.signal", text, ctx.message.codec)
 
     @app.pull
     async def send(self, ctx: app.Context, text: bytes) -> None:
-        """Frames for the other side, while there is no direct path: ``CALL rest``."""
+        """Forward frames to the other party while there is no direct path. The body is ``CALL payload``."""
         await self._calls.forward(ctx.session, "$direct.frames", text, ctx.message.codec)
 
     @app.pull
     def end(self, ctx: app.Context, call: Name) -> None:
-        """End a call; the other side is told."""
+        """End a call and notify the other party."""
         self._calls.leave(ctx.session, call)
 
     @app.pull
     def plan(self, caller: Kind, callee: Kind) -> list[Method]:
-        """The methods for two kinds of NAT, the most promising first."""
+        """Return the hole punching methods for two NAT types, most promising first."""
         return self._experience.order(caller, callee)
 
     @app.pull
     def result(self, ctx: app.Context, call: Name, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
-        """How an attempt of a call has ended. Only its first few count. Lies can only change the order."""
+        """Report an attempt's outcome. Only a call's first few count, and false ones can only reorder methods."""
         leg = self._calls.leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:
@@ -70,14 +74,14 @@ class DirectProcedures:
 
     @app.pull
     def servers(self, ctx: app.Context) -> dict[str, object]:
-        """Where the client may ask what its network is like, and its address as the node sees it."""
+        """Return the STUN servers, whether TURN is available, and the client's address as the node sees it."""
         ring = self._calls.describe(ctx.session)
         return {"stun": ring.stun, "turn": ring.turn, "address": ring.address}
 
 
 @app.route("$turn")
 class TurnProcedures:
-    """``issue(realm, user)`` makes credentials, or raises ``Unsupported``."""
+    """Issues TURN credentials using ``issue(realm, user)``, which may raise ``Unsupported``."""
 
     def __init__(self, hub: Hub, issue: Callable[[str, str], Credentials]) -> None:
         self._issue = issue
@@ -85,7 +89,7 @@ class TurnProcedures:
 
     @app.pull
     def credentials(self, ctx: app.Context) -> Credentials:
-        """For the node's TURN server. Sessions without a user share the quotas of their address."""
+        """Return credentials for the node's TURN server. Anonymous sessions share one quota per address."""
         session = ctx.session
         address = "" if session.peer is None else session.peer.address
         return self._issue(session.realm.name, session.user or f"@{address}")

@@ -1,18 +1,18 @@
-"""Signaling: two sessions agree on a call, and what finds and replaces their direct path passes through the node.
+"""Signaling for peer-to-peer calls: sets up a call between two sessions, and relays data until they connect directly.
 
 ::
 
     caller                       node                               the other user's clients
-    $direct.call {user} ───────▶ permission, limits ── pull ──────▶ $direct.ring {call, from …}   all at once
-                                                    ◀── reply ───── the first that accepts; the others are told to stop
-    {call, session, …}  ◀─────── both are in the call
-    $direct.signal "CALL …" ───▶ push $direct.signal "CALL …" ────▶ descriptions and candidates; likewise back
-    $direct.send "CALL …" ─────▶ push $direct.frames "CALL …" ────▶ frames while there is no direct path; likewise back
-    $direct.end {call}, or its session ends ─▶ push $direct.end ──▶ the call is over
+    $direct.call {user} ───────▶ permission, limits ── call ──────▶ $direct.ring {call, from …}   all at once
+                                                    ◀── reply ───── the first to accept wins; the rest are cancelled
+    {call, session, …}  ◀─────── the call is established
+    $direct.signal "CALL …" ───▶ push $direct.signal "CALL …" ────▶ descriptions and candidates (both directions)
+    $direct.send "CALL …" ─────▶ push $direct.frames "CALL …" ────▶ frames without a direct path (both directions)
+    $direct.end {call}, or its session ends ─▶ push $direct.end ──▶ the call ends
 
-Each side is a ``CallLeg`` on the node of its session. Between nodes, and workers, each of these steps is a pull with
-the target ``direct``. Both sides need the permission ``direct`` for each other: each learns the other's address. The
-node never looks behind the call's id. Source: ``docs/nat.md``.
+Each side is a ``CallLeg`` on its session's node. Between nodes or workers, each step is a request with the target
+``DIRECT``. Both sides need the ``direct`` permission for each other, because each learns the other's address. The node
+reads only the call ID of a forwarded body. See ``docs/nat.md``.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ PREFIX: Final = "$direct"
 RING: Final = "$direct.ring"
 END: Final = "$direct.end"
 RUNG_MAX: Final = 16
-"""Of a user's sessions on one node, the newest so many are asked."""
+"""The maximum number of a user's sessions to invite per node, newest first."""
 IDS_BYTES_MAX: Final = 64
-"""A call's id ends within this."""
+"""The call ID must end within this many bytes of the start of a body."""
 
 
 class CallTarget(msgspec.Struct, frozen=True):
-    """Whom a caller wants. ``may``: the patterns of its permission ``direct``; ``ring``: what is said of it."""
+    """The intended callee, with the invitation (``ring``) and the caller's ``direct`` permission patterns (``may``)."""
 
     ring: CallInvite
     user: str
@@ -63,20 +63,22 @@ class CallTarget(msgspec.Struct, frozen=True):
 
 @attrs.define(eq=False)
 class CallLeg:
-    """One session's side of a call. ``other``: the id of the other side's session; '' while it rings."""
+    """One session's side of a call. ``other`` is the remote session's ID, or '' until the call is accepted."""
 
     call: str
     session: Session
     other: str = ""
     calling: bool = False
     results: int = 0
-    """How many attempts it has reported."""
+    """The number of hole punching results that the session has reported."""
 
 
 @implementer(ISignaling)
 class SignalingService:
-    """The calls of a node. As a plugin it hears of sessions that end. ``servers``: where this node answers STUN itself,
-    and whether it has TURN."""
+    """Manages a node's peer-to-peer calls. It is registered as a plugin so that it sees sessions end.
+
+    ``servers()`` returns the node's own STUN addresses and whether it offers TURN.
+    """
 
     name = "direct"
 
@@ -101,8 +103,10 @@ class SignalingService:
         return len(self._calls)
 
     async def call(self, caller: Session, user: str, session: str, device: str, said: CallInvite) -> CallInvite:
-        """Ask a user's clients, or one session, and wait until one accepts. ``said`` has the caller's ``info`` and
-        ``ways``. Raises ``RelayError``."""
+        """Invite a user's clients, or one session, and return the first that accepts.
+
+        ``said`` carries the caller's ``info`` and ``ways``. Raises ``RelayError``.
+        """
         if bool(user) == bool(session):
             raise errors.BadBody("$direct.call needs one of user and session")
         if user:
@@ -131,12 +135,12 @@ class SignalingService:
         return self._for_here(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
-        """Hand ``CALL rest`` to the other side of that call. Raises ``NoReceiver``, or fails with a ``RelayError``."""
+        """Forward ``CALL payload`` to the call's other party. Raises ``NoReceiver``, or fails with a ``RelayError``."""
         leg = self.leg(sender, _call_in(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
         def gone(failure: Failure) -> Failure:
-            """A node that is lost says no end: without this the call would count for its session for ever."""
+            """Drop the leg if the other party is gone. A lost node sends no end, so the leg would otherwise leak."""
             if failure.check(errors.NoReceiver):
                 self._forget(leg)
             return failure
@@ -147,18 +151,18 @@ class SignalingService:
         return execute(self._hand, leg.other, message).addErrback(gone)
 
     def describe(self, session: Session) -> CallInvite:
-        """What the other side of a call would be told of ``session``."""
+        """Return the description of ``session`` that the other party of a call would receive."""
         return self._for_here(_described(session, "", ()))
 
     def leg(self, session: Session, call: str) -> CallLeg:
-        """That session's side of a call that stands. Raises ``NoReceiver``."""
+        """Return the session's leg of an established call. Raises ``NoReceiver``."""
         leg = self._of.get(session, {}).get(call)
         if leg is None or not leg.other:
             raise errors.NoReceiver(f"there is no call {call!r}: it has ended, or nobody has accepted it yet")
         return leg
 
     def leave(self, session: Session, call: str) -> None:
-        """``session`` ends a call of its own; the other side is told."""
+        """End one of the session's calls and notify the other party."""
         leg = self._of.get(session, {}).get(call)
         if leg is None:
             return
@@ -170,14 +174,14 @@ class SignalingService:
                 self._far(node, realm, "", end).addErrback(_known)
 
     def session_ended(self, session: Session, text: str) -> None:
-        """As a plugin's hook: the other sides of its calls are told."""
+        """End all calls of a session that has ended (plugin hook)."""
         for call in list(self._of.get(session, ())):
             self.leave(session, call)
 
     def pull(
         self, realm: str, session: str, message: Message, reply: Callable[[Message], object]
     ) -> Callable[[], None]:
-        """See ``ISignaling``."""
+        """Handle a signaling request from another node, and return a function that cancels it."""
         if message.name == RING:
             ringing = Deferred.fromCoroutine(self._ring(realm, handshake.read(message, CallTarget)))
             ringing.addCallbacks(
@@ -195,14 +199,14 @@ class SignalingService:
     # --- this node's sessions -------------------------------------------------------------------------------------
 
     async def _ring(self, realm: str, wanted: CallTarget) -> CallInvite:
-        """Ask those who are wanted; what the caller is to know of the first that accepts."""
+        """Invite the matching local sessions, and return a description of the first that accepts."""
         call = wanted.ring.call
         message = handshake.write(kinds.PULL, self._for_here(wanted.ring), name=RING)
 
         async def ask(leg: CallLeg) -> CallInvite:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
             ways = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
-            leg.other = wanted.ring.session  # it may send at once: before its next frame is looked at
+            leg.other = wanted.ring.session  # set now, because its very next frame may use the call
             return _described(leg.session, call, ways)
 
         legs = [self._join(call, each) for each in _willing(self._hub, realm, wanted)]
@@ -222,7 +226,7 @@ class SignalingService:
         self._node.push_session(leg.session, message)
 
     def _ended(self, end: Message, spared: str) -> None:
-        """From a side that leaves, its partner's leg ends; from the caller's node, all but that of ``spared``."""
+        """End the partner's leg if ``end`` has a sender. Otherwise end all callee legs except that of ``spared``."""
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
             passed_over = not leg.calling and leg.session.id != spared
             if passed_over if end.sender is None else leg.other == end.sender.session:
@@ -234,7 +238,7 @@ class SignalingService:
             self._node.push_session(leg.session, _end(leg.call))
 
     def _for_here(self, ring: CallInvite) -> CallInvite:
-        """With the servers of this node, which the client knows."""
+        """Add this node's STUN and TURN details to an invitation for a local client."""
         stun, turn = self._servers()
         address = ring.address if self.config.guess_ports else ""
         return msgspec.structs.replace(ring, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
@@ -257,7 +261,7 @@ class SignalingService:
     # --- other nodes ----------------------------------------------------------------------------------------------
 
     def _nodes(self, realm: str, target: Target) -> list[int]:
-        """The other nodes on which ``target`` is, each as its bit."""
+        """Return one bit for each remote node that hosts ``target``."""
         elsewhere = self._hub.elsewhere
         if elsewhere is None or not elsewhere.knows(internode.CALLS):
             return []
@@ -267,7 +271,7 @@ class SignalingService:
         return [1 << at for at in range(nodes.bit_length()) if nodes >> at & 1]
 
     def _far(self, node: int, realm: str, session: str, message: Message) -> Deferred[Message]:
-        """Have ``pull`` done on that node."""
+        """Send a signaling request to the ``pull`` method of another node."""
         elsewhere = self._hub.elsewhere
         assert elsewhere is not None
         answered: Deferred[Message] = Deferred(lambda _: stop())
@@ -299,7 +303,7 @@ def _described(session: Session, call: str, ways: tuple[str, ...]) -> CallInvite
 
 
 def _willing(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
-    """Who is to be asked here, the newest first. Raises ``Denied`` or ``NoReceiver``."""
+    """Return the local sessions to invite, newest first. Raises ``Denied`` or ``NoReceiver``."""
     place, caller = hub.realms.get(realm), wanted.ring
     here = [hub.sessions.get(wanted.session)] if place is None or wanted.session else place.users.get(wanted.user, ())
     found = [
@@ -320,7 +324,7 @@ def _willing(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
 
 
 async def _first(asked: list[Deferred[CallInvite]]) -> CallInvite:
-    """The first that accepts; the others are taken back. Raises one error for all."""
+    """Return the first acceptance and cancel the other invitations. Raise one combined error if all fail."""
     accepted: Deferred[CallInvite] = Deferred()
     refusals: list[BaseException | None] = []
 
@@ -339,7 +343,7 @@ async def _first(asked: list[Deferred[CallInvite]]) -> CallInvite:
 
 
 def _why(refusals: list[BaseException | None]) -> errors.RelayError:
-    """One error for all of a user's clients."""
+    """Combine the errors from all of a user's clients into one."""
     known = [each for each in refusals if isinstance(each, errors.RelayError)]
     there = [each for each in known if not isinstance(each, errors.NoReceiver)]
     if known and not there:
@@ -361,5 +365,5 @@ def _end(call: str, leaving: Session | None = None) -> Message:
 
 
 def _known(failure: Failure) -> None:
-    """A node that cannot be told of an end learns it when its side sends next."""
+    """Ignore a failed end notification. The remote node finds out when its party next sends."""
     failure.trap(errors.RelayError)

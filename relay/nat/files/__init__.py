@@ -1,2 +1,7 @@
-"""Files: ``part`` is one that is arriving, at a client or at a node; ``shelf`` the node's store for users who are away;
-``procedures`` and ``web`` are its doors. The calls are in ``relay.wire.files``."""
+"""File transfer and storage. ``relay.wire.files`` defines the protocol.
+
+    partial_file    a resumable file that a client or node is receiving
+    store           the node's file store for offline users
+    procedures      the store's ``$files.…`` procedures
+    http_api        the store's HTTP API
+"""

@@ -1,13 +1,11 @@
-"""The store of files over HTTP: uploads by tus 1.0.0 (https://tus.io), downloads with Range (RFC 9110 section 14).
+"""The file store's HTTP API: tus 1.0.0 uploads (https://tus.io) and range downloads (RFC 9110 section 14).
 
-====================  =================================================================================================
-``POST /files``       begins an upload: ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and perhaps ``to``
-                      and ``keep_s``
-``HEAD /files/ID``    with ``Tus-Resumable``: how far it has come
-``PATCH /files/ID``   more of it
-``DELETE /files/ID``  deletes it
-``GET /files/ID``     the whole file or one range; for its sender, its receiver, and who has ``?key=``
-====================  =================================================================================================
+    POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
+                        optionally ``to`` and ``keep_s``.
+    HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
+    PATCH /files/ID     Append data.
+    DELETE /files/ID    Delete the file.
+    GET /files/ID       Download the file or one range. Open to the sender, the recipient and anyone with ``?key=``.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ INERT: Final[Headers] = [
     (b"Content-Type", b"application/octet-stream"), (b"X-Content-Type-Options", b"nosniff"),
     (b"Content-Security-Policy", b"sandbox"), (b"Cache-Control", b"private, no-cache"), (b"Accept-Ranges", b"bytes"),
 ]  # fmt: skip
-"""What anybody has uploaded never runs as a page of this site."""
+"""Headers that stop a browser from running uploaded content as a page of this site."""
 STATUSES: Final[tuple[tuple[type[errors.RelayError], int], ...]] = (
     (errors.Unauthenticated, 401), (errors.Expired, 401), (errors.Denied, 403), (errors.NotFound, 404),
     (errors.Conflict, 409), (errors.LimitExceeded, 413), (errors.BadName, 400), (errors.BadBody, 400),
@@ -52,8 +50,12 @@ _RANGE: Final = re.compile(rb"bytes=([0-9]{0,15})-([0-9]{0,15})")
 
 
 class FileHttpApi:
-    """``identify(token)``: whose it is. ``shared(request)``: the headers for a page of another site; raises
-    ``HttpError`` for one that may not ask."""
+    """Serves uploads and downloads for a ``FileRepository``.
+
+    Args:
+        identify: Authenticates a bearer token.
+        shared: Returns the CORS headers for a request, or raises ``HttpError`` if its origin is not allowed.
+    """
 
     def __init__(
         self,
@@ -66,7 +68,7 @@ class FileHttpApi:
         self._shared = shared
 
     def routes(self) -> list[Route]:
-        """For a ``Site``."""
+        """Return the routes to add to a ``Site``."""
         long, one = RouteLimits(SIZE_MAX, None, None), f"{PATH}/*"
         table = (
             ("OPTIONS", PATH, self._options), ("OPTIONS", one, self._options), ("POST", PATH, self._create),
@@ -113,7 +115,7 @@ class FileHttpApi:
         kept = await shelf.begin(who, said.get("to", who.user), name, size, "", _number(keep_s, "keep_s"))
         if not size:
             await shelf.finish(kept)
-        # Relative, so that it holds behind a proxy that adds a prefix.
+        # The location is relative, so that it works behind a proxy that adds a prefix.
         place = f"{'' if request.path.endswith('/') else 'files/'}{kept.record.id}".encode()
         return Response(status=HTTPStatus.CREATED, headers=[(b"Location", place), _expires(kept)])
 
@@ -131,7 +133,7 @@ class FileHttpApi:
         record = kept.record
         offset = record.size if record.whole else await shelf.note(kept)
         if offset == record.size:
-            await shelf.finish(kept)  # the request that brought the last bytes may have broken off
+            await shelf.finish(kept)  # the request with the last bytes may have been interrupted
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
         return Response(headers=[*headers, _expires(kept)])
 
@@ -193,12 +195,12 @@ async def _pieces(shelf: FileRepository, kept: StoredFile, wanted: range) -> Asy
     for offset in wanted[::PIECE_BYTES]:
         try:
             yield await shelf.read(kept, offset, min(PIECE_BYTES, wanted.stop - offset))
-        except errors.NotFound:  # deleted meanwhile: the answer is shorter than it said, which ends the connection
+        except errors.NotFound:  # deleted during the download; the short body closes the connection
             return
 
 
 def _range(header: bytes, size: int) -> range | None:
-    """The one range that is asked for; None: the whole file, also for several. Raises ``HttpError``."""
+    """Parse a Range header. Return None to send the whole file, as for multiple ranges. Raises ``HttpError``."""
     found = _RANGE.fullmatch(header)
     if found is None or not (found[1] or found[2]) or (found[1] and found[2] and int(found[2]) < int(found[1])):
         return None

@@ -1,8 +1,8 @@
-"""A file that is arriving. Its methods block, and one at a time may run.
+"""A file that is being received, and can be resumed after an interruption.
 
-On the disk it is the file itself, with holes, and behind it the hash of each chunk that has been verified. So the one
-file is all that a break leaves, and says what is missing. Nothing is flushed on the way: when it is opened again each
-chunk is compared with its hash, which also finds what a power cut has torn.
+On disk it is a sparse file followed by the hash of each verified chunk, so this one file records what is missing.
+Writes are not synced. Instead, reopening checks each chunk against its hash, which also detects torn writes after a
+power failure.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from relay.errors import BadBody, LimitExceeded, Refused, RelayError
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, chunks_of
 
 BEGUN_MAX: Final = 64
-"""Chunks of which some pieces have come; the oldest is given up for a further one."""
+"""The number of partly received chunks to track. The oldest is dropped first."""
 _NONE: Final = bytes(HASH_BYTES)
 
 
 @contextmanager
 def disk() -> Iterator[None]:
-    """What the disk refuses becomes a sentence that the sender may be told: it has no path."""
+    """Convert ``OSError`` to a ``RelayError`` that reveals no path and can be shown to the sender."""
     try:
         yield
     except OSError as error:
@@ -43,14 +43,14 @@ def _of_disk(error: OSError) -> RelayError:
 
 
 def check_room(folder: Path, size: int) -> None:
-    """Raises ``LimitExceeded`` unless so many bytes are free."""
+    """Raise ``LimitExceeded`` unless ``size`` bytes of disk space are free."""
     with disk():
         if shutil.disk_usage(folder).free < size:
             raise LimitExceeded("the receiver's disk has no room for the file", temporary=False)
 
 
 def open_plain(path: Path, flags: int) -> int:
-    """A descriptor of a regular file, never of what a link leads to. Raises ``OSError``."""
+    """Open a regular file without following a symbolic link, and return its descriptor. Raises ``OSError``."""
     descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -59,12 +59,12 @@ def open_plain(path: Path, flags: int) -> int:
 
 
 def hashes_of(descriptor: int, size: int) -> bytes:
-    """Of all chunks. Raises ``OSError``."""
+    """Return the concatenated hashes of all chunks of a file. Raises ``OSError``."""
     return b"".join([_hash(descriptor, size, chunk) for chunk in range(chunks_of(size))])
 
 
 def root_of(hashes: bytes | bytearray) -> str:
-    """Of a file with these."""
+    """Return the root hash for a file's concatenated chunk hashes."""
     return hashlib.sha256(hashes).hexdigest()
 
 
@@ -73,14 +73,17 @@ def _hash(descriptor: int, size: int, chunk: int) -> bytes:
 
 
 class PartialFile:
-    """Opens or makes ``path``. ``done``: bytes of verified chunks. Everything raises ``RelayError``."""
+    """Writes and verifies the chunks of an incoming file, creating or resuming ``path``.
+
+    ``done`` is the number of verified bytes. Methods block, must not run concurrently, and raise ``RelayError``.
+    """
 
     def __init__(self, path: Path, size: int) -> None:
         self.path = path
         self.size = size
         self.done = 0
         self._begun: dict[int, tuple[int, Any]] = {}
-        """By chunk: how many bytes have come, and their hash so far."""
+        """The byte count and running hash of each partly received chunk."""
         with disk():
             self._descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)
             try:
@@ -90,18 +93,18 @@ class PartialFile:
                 raise
 
     def has(self, chunk: int) -> bool:
-        """Whether it is there and verified."""
+        """Return whether ``chunk`` has been received and verified."""
         return self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] != _NONE
 
     def have(self) -> bytes:
-        """A bit for each chunk, as ``Accepted`` has them."""
+        """Return the bitmap of verified chunks, for ``OfferAccepted.have``."""
         bits = bytearray(-(-chunks_of(self.size) // 8))
         for chunk in filter(self.has, range(chunks_of(self.size))):
             bits[chunk >> 3] |= 1 << (chunk & 7)
         return bytes(bits)
 
     def write(self, piece: ChunkPart) -> None:
-        """The next piece of a chunk, or its first. A chunk that is not what its hash says is missing again."""
+        """Write the first or next piece of a chunk. A chunk that fails its hash check must be sent again."""
         chunk, end = piece.chunk, piece.offset + len(piece.data)
         if chunk >= chunks_of(self.size) or end > chunk_bytes(self.size, chunk):
             raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
@@ -128,11 +131,11 @@ class PartialFile:
 
     @property
     def offset(self) -> int:
-        """Of one that is written by ``append``: how many bytes it has."""
+        """The number of bytes received, for a file that is written with ``append``."""
         return self.done + self._begun.get(self.done // CHUNK_BYTES, (0,))[0]
 
     def append(self, data: bytes) -> None:
-        """For who sends in order, and no hashes."""
+        """Write the next bytes of a sequential upload that has no chunk hashes."""
         rest = memoryview(data)
         while rest:
             chunk, offset = divmod(self.offset, CHUNK_BYTES)
@@ -142,7 +145,7 @@ class PartialFile:
             rest = rest[CHUNK_BYTES - offset :]
 
     def continue_at(self, offset: int) -> None:
-        """Before ``append``: so many bytes were there when ``sync`` last returned."""
+        """Prepare to resume ``append`` at ``offset``, the length at the last ``sync``."""
         chunk = next((each for each in range(chunks_of(self.size)) if not self.has(each)), chunks_of(self.size))
         self._hashes[chunk * HASH_BYTES :] = bytes(len(self._hashes) - chunk * HASH_BYTES)
         self.done = min(self.size, chunk * CHUNK_BYTES)
@@ -151,12 +154,12 @@ class PartialFile:
                 self.append(os.pread(self._descriptor, offset - self.done, self.done))
 
     def sync(self) -> None:
-        """Put what has come on the disk."""
+        """Flush the received data to disk."""
         with disk():
             os.fsync(self._descriptor)
 
     def seal(self, root: str = "") -> str:
-        """Put the whole file on the disk; its root. ``Refused`` when that is not ``root``, and the file is deleted."""
+        """Sync the complete file and return its root hash. If it is not ``root``, delete it and raise ``Refused``."""
         if self.done < self.size:
             raise BadBody(f"only {self.done} of the {self.size} bytes that were offered have come", temporary=True)
         found = root_of(self._hashes)
@@ -167,19 +170,19 @@ class PartialFile:
         return found
 
     def strip(self) -> None:
-        """After ``seal``: leave the file alone, without the hashes."""
+        """Remove the trailing hashes after ``seal``."""
         with disk():
             os.ftruncate(self._descriptor, self.size)
         self.sync()
 
     def discard(self) -> None:
-        """Close and delete it."""
+        """Close and delete the file."""
         self.close()
         with disk():
             self.path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Leave it on the disk as it is."""
+        """Close the file, leaving it on disk."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)

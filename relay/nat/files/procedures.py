@@ -1,4 +1,4 @@
-"""``$files.…``, as clients call them. Source: ``docs/files.md``."""
+"""The ``$files.…`` procedures, with which clients use the node's file store. See ``docs/files.md``."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from relay.wire.files import (
 
 @app.route(files.STORE)
 class FileProcedures:
-    """A file's id is also that of its transfer."""
+    """Uploads, lists and downloads stored files. A file's ID is also its transfer ID."""
 
     def __init__(self, shelf: FileRepository) -> None:
         self._shelf = shelf
 
     @app.pull
     async def offer(self, ctx: app.Context, offer: Offer) -> OfferAccepted:
-        """Begin to store a file for a user, or go on with it."""
+        """Start or resume uploading a file for a user."""
         kept = await self._shelf.begin(ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s)
         if kept.record.whole:
             return OfferAccepted(kept.record.id, b"", WINDOW_BYTES, whole=True)
@@ -39,7 +39,7 @@ class FileProcedures:
 
     @app.pull
     async def data(self, ctx: app.Context, body: bytes) -> int:
-        """A piece of it."""
+        """Write one piece of an upload."""
         piece = files.read_piece(body)
         kept = self._shelf.find(ctx.session.identity, piece.transfer, sending=True)
         if not kept.record.root:
@@ -49,24 +49,24 @@ class FileProcedures:
 
     @app.pull
     async def done(self, ctx: app.Context, transfer: str) -> StoredFileInfo:
-        """All of it was sent; answered when it is on the disk."""
+        """Complete an upload. The reply is sent once the file is on disk."""
         kept = self._shelf.find(ctx.session.identity, transfer, sending=True)
         await self._shelf.finish(kept)
         return kept.record.shown()
 
     @app.pull
     async def cancel(self, ctx: app.Context, transfer: str) -> None:
-        """Its sender deletes a file, whole or not."""
+        """Delete one of the caller's own uploads, complete or not."""
         await self._shelf.remove(self._shelf.find(ctx.session.identity, transfer, sending=True))
 
     @app.pull
     def waiting(self, ctx: app.Context) -> list[StoredFileInfo]:
-        """The files for this user."""
+        """List the files addressed to the calling user."""
         return self._shelf.waiting(ctx.session.identity)
 
     @app.pull
     async def hashes(self, ctx: app.Context, id: str, first: Size) -> bytes:
-        """Those of a file's chunks, from the ``first`` on."""
+        """Return a file's chunk hashes, starting with chunk ``first``."""
         kept = self._shelf.find(ctx.session.identity, id)
         return await self._shelf.read(kept, kept.record.size + first * HASH_BYTES, HASHES_MAX * HASH_BYTES)
 
@@ -74,11 +74,11 @@ class FileProcedures:
     async def read(
         self, ctx: app.Context, id: str, offset: Size, size: Annotated[int, Meta(gt=0, le=PIECE_BYTES)]
     ) -> bytes:
-        """A piece of a file."""
+        """Read part of a file."""
         kept = self._shelf.find(ctx.session.identity, id)
         return await self._shelf.read(kept, offset, max(0, min(size, kept.record.size - offset)))
 
     @app.pull
     async def remove(self, ctx: app.Context, id: str) -> None:
-        """Its receiver has a file, or does not want it."""
+        """Delete a file that the recipient has downloaded or does not want."""
         await self._shelf.remove(self._shelf.find(ctx.session.identity, id))

@@ -1,8 +1,8 @@
-"""The node's store of files for users who are away: who may put and take what, quotas, and the end of each file.
+"""The node's file store for offline users, with access control, quotas and expiry.
 
-A file is ``ID`` in the folder, as ``part`` writes it, and ``ID.json``, which is written first and deleted last. All
-that touches the disk runs in a thread, for one file in the order in which it was asked for. A file counts against the
-quotas with its whole size from the moment it is offered.
+Each file is stored as ``ID`` in ``PartialFile`` format, with metadata in ``ID.json``, which is written first and
+deleted last. Disk operations run in a thread, in request order for each file. A file's full size counts against the
+quotas as soon as it is offered.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 PATH: Final = "/files"
 IDLE_S: Final = 60.0
-"""An unfinished file that gets nothing for so long is closed."""
+"""An unfinished file is closed after this long without a write."""
 LIST_MAX: Final = 1000
 DELETED: Final = "the file was deleted meanwhile"
 WHOLE: Final = "the file is whole already"
@@ -41,8 +41,15 @@ InThread = Callable[[Callable[[], Any]], Deferred[Any]]
 
 
 class FileMetadata(msgspec.Struct):
-    """What is known of a file. ``root`` is '' until an upload over HTTP is ``whole``; that has ``offset`` bytes on the
-    disk. ``key``: who has it may download the file. ``expires_at``: Unix time."""
+    """The persistent metadata of a stored file.
+
+    Attributes:
+        key: A secret that allows anyone who has it to download the file.
+        root: The root hash. For an HTTP upload it is '' until the file is complete.
+        expires_at: The expiry, as Unix time.
+        offset: The number of bytes of an HTTP upload that are synced to disk.
+        whole: Whether the file is complete.
+    """
 
     id: str
     key: str
@@ -58,7 +65,7 @@ class FileMetadata(msgspec.Struct):
     whole: bool = False
 
     def shown(self) -> StoredFileInfo:
-        """For its sender and its receiver."""
+        """Return the description that the sender and recipient see."""
         path = f"{PATH}/{self.id}?key={self.key}"
         return StoredFileInfo(
             self.id, self.name, self.size, self.root, self.sender, self.to, int(self.expires_at * 1000), path
@@ -67,7 +74,7 @@ class FileMetadata(msgspec.Struct):
 
 @attrs.define(eq=False)
 class StoredFile:
-    """One file. ``part`` belongs to who has ``turn``; ``used_at`` is None while it is closed."""
+    """A file's runtime state. The lock ``turn`` guards ``part``. ``used_at`` is None until the first write."""
 
     record: FileMetadata
     turn: DeferredLock = attrs.field(factory=DeferredLock)
@@ -77,7 +84,8 @@ class StoredFile:
 
 
 class FileRepository:
-    """``arrived(record)`` is called for each file that has become whole. All methods raise ``RelayError``."""
+    """Stores files in a directory, and calls ``arrived(record)`` for each completed one. Methods raise ``RelayError``.
+    """
 
     def __init__(
         self,
@@ -96,7 +104,7 @@ class FileRepository:
         self._open: set[StoredFile] = set()
 
     def load(self) -> None:
-        """Read what the folder has. Raises ``OSError``."""
+        """Load the metadata of the files in the directory. Raises ``OSError``."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in self._folder.glob(f"*{TEMPORARY_SUFFIX}"):
             path.unlink()
@@ -107,7 +115,7 @@ class FileRepository:
                 log.error("{path} cannot be read, so its file is not served: {error}", path=str(path), error=str(error))
 
     async def begin(self, who: Identity, to: str, name: str, size: int, root: str, keep_s: float) -> StoredFile:
-        """A new file; with a ``root``, the same one again if ``who`` has begun it before."""
+        """Start an upload. If ``root`` is given and ``who`` already offered the same file, return that one."""
         check_file_name(name)
         if not to:
             raise errors.BadBody("a stored file needs the user that it is for: to")
@@ -138,7 +146,7 @@ class FileRepository:
         return kept
 
     def find(self, who: Identity, id_: str, sending: bool = False) -> StoredFile:
-        """A file that ``who`` has sent; unless ``sending``, a whole one, which may also be for ``who``."""
+        """Return a complete file sent by or to ``who`` or, with ``sending``, any file sent by ``who``."""
         kept = self.files.get(id_)
         if kept is not None and kept.record.realm == who.realm:
             record = kept.record
@@ -147,14 +155,14 @@ class FileRepository:
         raise errors.NotFound(f"there is no stored file {id_!r} for this user; it may have expired")
 
     def waiting(self, who: Identity) -> list[StoredFileInfo]:
-        """The whole files for ``who``, those that expire first first."""
+        """List the complete files addressed to ``who``, in order of expiry."""
         records = [each.record for each in self.files.values()]
         found = [each for each in records if each.whole and (each.realm, each.to) == (who.realm, who.user)]
         return [each.shown() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
 
     async def write(self, kept: StoredFile, work: Callable[[PartialFile], T]) -> T:
-        """``work`` on an unfinished file, in its turn."""
-        # Else files that count for no quota, or that need nothing more, would hold the places of ``uploads_max``.
+        """Run ``work`` on an unfinished file in a thread, after its earlier operations."""
+        # Deleted and complete files must not occupy the slots that ``uploads_max`` limits.
         if kept.record.id not in self.files:
             raise errors.NotFound(DELETED)
         if kept.record.whole:
@@ -179,7 +187,7 @@ class FileRepository:
         return await self._run(kept, run)
 
     async def note(self, kept: StoredFile) -> int:
-        """Put an upload over HTTP on the disk as far as it has come; how far that is."""
+        """Sync an HTTP upload to disk and return its offset."""
 
         def save(part: PartialFile) -> int:
             part.sync()
@@ -190,7 +198,7 @@ class FileRepository:
         return await self.write(kept, save)
 
     async def finish(self, kept: StoredFile) -> None:
-        """All has come."""
+        """Verify a fully received file and make it available to its recipient."""
         record = kept.record
 
         def seal(part: PartialFile) -> None:
@@ -204,7 +212,7 @@ class FileRepository:
         try:
             await self.write(kept, seal)
         except errors.Refused as error:
-            # A lack of descriptors passes; after any other failure the content cannot be trusted.
+            # Running out of descriptors is temporary. After any other failure the content cannot be trusted.
             if getattr(error.__cause__, "errno", 0) not in (errno.EMFILE, errno.ENFILE):
                 await self.remove(kept)
             raise
@@ -212,7 +220,7 @@ class FileRepository:
         self._arrived(record)
 
     async def read(self, kept: StoredFile, offset: int, size: int) -> bytes:
-        """Bytes of a whole file, or of the hashes behind it."""
+        """Read bytes from a complete file or from the hashes that follow it."""
 
         def read() -> bytes:
             with disk():
@@ -225,7 +233,7 @@ class FileRepository:
         return await self._run(kept, read)
 
     async def remove(self, kept: StoredFile) -> None:
-        """Delete it."""
+        """Delete a file and its metadata."""
         if self.files.pop(kept.record.id, None) is None:
             return
         self._open.discard(kept)
@@ -241,7 +249,7 @@ class FileRepository:
         await self._run(kept, delete)
 
     async def sweep(self) -> None:
-        """Delete what has expired, and close what is idle."""
+        """Delete expired files and close idle ones."""
         now = self._unix_time()
         for kept in [each for each in self.files.values() if each.record.expires_at <= now]:
             await self.remove(kept)
@@ -280,7 +288,7 @@ class FileRepository:
                 raise errors.NotFound(DELETED)
             return function()
 
-        # A caller that is cancelled must not pass the turn on while the thread is still at the file.
+        # Cancelling the caller must not release the lock while the thread is still using the file.
         result: Deferred[T] = Deferred()
         kept.turn.run(self._in_thread, run).chainDeferred(result)
         return await result

@@ -1,14 +1,10 @@
-"""Which addresses may be sent to when somebody else names them: a peer's candidates, the peers of a TURN user.
+"""Classifies IP addresses, to decide whether it is safe to send to an ICE candidate or TURN peer.
 
-==========  =================================================================================================
-scope       addresses
-==========  =================================================================================================
-never       unspecified, multicast, broadcast, reserved; IPv6 that wraps IPv4 (6to4, Teredo, NAT64)
-machine     loopback
-link        link-local, where clouds have their metadata services
-private     all else that is not on the internet: RFC 1918, carriers' 100.64/10, unique local, documentation
-public      the rest
-==========  =================================================================================================
+    never       unspecified, multicast, broadcast, reserved; IPv6 that embeds IPv4 (6to4, Teredo, NAT64)
+    machine     loopback
+    link        link-local, which includes cloud metadata services
+    private     other non-global addresses: RFC 1918, carrier-grade 100.64/10, unique local, documentation
+    public      everything else
 """
 
 from __future__ import annotations
@@ -22,20 +18,20 @@ _THIS_NETWORK: Final = ip_network("0.0.0.0/8")
 
 
 def address_of(host: str) -> IPv4Address | IPv6Address:
-    """The address in ``host``; one of IPv4 in IPv6's form is given as IPv4. Raises ``ValueError``."""
+    """Parse an IP address, converting an IPv4-mapped one to IPv4. Raises ``ValueError``."""
     address = ip_address(host)
     return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
 
 
 def scope_of(host: str) -> Scope:
-    """See the module; what is no address is ``never``."""
+    """Return the scope of the IP address ``host``, or ``never`` if it is not a valid address."""
     try:
         address = address_of(host)
     except ValueError:
         return "never"
     if address.is_loopback:
         return "machine"
-    # Reserved in IPv6 is ::/8, which has NAT64's prefix and the old IPv4-compatible addresses.
+    # The reserved IPv6 range ::/8 includes the NAT64 prefix and the obsolete IPv4-compatible addresses.
     if address.is_multicast or address.is_reserved or address.is_unspecified or address in _THIS_NETWORK:
         return "never"
     if isinstance(address, IPv6Address):

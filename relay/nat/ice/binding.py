@@ -1,7 +1,7 @@
-"""What a STUN server says to a binding request (RFC 8489 section 6.3), with two addresses also after RFC 5780.
+"""Answers STUN binding requests (RFC 8489 section 6.3), with NAT behavior discovery (RFC 5780) on two addresses.
 
-No answer is more than three times its question, so that a forged source is worth nothing: of the attributes that a
-client can do without, those are left out that do not fit.
+To prevent amplification attacks, a response is at most three times the size of its request. Optional attributes that do
+not fit are omitted.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ CHANGE_PORT: Final = 2
 
 
 class AlternateAddresses(NamedTuple):
-    """Of a server with two addresses and two ports: where a question came, and the place that differs in both."""
+    """The address on which a request arrived, and the server's alternate, which differs in both host and port."""
 
     own: Place
     other: Place
 
 
 class BindingResponse(NamedTuple):
-    """An answer, to where it goes, and from where; None: from where the question came."""
+    """A response datagram and its destination. ``origin`` is the address to send from, or None for the receiving one.
+    """
 
     datagram: bytes
     to: Place
@@ -33,13 +34,13 @@ class BindingResponse(NamedTuple):
 
 
 def answer(datagram: bytes, source: Place) -> bytes | None:
-    """What a server with one address says to ``datagram`` from ``source``; None: nothing."""
+    """Return a single-address server's response to ``datagram``, or None to ignore it."""
     told = answer_at(datagram, source, None)
     return None if told is None else told.datagram
 
 
 def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None) -> BindingResponse | None:
-    """The same for a server that may have two."""
+    """Return the response of a server that may have alternate addresses, or None to ignore ``datagram``."""
     try:
         asked = stun.decode(datagram)
     except RemoteProtocolError:

@@ -1,19 +1,19 @@
-"""One side of one attempt to open a path through two NATs. What the sides say to each other passes through the node.
+"""One side of a UDP hole punching attempt between two NATs. The sides coordinate by signaling through the node.
 
 ::
 
-    short-lived probes ─ say "opened" ─ hear "opened" ─ probes, in rounds ─ say "done" ─ hear "done" ─ say "missed"
-                                                        │ birthday: one side opens many sockets and says "many";
-                                                        │ the other probes random ports then
-                                                        └─ a probe is answered: ``found``
+    low-TTL probes ─ send "opened" ─ get "opened" ─ rounds of probes ─ send "done" ─ get "done" ─ send "missed"
+                                                    │ birthday method: one side opens many sockets and sends
+                                                    │ "many"; the other then probes random ports
+                                                    └─ a probe is answered: ``found``
 
-Short-lived probes open this side's NAT and die before the other's. A NAT without a firewall gives its port away when a
-stranger's datagram comes first; so nothing that arrives is sent before both are open. Each step waits for the other
-side's word, never for a time: a late signal or a stalled process delays an attempt and does not spoil it.
+Low-TTL probes open the local NAT but expire before they reach the remote one. This matters because a NAT without a
+firewall assigns a different port if an unsolicited datagram arrives first. Each step waits for the peer's signal rather
+than a timer, so a late signal or a stalled process only delays the attempt.
 
-A probe is a STUN binding request signed with a key of this attempt (RFC 8445 section 7.2.2). Who gets one answers it
-and probes back to where it really came from. Ports that the peer has not named are only probed at the address under
-which the node knows it, at most ``PROBES_MAX`` of them and fewer than 400 a second.
+A probe is a STUN binding request signed with a per-attempt key (RFC 8445 section 7.2.2). Its receiver replies, and
+probes the actual source address in turn. Ports that the peer did not announce are probed only on the address that the
+node sees for it, at most ``PROBES_MAX`` in total and fewer than 400 per second.
 """
 
 from __future__ import annotations
@@ -34,40 +34,40 @@ Word = Literal["opened", "many", "done", "missed"]
 
 ROUND_TICKS: Final = (0, 1, 2, 4, 8, 16, 32)
 BIRTHDAY_TICK: Final = 8
-"""A side that lets everything in has been reached by then, and is spared the birthday."""
+"""When the birthday method starts. A peer that filters nothing will have been reached by then."""
 QUIET_TICKS: Final = 20
-"""After both are done, for answers that are on their way."""
+"""How long to wait for replies in flight after both sides are done."""
 BACK_TICKS: Final = 4
-"""Between two probes to a place from which one came."""
+"""The interval between probes back to an address from which a probe arrived."""
 LOCAL_MAX: Final = 4
 HEARD_MAX: Final = 8
 PREDICTED: Final = 20
 SOCKETS: Final = 384
 PROBES_MAX: Final = 1024
-"""With ``SOCKETS`` of 64 512 ports open, all of these miss once in 470 attempts."""
+"""With ``SOCKETS`` of 64,512 ports open, all these probes miss in one of 470 attempts."""
 PROBES_PER_TICK: Final = 9
 PORT_MIN: Final = 1024
 PORT_MAX: Final = 65_535
 PRIORITY: Final = 110 << 24 | 65_535 << 8 | 255
-"""Of a peer-reflexive candidate (RFC 8445 section 5.1.2)."""
+"""The priority of a peer-reflexive candidate (RFC 8445 section 5.1.2)."""
 
 
 class PunchIO(Protocol):
-    """What a puncher acts on. Sockets have numbers; 0 is the one that was surveyed."""
+    """The I/O that a ``HolePuncher`` needs. Sockets are numbered, and 0 is the one used for NAT detection."""
 
     def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
-        """Send; ``life`` is the TTL, 0 the usual one."""
+        """Send a datagram. ``life`` is the TTL, or 0 for the default."""
 
     def more(self, count: int) -> range:
-        """Open so many sockets, or as many as can be had."""
+        """Open up to ``count`` more sockets and return their numbers."""
 
     def say(self, word: Word) -> None:
-        """Tell the other side."""
+        """Send a signal to the peer through the node."""
 
 
 @attrs.frozen
 class PeerCandidates:
-    """What one side has told the other. ``name`` and ``key``: ICE's user name fragment and password."""
+    """One side's candidates and NAT profile. ``name`` and ``key`` are the ICE username fragment and password."""
 
     name: str
     key: bytes
@@ -77,7 +77,12 @@ class PeerCandidates:
 
 @attrs.frozen
 class PunchPlan:
-    """``seen``: the other side's address as the node knows it; '' forbids guessing ports. ``life``: see ``Survey``."""
+    """The parameters of one attempt.
+
+    Attributes:
+        seen: The peer's address as the node sees it, or '' to forbid guessing ports.
+        life: The TTL of the opening probes (see ``NatDetector``).
+    """
 
     calling: bool
     method: Method
@@ -87,7 +92,7 @@ class PunchPlan:
 
 @attrs.frozen
 class PunchResult:
-    """A probe from ``socket`` to ``place`` was answered. ``how``: dial, predict or birthday."""
+    """A working path from ``socket`` to ``place``. ``how`` is the method that found it: dial, predict or birthday."""
 
     socket: int
     place: Place
@@ -95,8 +100,11 @@ class PunchResult:
 
 
 def named_places(own: PeerCandidates, other: PeerCandidates) -> list[Place]:
-    """Those of the other side's addresses that may be probed: private ones only when it may be in the same network,
-    loopback only when this side reaches the node so, link-local ones never."""
+    """Return the peer's candidates that are safe to probe.
+
+    Its local private addresses qualify only if it may be on the same network, loopback addresses only if this side uses
+    loopback too, and link-local addresses never.
+    """
     here, there = own.profile.outside, other.profile.outside
     allowed = {"public", "private"}
     if any(scope_of(host) == "machine" for host, _ in own.local):
@@ -108,7 +116,7 @@ def named_places(own: PeerCandidates, other: PeerCandidates) -> list[Place]:
 
 
 class HolePuncher:
-    """See the module. ``found``: the first probe that was answered."""
+    """Runs one hole punching attempt. ``found`` is set when the first probe is answered."""
 
     def __init__(
         self,
@@ -126,7 +134,7 @@ class HolePuncher:
         self._random = random
         named, outside = named_places(own, other), other.profile.outside
         self._guessed = outside if outside is not None and outside in named and outside[0] == plan.seen else None
-        # Predicted ports first: with each new peer a stepping NAT on this side takes its next port.
+        # Predicted ports go first, because a local stepping NAT advances its port for each new destination.
         self._targets = list(dict.fromkeys((*self._predicted(), *named)))
         self._asked: dict[bytes, int] = {}
         self._heard: dict[tuple[int, Place], None] = {}
@@ -138,24 +146,24 @@ class HolePuncher:
 
     @property
     def missed(self) -> bool:
-        """Whether both sides have sent all, and neither has got anything."""
+        """Whether both sides have sent all their probes without success."""
         return "missed" in self._said and "missed" in self._told
 
     def start(self) -> None:
-        """Open this side's NAT."""
+        """Open the local NAT with low-TTL probes."""
         for place in self._targets:
             self._probe(0, place, self._plan.life)
         self._say("opened")
 
     def told(self, word: Word) -> None:
-        """The other side says so."""
+        """Handle a signal from the peer."""
         new = word not in self._told
         self._told.add(word)
         if new and word == "opened":
             self.tick()
 
     def tick(self) -> None:
-        """``survey.TICK_S`` have passed."""
+        """Advance the attempt. Call this every ``nat_detection.TICK_S``."""
         if "opened" not in self._told or self.found is not None:
             return
         ticks = self._ticks
@@ -176,7 +184,7 @@ class HolePuncher:
                 self._say("missed")
 
     def receive(self, socket: int, datagram: bytes, source: Place) -> None:
-        """A datagram; what is not signed by the other side is passed over."""
+        """Handle a datagram, ignoring it unless the peer signed it."""
         try:
             message = stun.decode(datagram)
         except RemoteProtocolError:
@@ -190,13 +198,16 @@ class HolePuncher:
         elif message.kind == stun.SUCCESS and self.found is None:
             if self._asked.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
                 how = "predict" if self._plan.method == "predict" else "dial"
-                # Socket 0 has a port open to the other side, too, which is hit as often as each of the many.
+                # Socket 0 also has a mapping to the peer, and is as likely to be hit as each extra socket.
                 hit = socket or source[1] in self._tried or ("many" in self._said and source == self._guessed)
                 self.found = PunchResult(socket, source, "birthday" if hit else how)
 
     def _predicted(self) -> Iterator[Place]:
-        """The next ports of a stepping NAT. Between two of them one side takes every second: its probe number i meets
-        the other's number j whatever ports others took meanwhile, m there and k here (i = m + k, j = m + 2k)."""
+        """Yield the next ports that the peer's stepping NAT will use.
+
+        If both NATs are stepping, one side tries every second port. Its probe i then meets the other's probe j even if
+        other hosts have taken m remote and k local ports in the meantime (i = m + k, j = m + 2k).
+        """
         step = self._other.profile.step
         if self._plan.method != "predict" or self._guessed is None or not 0 < abs(step) <= STEP_MAX:
             return
@@ -206,7 +217,7 @@ class HolePuncher:
         yield from ((host, port) for port in ports if PORT_MIN <= port <= PORT_MAX)
 
     def _birthday(self) -> bool:
-        """This side's next part of it; whether all is done."""
+        """Perform the next step of the birthday method, and return whether it is finished."""
         if not self._plan.method.startswith("birthday"):
             return True
         if (self._plan.method == "birthday-caller") == self._plan.calling:

@@ -1,19 +1,15 @@
-"""What the NAT in front of one socket does: asked of STUN servers, whose answers are compared.
+"""Detects the type of NAT in front of a socket by comparing the addresses that STUN servers report.
 
-=========  ==================================================================================================
-kind       the servers saw
-=========  ==================================================================================================
-easy       the same address and port: every peer will, too
-stepping   ports a few apart, in the order of the questions: the next one can be predicted
-random     other ports
-unknown    one address only, for there is only one server
-silent     nothing: there is no server, or no UDP
-=========  ==================================================================================================
+    easy       Every server saw the same address and port, so peers will too.
+    stepping   The ports advance in small steps, so the next one can be predicted.
+    random     The ports follow no pattern.
+    unknown    Only one server replied.
+    silent     No server replied: there is none, or UDP is blocked.
 
-The first server is also asked with short lives (TTL). The shortest that is answered tells how far away it is, and half
-of that is a life with which a datagram leaves this side's NATs and does not reach the other side's.
+The first server is also queried with low TTLs. The lowest that gets a reply approximates its distance. Half of that is
+a TTL with which a datagram passes the local NATs without reaching the peer's.
 
-Time is counted in ticks, not read from a clock: a process that stalls loses none of its patience.
+Time is counted in ticks instead of read from a clock, so that a stalled process does not time out early.
 """
 
 from __future__ import annotations
@@ -34,18 +30,18 @@ Kind = Literal["easy", "stepping", "random", "unknown", "silent"]
 TICK_S: Final = 0.025
 SERVERS_MAX: Final = 4
 STEP_MAX: Final = 16
-"""Ports further apart than this are taken for random."""
+"""Ports further apart than this are considered random."""
 LIVES: Final = (4, 6, 8, 12)
 LIFE_FAR: Final = 7
-"""For a server beyond all of ``LIVES``."""
+"""The probe TTL to use if the server is further away than all of ``LIVES``."""
 AGAIN_TICKS: Final = (4, 12, 28, 48)
 SOME_TICKS: Final = 20
-"""After the first answer the others are waited for so long."""
+"""How long to wait for the other servers after the first reply."""
 NONE_TICKS: Final = 80
 
 
 class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``outside``: what the last server saw. ``step``: from one port to the next, when ``stepping``."""
+    """A NAT's type, the public address that the last server saw (``outside``), and any port increment (``step``)."""
 
     kind: Kind = "silent"
     outside: tuple[str, int] | None = None
@@ -53,7 +49,7 @@ class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def profile_of(seen: Sequence[Place], local: Sequence[Place] = ()) -> NatProfile:
-    """What follows from the addresses that servers saw, in the order in which they were first asked."""
+    """Classify a NAT from the addresses that the servers saw, given in query order."""
     if not seen:
         return NatProfile()
     last = seen[-1]
@@ -67,7 +63,10 @@ def profile_of(seen: Sequence[Place], local: Sequence[Place] = ()) -> NatProfile
 
 
 class NatDetector:
-    """``send(datagram, place, life)``, where a life of 0 is the usual one. ``life``: see the module."""
+    """Queries STUN servers to determine the NAT type and a suitable TTL (``life``) for hole punching probes.
+
+    It calls ``send(datagram, address, ttl)``, where a TTL of 0 means the default.
+    """
 
     def __init__(
         self, servers: Sequence[Place], send: Callable[[bytes, Place, int], object], random: Callable[[int], bytes]
@@ -84,16 +83,16 @@ class NatDetector:
 
     @property
     def done(self) -> bool:
-        """Whether all have answered that will."""
+        """Whether all servers have replied or the wait has timed out."""
         return self._ticks >= self._end or None not in self._seen.values()
 
     @property
     def seen(self) -> list[Place]:
-        """What those that have answered saw."""
+        """The mapped addresses reported so far."""
         return [each for each in self._seen.values() if each is not None]
 
     def start(self) -> None:
-        """Ask."""
+        """Send the initial binding requests."""
         for server in list(self._seen)[:1]:
             for life in LIVES:
                 self._ask(server, life)
@@ -101,14 +100,14 @@ class NatDetector:
             self._ask(server, 0)
 
     def tick(self) -> None:
-        """``TICK_S`` have passed."""
+        """Retransmit unanswered requests when due. Call this every ``TICK_S``."""
         self._ticks += 1
         if self._ticks in AGAIN_TICKS:
             for server in [server for server, seen in self._seen.items() if seen is None]:
                 self._ask(server, 0)
 
     def receive(self, datagram: bytes, source: Place) -> None:
-        """A datagram; what answers no question is passed over."""
+        """Handle a datagram, ignoring it unless it answers one of the requests."""
         try:
             answer = stun.decode(datagram)
         except RemoteProtocolError:

@@ -1,13 +1,9 @@
-"""Which methods may open a path between two kinds of NAT, and in which order experience says to try them.
+"""Chooses hole punching methods for a pair of NAT types, and ranks them by their past success.
 
-===================  ==================================================================================================
-method               besides that both send to the other's addresses
-===================  ==================================================================================================
-dial                 nothing
-predict              who faces a stepping NAT also sends to its next ports
-birthday-caller      the caller opens many ports, the callee tries ports at random until it hits one
-birthday-callee      the other way round
-===================  ==================================================================================================
+    dial              Both sides send to each other's known addresses. All other methods do this too.
+    predict           The side that faces a stepping NAT also sends to that NAT's next ports.
+    birthday-caller   The caller opens many ports, and the callee probes random ports until it hits one.
+    birthday-callee   The callee opens many ports, and the caller probes.
 """
 
 from __future__ import annotations
@@ -33,30 +29,30 @@ METHODS: Final[dict[tuple[Kind, Kind], tuple[Method, ...]]] = {
     ("random", "unknown"): ("birthday-caller",),
     ("unknown", "unknown"): ("dial", "birthday-callee", "birthday-caller"),
 }
-"""By the kinds of caller and callee; all other pairs only dial."""
+"""The methods for each (caller, callee) pair of NAT types. Other pairs only dial."""
 PRIOR_TRIES: Final = 8
-"""The order of ``METHODS`` weighs as much as so many attempts: one miss changes nothing."""
+"""The weight of the default order, in attempts, so that a single failure does not change it."""
 
 
 def methods_for(caller: Kind, callee: Kind) -> tuple[Method, ...]:
-    """What is worth trying, the cheapest first."""
+    """Return the methods worth trying, cheapest first."""
     return METHODS.get((caller, callee), ("dial",))
 
 
 class StrategyStats:
-    """Attempts and successes by pair and method; as many entries as ``METHODS`` allows, whatever clients report."""
+    """Counts attempts and successes by NAT types and method. The fixed set of keys bounds its size."""
 
     def __init__(self) -> None:
         self.tried: Counter[tuple[Kind, Kind, Method]] = Counter()
         self.opened: Counter[tuple[Kind, Kind, Method]] = Counter()
 
     def note(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
-        """One attempt has ended."""
+        """Record the result of an attempt."""
         self.tried[caller, callee, method] += 1
         self.opened[caller, callee, method] += opened
 
     def order(self, caller: Kind, callee: Kind) -> list[Method]:
-        """The methods of the pair, the most promising first."""
+        """Return the methods for a pair of NAT types, most promising first."""
         methods = methods_for(caller, callee)
 
         def promise(method: Method) -> float:

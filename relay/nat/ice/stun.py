@@ -1,15 +1,15 @@
-"""STUN messages (RFC 8489): a codec, with the attributes of TURN and ICE, and the integrity of a message.
+"""Encodes, decodes and authenticates STUN messages (RFC 8489), including the TURN and ICE attributes.
 
 ::
 
     type u16 · length u16 · cookie 2112A442 · transaction id, 12 bytes · attributes
     attribute: type u16 · length u16 · value, padded to 4 bytes
 
-The type has a method and a class, mixed: ``method bits 11-7 · C1 · method bits 6-4 · C0 · method bits 3-0``. In values
-that are addresses, port and address are combined with cookie and transaction id by exclusive or ("XOR-…").
+The type interleaves method and class: ``method bits 11-7 · C1 · method bits 6-4 · C0 · method bits 3-0``. In "XOR-…"
+attributes, port and address are XORed with the cookie and transaction ID.
 
-MESSAGE-INTEGRITY is an HMAC over all before it, with the length as if the message ended right behind it; FINGERPRINT
-is a CRC over all before it, and last. What follows MESSAGE-INTEGRITY is ignored but for the fingerprint.
+MESSAGE-INTEGRITY is an HMAC of the preceding bytes, with the length field set as if the message ended after it.
+FINGERPRINT is a CRC of the preceding bytes and comes last. Other attributes after MESSAGE-INTEGRITY are ignored.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ import attrs
 from relay.errors import RemoteProtocolError
 
 Place = tuple[str, int]
-"""Host, as a number in text, and port."""
+"""A numeric IP address and a port."""
 
 COOKIE: Final = b"\x21\x12\xa4\x42"
 HEADER: Final = struct.Struct(">HH4s12s")
 ATTRIBUTE: Final = struct.Struct(">HH")
 TRANSACTION_BYTES: Final = 12
 MESSAGE_BYTES_MAX: Final = 1280
-"""Longer ones are not read unless they carry TURN's data: no path may lose one for its size."""
+"""The size limit for messages other than TURN data, small enough for any path."""
 ATTRIBUTES_MAX: Final = 128
-"""A stranger's message is read before anything of it is proved, and a datagram has room for 16 000."""
+"""Bounds the work of parsing an unauthenticated message, since a datagram could hold 16,000 attributes."""
 FINGERPRINT_XOR: Final = 0x5354554E
 
 BINDING: Final = 0x001
@@ -81,7 +81,7 @@ RESPONSE_ORIGIN: Final = 0x802B
 OTHER_ADDRESS: Final = 0x802C
 
 OPTIONAL: Final = 0x8000
-"""From this number on an attribute that is not known may be passed over; below it a request is refused for it."""
+"""Unknown attributes from this number up may be ignored. Those below it cause a request to be rejected."""
 
 BAD_REQUEST: Final = 400
 UNKNOWN_ATTRIBUTE: Final = 420
@@ -89,10 +89,13 @@ UNKNOWN_ATTRIBUTE: Final = 420
 
 @attrs.frozen
 class StunMessage:
-    """One message. ``attributes``: by number; the first counts where one stands twice, but XOR-PEER-ADDRESS is a list
-    of all. Their values: a ``Place`` for addresses, text, int, ``(code, reason)`` for an error, a tuple of numbers,
-    True for a flag, and bytes for what this module does not know. ``signed``: how many bytes MESSAGE-INTEGRITY is
-    about, 0 without one.
+    """A STUN message.
+
+    Attributes:
+        attributes: Values by attribute number. The first duplicate wins, except that XOR-PEER-ADDRESS is a list.
+            A value is a (host, port) pair, str, int, (code, reason) for an error, a tuple of numbers, True for a
+            flag, or bytes for an unknown attribute.
+        signed: The number of bytes that MESSAGE-INTEGRITY covers, or 0 if it is absent.
     """
 
     method: int
@@ -119,7 +122,7 @@ def _read_place(value: bytes, transaction: bytes) -> Place:
 
 
 def _mixed(value: bytes, transaction: bytes) -> bytes:
-    """Port and address combined with cookie and transaction id, or set free of them."""
+    """XOR a port and address with the cookie and transaction ID. This is its own inverse."""
     mask = COOKIE + transaction
     mixed = bytes(one ^ other for one, other in zip(value[2:4] + value[4:], mask[:2] + mask, strict=False))
     return value[:2] + mixed
@@ -149,9 +152,9 @@ def _numbers(size: str) -> tuple[Write, Read]:
 
 
 Write = Callable[[Any, bytes], bytes]
-"""From a value, and the transaction id, to bytes. Any: as in ``StunMessage.attributes``."""
+"""Encodes an attribute value, given the transaction ID."""
 Read = Callable[[bytes, bytes], Any]
-"""The other way. Raises ``ValueError`` or ``struct.error``."""
+"""Decodes an attribute value, given the transaction ID. Raises ``ValueError`` or ``struct.error``."""
 
 TEXT: Final[tuple[Write, Read]] = (lambda value, _: value.encode()), (lambda value, _: value.decode())
 PLACE: Final[tuple[Write, Read]] = _write_place, _read_place
@@ -190,19 +193,19 @@ CODECS: Final[dict[int, tuple[Write, Read]]] = {
     REQUESTED_TRANSPORT: _numbers("Bxxx"),
     RESERVATION_TOKEN: BYTES,
 }
-"""What is understood. One more attribute is one more line."""
+"""The encoder and decoder of each supported attribute."""
 
 
 # --- messages --------------------------------------------------------------------------------------------------------
 
 
 def is_stun(datagram: bytes) -> bool:
-    """Whether a datagram looks like STUN: it shares its port with other protocols."""
+    """Return whether a datagram looks like STUN, to separate it from other protocols on the same port."""
     return len(datagram) >= HEADER.size and datagram[0] < 0x40 and datagram[4:8] == COOKIE
 
 
 def encode(message: StunMessage, key: bytes = b"", fingerprint: bool = True) -> bytes:
-    """``message`` as bytes; with ``key`` signed by MESSAGE-INTEGRITY."""
+    """Encode ``message``, adding MESSAGE-INTEGRITY if ``key`` is given."""
     body = b"".join(
         _attribute(number, each, message.transaction)
         for number, value in message.attributes.items()
@@ -218,7 +221,7 @@ def encode(message: StunMessage, key: bytes = b"", fingerprint: bool = True) -> 
 
 
 def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
-    """The message in ``datagram``. Raises ``RemoteProtocolError`` for everything else."""
+    """Decode a STUN message. Raises ``RemoteProtocolError`` if it is invalid."""
     if not is_stun(datagram) or len(datagram) > bytes_max:
         raise RemoteProtocolError("not a STUN message")
     type_, length, _, transaction = HEADER.unpack_from(datagram)
@@ -250,7 +253,7 @@ def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
 
 
 def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
-    """Whether ``message``, which was decoded from ``datagram``, was signed with ``key``."""
+    """Return whether ``message``, decoded from ``datagram``, was signed with ``key``."""
     if not message.signed:
         return False
     head = datagram[:2] + (message.signed + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4:HEADER.size]
@@ -259,24 +262,24 @@ def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
 
 
 def unknown_in(message: StunMessage) -> tuple[int, ...]:
-    """The attributes for which a request has to be refused."""
+    """Return the unknown comprehension-required attributes, for which a request must be rejected."""
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
 def reply(asked: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
-    """The answer to a request: an error if it has such a code; with a fingerprint if the request has one."""
+    """Encode a response, which is an error if it has ERROR-CODE. It has a fingerprint if the request does."""
     kind = ERROR if ERROR_CODE in attributes else SUCCESS
     return encode(StunMessage(asked.method, kind, asked.transaction, attributes), key, FINGERPRINT in asked.attributes)
 
 
 def plain(source: tuple[Any, ...]) -> Place:
-    """An address as a socket gives it, with one of IPv4 written as such."""
+    """Normalize a socket address by removing any scope ID and unmapping an IPv4-mapped address."""
     host = source[0].partition("%")[0]
     return host.removeprefix("::ffff:") if "." in host else host, source[1]
 
 
 def written(host: str) -> str:
-    """``host`` as it is written in decoded messages."""
+    """Return ``host`` in the canonical form that decoded messages use."""
     return str(ip_address(host))
 
 

@@ -1,12 +1,11 @@
-"""The reverse proxy: requests go by one table from a listener to backends.
+"""The HTTP reverse proxy, which forwards requests to backends according to a routing table.
 
 ::
 
-    listener ─▶ front ─▶ routes ─▶ forwarding ─▶ pool ─▶ backend ─▶ ways: address, Unix socket, tunnel, procedure
-       ▲        relay.http           heads                 │ a link
-       └──────────── answering, or after an upgrade splice ◀┘
+    listener ─▶ frontend ─▶ routes ─▶ request ─▶ pool ─▶ backend ─▶ connectors: TCP, Unix, tunnel, procedure
 
-``proxy`` has what is in force: the operator's table (``table`` checks one, ``versions`` keeps the last ten) and what
-other parts offer, such as tunnels. ``health`` asks backends, ``acme`` gets certificates. With ``haproxy`` or ``nginx``
-another program forwards by the same table; ``outside`` is what those two share.
+``proxy`` holds the active configuration: the operator's table and dynamic routes such as tunnels. ``validation`` checks
+a table and ``versions`` stores earlier ones. ``headers`` rewrites headers, and ``splice`` handles upgraded connections.
+``health`` checks backends, and ``acme`` obtains certificates. ``drivers`` lets HAProxy or nginx do the forwarding from
+the same table.
 """

@@ -1,5 +1,7 @@
-"""The hook for ACME (RFC 8555): challenges are served from a directory, and a program is run for each host that has no
-certificate. That program, such as certbot, speaks with the authority and leaves files where the listener finds them."""
+"""ACME (RFC 8555) support: serves challenges from a directory, and runs a client for hosts without a certificate.
+
+The external client, such as certbot, contacts the certificate authority and writes the files that the listener loads.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
 
 
 def challenge(acme: Acme, path: str) -> Response:
-    """The answer for ``path``, which begins with ``CHALLENGES``. Raises ``HttpError``."""
+    """Serve the challenge file for ``path``, which starts with ``CHALLENGES``. Raises ``HttpError``."""
     token = path.removeprefix(CHALLENGES)
     missing = HttpError(HTTPStatus.NOT_FOUND, "there is no such challenge")
     if not _TOKEN.fullmatch(token):
@@ -40,8 +42,12 @@ def challenge(acme: Acme, path: str) -> Response:
 
 
 class AcmeRunner:
-    """Runs the program, for one host at a time. ``covered(host)``: it has a certificate that is good for long enough;
-    ``done()`` is called after a run that succeeded."""
+    """Runs the ACME client for one host at a time.
+
+    Args:
+        covered: Returns whether a host has a certificate that is not due for renewal.
+        done: Called after each successful run.
+    """
 
     def __init__(self, reactor: Any, covered: Callable[[str], bool], done: Callable[[], None]) -> None:
         self._reactor = reactor
@@ -49,12 +55,14 @@ class AcmeRunner:
         self._done = done
         self._tried: dict[str, float] = {}
         self._runs: deque[tuple[float, bool]] = deque()
-        """When each of the last hour began, and whether it was for a tunnel."""
+        """The start time of each run in the last hour, and whether it was for a tunnel."""
         self._running: Deferred[ProcessResult] | None = None
 
     def look(self, acme: Acme, own: Iterable[str], tunnels: Iterable[str] = ()) -> None:
-        """Begin a run, if a host needs it and the limits allow. Users choose the hosts of ``tunnels``: those come after
-        the operator's ``own``, and get half of the runs at most."""
+        """Start a run if a host needs a certificate and the rate limits allow it.
+
+        Users choose the hosts in ``tunnels``, so those come after the operator's ``own`` and get at most half the runs.
+        """
         now = self._reactor.seconds()
         while self._runs and self._runs[0][0] <= now - HOUR_S:
             self._runs.popleft()
@@ -65,7 +73,7 @@ class AcmeRunner:
         if 2 * sum(for_tunnel for _, for_tunnel in self._runs) < acme.runs_per_hour_max:
             hosts |= {host: True for host in tunnels if host not in hosts}
         for host, for_tunnel in hosts.items():
-            # No authority has certificates for a name of one word, or by this challenge for an address.
+            # Authorities do not issue certificates for single-label names or, with this challenge, IP addresses.
             if host not in self._tried and "." in host and not host[-1].isdigit() and not self._covered(host):
                 self._tried[host] = now
                 self._runs.append((now, for_tunnel))
@@ -75,7 +83,7 @@ class AcmeRunner:
                 return
 
     def stop(self) -> Deferred[Any] | None:
-        """End the program, if it runs."""
+        """Kill the ACME client if it is running."""
         running = self._running
         if running is not None:
             running.cancel()

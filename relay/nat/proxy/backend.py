@@ -1,4 +1,4 @@
-"""One backend while the node runs: how it is, and its connections. It outlives changes of the table.
+"""A proxy backend's health state and idle connections, which persist across changes to the routing table.
 
     up ──fall checks fail──▶ down ──rise checks pass──▶ starting ──slow_start_s──▶ up
      └──fails_max requests fail──▶ resting ──rest_s──────▲
@@ -21,17 +21,18 @@ State = Literal["up", "starting", "resting", "down", "draining", "removed"]
 
 
 class ConnectionUser(Protocol):
-    """Who has a link for now."""
+    """The current user of a backend connection."""
 
     def received(self, data: bytes) -> None:
-        """The backend has sent ``data``."""
+        """Handle data from the backend."""
 
     def closed(self, clean: bool) -> None:
-        """The link has ended; ``clean``: because the backend closed it in order."""
+        """Handle the connection closing. ``clean`` is True for an orderly close by the backend."""
 
 
 class BackendConnection(protocol.Protocol):
-    """A connection to a backend. Without a ``user`` it waits in ``Backend.idle``, as it has ``since``."""
+    """A connection to a backend. While it has no ``user`` it is in ``Backend.idle``, and ``since`` is when that began.
+    """
 
     transport: Any
 
@@ -43,26 +44,26 @@ class BackendConnection(protocol.Protocol):
         self.usable = True
 
     def drop(self) -> None:
-        """End it now; its user hears no more."""
+        """Abort the connection without notifying its user."""
         self.user = None
         if self.usable and self.transport is not None:
             self.usable = False
             self.transport.abortConnection()
 
     def close(self) -> None:
-        """End one that nobody uses."""
+        """Close an idle connection."""
         self.usable = False
         self.transport.loseConnection()
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Small writes go out at once."""
+        """Disable Nagle's algorithm."""
         if hasattr(self.transport, "setTcpNoDelay") and hasattr(self.transport.getPeer(), "port"):
             self.transport.setTcpNoDelay(True)
 
     def dataReceived(self, data: bytes) -> None:
-        """What nobody has asked for must not pass for the answer to the next request."""
+        """Pass data to the user. Unsolicited data aborts the connection, so it cannot pose as the next response."""
         if self.user is None:
             self.backend.forget(self)
             self.drop()
@@ -70,7 +71,7 @@ class BackendConnection(protocol.Protocol):
             self.user.received(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """Tell who has it."""
+        """Notify the user, or remove the connection from the idle list."""
         self.usable = False
         user, self.user = self.user, None
         if user is None:
@@ -80,8 +81,14 @@ class BackendConnection(protocol.Protocol):
 
 
 class Backend:
-    """``active``: requests under way. ``share``: its weight of the moment. ``mark``: what its cookie says, which is the
-    same on all nodes and does not tell its address. ``since``: when it was added or came back."""
+    """The runtime state of one backend in a pool.
+
+    Attributes:
+        active: The number of requests in flight.
+        share: The current effective weight.
+        mark: The sticky cookie value. It is the same on all nodes and does not reveal the address.
+        since: When the backend was added or recovered.
+    """
 
     def __init__(self, pool: str, way: DynamicBackend, since: float) -> None:
         self.way = way
@@ -103,7 +110,7 @@ class Backend:
 
     @property
     def state(self) -> State:
-        """See the module."""
+        """The health state. ``resting`` means suspended after failed requests, and ``starting`` in slow start."""
         if self.removed:
             return "removed"
         if self.draining:
@@ -111,7 +118,7 @@ class Backend:
         return "down" if self.down else "resting" if self.rests_until else "starting" if self.starting else "up"
 
     def keep(self, link: BackendConnection, now: float, idle_max: int) -> None:
-        """``link`` has served a request, and could serve another."""
+        """Add a reusable connection to the idle list, or close it if it cannot be kept."""
         link.user = None
         if self.removed or not self.way.shared or len(self.idle) >= idle_max:
             link.close()
@@ -121,12 +128,12 @@ class Backend:
             self.idle.append(link)
 
     def forget(self, link: BackendConnection) -> None:
-        """``link`` cannot be used any more."""
+        """Remove a connection from the idle list."""
         if link in self.idle:
             self.idle.remove(link)
 
     def close_idle(self, before: float = float("inf")) -> None:
-        """End the links that have not been used since ``before``."""
+        """Close the connections that have been idle since before the time ``before``."""
         old = [each for each in self.idle if each.since < before]
         del self.idle[: len(old)]
         for link in old:

@@ -1,4 +1,4 @@
-"""Other programs that the proxy runs."""
+"""Runs the proxy's external programs, such as HAProxy, nginx and ACME clients."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 SAID_BYTES_MAX: Final = 2000
-"""The end of a program's output is kept, for the log."""
+"""How much of the end of a program's output to keep for the log."""
 SYSTEM: Final = "/usr/local/sbin:/usr/sbin:/sbin"
-"""Where servers are installed, and the PATH of users does not look."""
+"""Directories that contain servers but are often missing from a user's PATH."""
 
 
 class ProcessResult(NamedTuple):
-    """``good``: with status 0. ``said``: the end of its output as one line, or how it ended."""
+    """A process's outcome. ``good`` means exit status 0. ``said`` is the end of its output, or the exit reason."""
 
     good: bool
     said: str
 
 
 def found(name: str) -> str | None:
-    """The file of the program ``name``."""
+    """Return the path of the executable ``name``, or None."""
     return shutil.which(name) or shutil.which(name, path=SYSTEM)
 
 
 class ChildProcess(ProcessProtocol):
-    """``ended`` fires when it has; cancelling that kills it."""
+    """A running process. ``ended`` fires when it exits, and cancelling that Deferred kills it."""
 
     def __init__(self) -> None:
         self.ended: Deferred[ProcessResult] = Deferred(self._cancelled)
         self._said = b""
 
     def signal(self, number: int) -> None:
-        """Send it a signal, if it still runs."""
+        """Send a signal to the process if it is still running."""
         assert self.transport is not None
         with suppress(ProcessExitedAlready):
             self.transport.signalProcess(number)
@@ -52,16 +52,16 @@ class ChildProcess(ProcessProtocol):
     # --- IProcessProtocol -------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """It is told nothing."""
+        """Close the process's standard input."""
         assert self.transport is not None
         self.transport.closeStdin()
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:  # noqa: N802, N803 - Twisted's names
-        """Keep the end."""
+        """Keep the last ``SAID_BYTES_MAX`` bytes of output."""
         self._said = (self._said + data)[-SAID_BYTES_MAX:]
 
     def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
-        """Tell who waits."""
+        """Fire ``ended`` with the result."""
         if not self.ended.called:
             said = " ".join(self._said.decode(errors="replace").split())
             self.ended.callback(
@@ -70,7 +70,7 @@ class ChildProcess(ProcessProtocol):
 
 
 def start(reactor: Any, command: Sequence[str]) -> ChildProcess:
-    """Run ``command``, whose program is there, without a shell."""
+    """Start ``command`` without a shell. The executable must exist."""
     program = ChildProcess()
     file = found(command[0]) or command[0]
     reactor.spawnProcess(program, file, [file, *command[1:]], env=dict(os.environ))
@@ -78,7 +78,7 @@ def start(reactor: Any, command: Sequence[str]) -> ChildProcess:
 
 
 def run(reactor: Any, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:
-    """Run ``command`` to its end, or for ``timeout_s``."""
+    """Run ``command`` to completion, killing it after ``timeout_s``."""
     if found(command[0]) is None:
         return succeed(ProcessResult(False, f"there is no program {command[0]}"))
     return start(reactor, command).ended.addTimeout(timeout_s, reactor)

@@ -1,4 +1,4 @@
-"""Ways to backends. All that the proxy needs of a backend is something that opens a stream of bytes to it."""
+"""Connectors, which open a byte stream to a backend. The proxy needs nothing else from a backend."""
 
 from __future__ import annotations
 
@@ -24,21 +24,24 @@ class Connector(Protocol):
     """Opens streams to one backend."""
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
-        """Connect ``protocol`` for a request of ``client``; fires after its ``makeConnection``, and may be cancelled.
+        """Connect ``protocol`` for a request from ``client``. The cancellable result fires after ``makeConnection``.
 
-        The transport writes, closes, aborts, pauses and takes a streaming producer. It never calls ``connectionLost``
-        from inside of one of these.
+        The transport must support writing, closing, aborting, pausing and a streaming producer, and must never call
+        ``connectionLost`` synchronously from those methods.
         """
 
 
 Seen = Callable[[str, str, int, float, str], object]
-"""Hears of a request that has ended: method, target, status (0: none), seconds, the client's address."""
+"""Called after each request with its method, target, status (0 if none), duration in seconds and client address."""
 
 
 @attrs.frozen
 class DynamicBackend:
-    """A backend that another part of the node offers. ``name`` tells it from the others of its offer. ``shared`` False:
-    each request has a stream of its own, because the stream says whose it is."""
+    """A backend with its connector, such as one that a tunnel registers at run time.
+
+    ``name`` is unique among the backends registered together. If ``shared`` is False, each request gets its own stream,
+    because the stream identifies the client.
+    """
 
     name: str
     opener: Connector
@@ -48,7 +51,7 @@ class DynamicBackend:
 
 
 class SocketConnector:
-    """An ``Connector`` for ``HOST:PORT`` and ``unix:PATH``; a name is resolved for each connection."""
+    """A ``Connector`` for ``HOST:PORT`` and ``unix:PATH``. Host names are resolved for each connection."""
 
     def __init__(self, reactor: Any, address: str) -> None:
         self._endpoint: Any
@@ -64,7 +67,7 @@ class SocketConnector:
             self._endpoint = HostnameEndpoint(reactor, host, port)
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
-        """As ``Connector``."""
+        """Connect ``protocol`` to the backend's address."""
         factory = protocols.Factory.forProtocol(lambda: cast(protocols.Protocol, protocol))
         factory.noisy = False
         opening: Deferred[Any] = self._endpoint.connect(factory)

@@ -1,4 +1,4 @@
-"""The proxy's side of one listener: for each request the route is found, or the reason why there is none."""
+"""The reverse proxy's HTTP listener, which matches each request to a route or rejects it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for p
 
 
 class RouteMatch(HeadCache):
-    """What holds for all requests of a connection with the same headers, as long as ``routes`` are in force."""
+    """Caches routing results for a connection's requests while their headers and the route index stay the same."""
 
     __slots__ = ("address", "asked", "entries", "routes")
 
@@ -39,8 +39,12 @@ class RouteMatch(HeadCache):
 
 
 class ProxyFrontend(HttpFactory):
-    """``locality()``: the listener's of the moment. ``admits(address)``: whether a client may come in whom a trusted
-    proxy names."""
+    """The protocol factory for one reverse proxy listener.
+
+    Args:
+        locality: Returns the listener's current client address resolver.
+        admits: Returns whether a client address reported by a trusted proxy may connect.
+    """
 
     def __init__(
         self,
@@ -56,7 +60,7 @@ class ProxyFrontend(HttpFactory):
         self._own: Route | None = None
 
     def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
-        """What serves the request ``head``."""
+        """Route the request ``head`` and return the object that will handle it."""
         proxy = self._proxy
         visit = connection.known
         try:
@@ -87,7 +91,7 @@ class ProxyFrontend(HttpFactory):
         return RequestForwarder(connection, head, proxy, entry.pool, visit.asked, target, visit.address)
 
     def find(self, request: Request) -> Route:
-        """For the ``HttpExchange`` that is being made: what the proxy answers itself."""
+        """Return the handler for a response that the proxy generates itself. Called by ``HttpExchange``."""
         assert self._own is not None
         return self._own
 

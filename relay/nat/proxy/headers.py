@@ -1,7 +1,7 @@
-"""Heads on their way through the proxy. Neither side ever sees the other's framing: each head is written anew.
+"""Rewrites HTTP headers for the reverse proxy. Headers are always regenerated, so framing never passes through.
 
-A request loses what is about its connection (RFC 9110 section 7.6.1), and what its client says of itself in the headers
-that proxies write, also when they are spelled with ``_``. An answer that could be read in two ways is none.
+Requests lose their hop-by-hop headers (RFC 9110 section 7.6.1) and any client-supplied forwarding headers, including
+those spelled with ``_``. Ambiguous responses are rejected.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HOP_BY_HOP: Final = frozenset((
 WRITTEN_HERE: Final = HOP_BY_HOP | {
     b"host", b"expect", b"http2-settings", b"forwarded", b"x-real-ip", b"x-request-id", b"proxy",
 }  # fmt: skip
-"""``Proxy`` becomes ``HTTP_PROXY`` in the environment of CGI programs."""
+"""Request headers that are never copied. ``Proxy`` is listed because CGI turns it into ``HTTP_PROXY``."""
 
 _WORD: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
 _ANSWER: Final = re.compile(
@@ -36,12 +36,18 @@ _ANSWER: Final = re.compile(
 
 
 class BadBackendResponse(Exception):
-    """What a backend has sent is no answer; the sentence says why."""
+    """A backend sent an invalid HTTP response."""
 
 
 class RequestHeaders(msgspec.Struct):
-    """What follows from the headers of a request. ``lines``: those for the backend. ``upgrade``: to what; ``id``: by
-    which a trusted proxy knows the request; ``secure``: it came to the first proxy with TLS."""
+    """The result of processing a request's headers.
+
+    Attributes:
+        lines: The header lines for the backend.
+        upgrade: The requested upgrade protocol, if any.
+        id: The request ID from a trusted proxy, if any.
+        secure: Whether the request reached the first proxy over TLS.
+    """
 
     lines: bytes
     host: bytes
@@ -52,7 +58,7 @@ class RequestHeaders(msgspec.Struct):
 
 
 def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> RequestHeaders:
-    """For a request of the client at ``address``. ``trusted``: it comes through a proxy whose word counts."""
+    """Process the request headers of the client at ``address``. ``trusted`` means that a trusted proxy sent them."""
     found = dict(headers)
     named = _words(b",".join([value for name, value in headers if name == b"connection"]))
     host = found.get(b"host", b"")
@@ -72,7 +78,7 @@ def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> Reques
         % (client, scheme, host, b'"[%b]"' % client if b":" in client else client, scheme, host)
     )  # fmt: skip
     upgrade = found.get(b"upgrade", b"") if b"upgrade" in named else b""
-    # Behind an upgrade to HTTP/2 or TLS further requests would pass that no route has seen.
+    # An upgrade to HTTP/2 or TLS would let later requests bypass routing.
     if not _WORD.fullmatch(upgrade) or upgrade.lower().startswith((b"h2", b"http", b"tls")):
         upgrade = b""
     known = known if _WORD.fullmatch(known) else b""
@@ -80,8 +86,12 @@ def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> Reques
 
 
 class ResponseHeaders(msgspec.Struct):
-    """The head of an answer. ``lines``: for the client, from the status on, but for those about the framing;
-    ``keep``: the connection may be used again."""
+    """A backend's parsed response headers.
+
+    Attributes:
+        lines: The status line and headers for the client, without framing headers.
+        keep: Whether the backend connection can be reused.
+    """
 
     status: int
     lines: bytes
@@ -91,7 +101,7 @@ class ResponseHeaders(msgspec.Struct):
 
 
 def answer(head: bytes) -> ResponseHeaders:
-    """Of ``head``, with its empty line. Raises ``BadBackendResponse``."""
+    """Parse response headers, including the final empty line. Raises ``BadBackendResponse``."""
     return _remembered(head) if len(head) <= REMEMBERED_BYTES_MAX else _answer(head)
 
 
@@ -136,7 +146,7 @@ def _length(length: bytes | None, coding: bytes | None) -> int:
 
 
 def cookie_of(headers: Headers, wanted: bytes) -> bytes:
-    """The value of the cookie ``wanted``; b'' without it."""
+    """Return the value of the cookie ``wanted``, or b'' if it is absent."""
     for header, cookies in headers:
         if header == b"cookie":
             for cookie in cookies.split(b";"):

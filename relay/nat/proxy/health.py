@@ -1,4 +1,4 @@
-"""Active checks: each backend of a pool with ``health`` is asked for a page, each time over a new connection."""
+"""Active health checks, which periodically request a page from each backend over a new connection."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from relay.util.timer_wheel import TimerEntry, TimerWheel
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
 STATUS_BYTES: Final = len(b"HTTP/1.1 200")
 READ_BYTES_MAX: Final = 65_536
-"""A page is read to its end, so that the backend does not log a reset; but not further than this."""
+"""Responses are read to the end, up to this size, so that the backend does not log a reset."""
 
 
 class HealthChecker:
-    """Those of all pools."""
+    """Manages the health checks of all pools."""
 
     def __init__(self, wheel: TimerWheel) -> None:
         self._wheel = wheel
         self._checks: dict[Backend, HealthCheck] = {}
 
     def follow(self, pool: Pool) -> None:
-        """``pool`` has changed."""
+        """Start or stop checks to match a changed pool."""
         for backend in pool.backends:
             if pool.options.health is None:
                 self.forget(backend)
@@ -36,14 +36,14 @@ class HealthChecker:
                 self._wheel.add(check, 0)
 
     def forget(self, backend: Backend) -> None:
-        """Ask it no more."""
+        """Stop checking ``backend``."""
         check = self._checks.pop(backend, None)
         if check is not None:
             check.end()
 
 
 class HealthCheck(TimerEntry):
-    """Of one backend. Its deadline is the time-out while it has a link, else the next check."""
+    """Checks one backend. Its timer is the timeout during a check, and otherwise the start of the next check."""
 
     def __init__(self, pool: Pool, backend: Backend, wheel: TimerWheel) -> None:
         super().__init__()
@@ -55,10 +55,10 @@ class HealthCheck(TimerEntry):
         self._first = b""
         self._size = 0
         self._against = 0
-        """Checks in a row that speak against the backend's state."""
+        """The number of consecutive results that contradict the backend's current state."""
 
     def end(self) -> None:
-        """Give up what is under way, and plan nothing."""
+        """Abort any running check and cancel the timer."""
         self.cancel()
         link, self._link = self._link, None
         opening, self._opening = self._opening, None
@@ -68,7 +68,7 @@ class HealthCheck(TimerEntry):
             link.drop()
 
     def expire(self) -> None:
-        """Ask, or wait no longer."""
+        """Start a check, or time out the running one."""
         health = self._pool.options.health
         assert health is not None
         if self._link is not None:
@@ -83,14 +83,14 @@ class HealthCheck(TimerEntry):
         opening.addBoth(self._opened, link, request.encode() + b"Connection: close\r\n\r\n")
 
     def received(self, data: bytes) -> None:
-        """As ``User``."""
+        """Keep the status line and discard the rest of the response."""
         self._first += data[: STATUS_BYTES - len(self._first)]
         self._size += len(data)
         if self._size > READ_BYTES_MAX:
             self.closed(True)
 
     def closed(self, clean: bool) -> None:
-        """As ``User``."""
+        """Evaluate the response."""
         self._judge("no answer in HTTP/1.1")
 
     def _opened(self, result: object, link: BackendConnection, request: bytes) -> None:
@@ -102,7 +102,8 @@ class HealthCheck(TimerEntry):
             link.transport.write(request)
 
     def _judge(self, otherwise: str) -> None:
-        """By the status that has come; ``otherwise``: why none has."""
+        """Update the backend's state from the response status. ``otherwise`` is the error to report if there is none.
+        """
         health, backend = self._pool.options.health, self._backend
         assert health is not None
         match = _STATUS.match(self._first)

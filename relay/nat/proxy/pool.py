@@ -1,13 +1,11 @@
-"""A pool while the node runs: which of its backends takes the next request.
+"""Load balancing: chooses the backend in a pool for each request.
 
-=================  =====================================================================================================
-round_robin        one after the other
-weighted           the same by weights, evenly mixed: 2 and 1 give a b a, not a a b
-least_connections  the one with the fewest requests under way for its weight
-two_choices        the better of two by that measure, taken by chance: nodes that see the same do not all rush to one
-hash               by rendezvous hashing: a backend that comes or goes moves only its own keys
-cookie             as ``weighted`` for a new client, who is told in a cookie where to come back to
-=================  =====================================================================================================
+    round_robin        Each backend in turn.
+    weighted           Smooth weighted round robin: weights 2 and 1 give a b a, not a a b.
+    least_connections  The backend with the fewest requests in flight relative to its weight.
+    two_choices        The less loaded of two random backends, so that nodes do not all pick the same one.
+    hash               Rendezvous hashing: adding or removing a backend moves only its own keys.
+    cookie             Sticky sessions: new clients are balanced by weight, and a cookie pins them.
 """
 
 from __future__ import annotations
@@ -26,11 +24,15 @@ from relay.nat.proxy.backend import Backend
 log = Logger(namespace="relay.proxy")
 
 SHARE_MIN: Final = 0.1
-"""Of its weight, with which a slow start begins."""
+"""The fraction of its weight with which a backend begins slow start."""
 
 
 class Pool:
-    """``changed()`` is called when a backend's state or share has. ``answers``: how many of each class of status."""
+    """A group of backends with a balancing policy.
+
+    ``changed()`` is called when a backend's state or effective weight changes. ``answers`` counts responses by status
+    class.
+    """
 
     def __init__(self, name: str, now: Callable[[], float], changed: Callable[[], None]) -> None:
         self.name = name
@@ -46,17 +48,17 @@ class Pool:
         self._even = True
 
     def use(self, options: config.Pool, backends: list[Backend]) -> None:
-        """Be this from now on."""
+        """Replace the pool's options and backends."""
         self.options = options
         self.backends = backends
         self.keyed = options.policy in ("hash", "cookie")
         self.review()
 
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:
-        """The backend for a request with ``key``, but none of ``tried``; None: none can take it."""
+        """Choose a backend that is not in ``tried`` for a request with ``key``. Return None if none is available."""
         ready, options = self._ready, self.options
         if self._even and ready and not tried:
-            # Fast path: one after the other.
+            # Fast path: plain round robin.
             self._turn += 1
             backend = ready[self._turn % len(ready)]
             if backend.active < options.requests_max:
@@ -76,12 +78,12 @@ class Pool:
             return min(random.sample(free, 2), key=_load)
         if options.policy == "least_connections":
             self._turn += 1
-            at = self._turn % len(free)  # equals take turns
+            at = self._turn % len(free)  # break ties in rotation
             return min(free[at:] + free[:at], key=_load)
         return _by_credit(free)
 
     def failed(self, backend: Backend, why: str) -> None:
-        """A request to ``backend`` has got no answer."""
+        """Record a failed request, and suspend the backend after ``fails_max`` consecutive failures."""
         backend.failures += 1
         backend.in_a_row += 1
         backend.error = why
@@ -95,7 +97,7 @@ class Pool:
             self.review()
 
     def checked(self, backend: Backend, why: str) -> None:
-        """Active checks have found ``backend`` down, for the reason ``why``; '': up again."""
+        """Mark ``backend`` as down for the reason ``why``, or as up if ``why`` is ''."""
         backend.down = bool(why)
         if why:
             backend.error = why
@@ -107,12 +109,12 @@ class Pool:
         self.review()
 
     def tick(self) -> None:
-        """Rests end, shares grow."""
+        """End expired suspensions and advance slow starts."""
         if any(each.rests_until or each.starting for each in self.backends):
             self.review()
 
     def review(self) -> None:
-        """Find out anew who takes requests, and how many."""
+        """Recompute which backends are available, and their effective weights."""
         now, options = self._now(), self.options
         for each in self.backends:
             if each.rests_until and each.rests_until <= now:
@@ -136,7 +138,7 @@ def _score(backend: Backend, key: bytes) -> float:
 
 
 def _by_credit(backends: Sequence[Backend]) -> Backend:
-    """Each gains its share; the richest is taken, and pays for all."""
+    """Choose a backend by smooth weighted round robin."""
     total = 0.0
     best = backends[0]
     for each in backends:

@@ -1,9 +1,9 @@
-"""A procedure as a backend: a request becomes a call, and its result the answer.
+"""Uses a relay procedure as a proxy backend: each HTTP request becomes a call, and its result the response.
 
-    call     {"method", "path", "query", "headers": {name: value}, and "body": text, or "data": Base64 if it is none}
+    call     {"method", "path", "query", "headers": {name: value}, and "body": text, or "data": Base64 if binary}
     result   {"status": 200, "headers": {name: value or values}, "body": text or any other value, or "data": Base64}
 
-For the proxy it is a backend like the others: behind a pipe in memory stands a server of ``relay.http``.
+The proxy treats it like any other backend, by connecting to a ``relay.http`` server through an in-memory pipe.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from relay.util.timer_wheel import TimerWheel
 log = Logger(namespace="relay.proxy")
 
 HEAD_BYTES_MAX: Final = 1_048_576
-"""The listener has bounded the head; the proxy has added some lines."""
+"""A generous limit, since the listener has already limited the headers and the proxy adds only a few."""
 STATUS_OF: Final[dict[type[Exception], int]] = {
     errors.NoProvider: HTTPStatus.SERVICE_UNAVAILABLE, errors.DeadlineExceeded: HTTPStatus.GATEWAY_TIMEOUT,
 }  # fmt: skip
 
 Call = Callable[[str, bytes], Awaitable[bytes]]
-"""Calls a procedure with JSON, and gives its result as JSON. Raises ``RelayError``."""
+"""Calls a procedure with a JSON body and returns its JSON result. Raises ``RelayError``."""
 
 
 class Result(msgspec.Struct, forbid_unknown_fields=True):
-    """See the module."""
+    """The HTTP response that a procedure returns. ``body`` is text or any JSON value, and ``data`` is binary."""
 
     status: Annotated[int, msgspec.Meta(ge=200, le=599)] = 200
     headers: dict[Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]+\Z")], str | list[str]] = {}
@@ -49,7 +49,7 @@ class Result(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ProcedureConnector:
-    """An ``Opener``. ``bytes_max()``: the largest body of the moment."""
+    """A ``Connector`` that serves requests by calling a procedure. ``bytes_max()`` returns the body size limit."""
 
     def __init__(
         self, name: str, call: Call, clock: IReactorTime, wheel: TimerWheel, bytes_max: Callable[[], int]
@@ -62,7 +62,7 @@ class ProcedureConnector:
         self._server = HttpFactory(self, clock, wheel, HttpOptions(HEAD_BYTES_MAX))
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[None]:
-        """As ``Opener``."""
+        """Connect ``protocol`` to the in-memory HTTP server."""
         server = self._server.buildProtocol(None)
         near, far = MemoryPipeEnd(self._clock, protocol), MemoryPipeEnd(self._clock, server)
         near.other, far.other = far, near
@@ -71,7 +71,7 @@ class ProcedureConnector:
         return succeed(None)
 
     def find(self, request: Request) -> Route:
-        """Every request is one for the procedure; the proxy watches the time."""
+        """Route every request to the procedure, without timeouts, which the proxy enforces."""
         return Route("", "", self._answer, RouteLimits(self._bytes_max(), None, None))
 
     async def _answer(self, request: Request) -> Response:
@@ -99,7 +99,7 @@ class ProcedureConnector:
 
 
 def _response(result: Result) -> Response:
-    """Raises ``ValueError`` for headers that cannot be sent."""
+    """Build the HTTP response for a result. Raises ``ValueError`` for invalid headers."""
     headers = [
         (name.encode(), value.encode("latin-1"))
         for name, values in result.headers.items()
@@ -117,8 +117,10 @@ def _response(result: Result) -> Response:
 
 
 class MemoryPipeEnd:
-    """One end of a pipe in memory, as a transport. What is written arrives in a later turn. Nothing is ever paused: a
-    request and a result are bounded, and in memory as a whole anyway."""
+    """One end of an in-memory transport pair. Data is delivered in a later reactor iteration.
+
+    It has no flow control, because requests and results are bounded and held entirely in memory anyway.
+    """
 
     other: MemoryPipeEnd
 
@@ -129,12 +131,12 @@ class MemoryPipeEnd:
         self._closing = False
 
     def write(self, data: bytes) -> None:
-        """For the other end."""
+        """Send ``data`` to the other end."""
         if not self._closing:
             self.other.expect(data)
 
     def expect(self, data: bytes | None) -> None:
-        """``data`` comes from the other end; None: nothing more does."""
+        """Schedule the delivery of ``data`` from the other end. None signals the end of the stream."""
         if not self._coming and not self._closing:
             self._clock.callLater(0, self._deliver)
         if data is None:
@@ -159,7 +161,7 @@ class MemoryPipeEnd:
     # --- what is used of a transport --------------------------------------------------------------------------------
 
     def loseConnection(self) -> None:
-        """Both ends close."""
+        """Close both ends."""
         self.expect(None)
         self.other.expect(None)
 

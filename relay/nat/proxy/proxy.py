@@ -1,7 +1,7 @@
-"""What is in force: the operator's table, and what other parts of the node offer.
+"""The reverse proxy's active configuration: the operator's routing table plus dynamic routes such as tunnels.
 
-Each change makes a new ``RouteIndex`` and puts it in the place of the old one, so a request sees one or the other.
-Pools and backends that stay keep their health and their connections; a backend that goes ends its requests first.
+Each change atomically replaces the ``RouteIndex``. Pools and backends that remain keep their health state and
+connections. A removed backend finishes its requests first.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LONG_AGO: Final = float("-inf")
 
 @attrs.frozen
 class DynamicRoute:
-    """See ``Proxy.offer``."""
+    """The backends, route and balancing policy registered with ``Proxy.offer``."""
 
     ways: tuple[DynamicBackend, ...]
     route: config.Route | None
@@ -36,9 +36,17 @@ class DynamicRoute:
 
 
 class Proxy:
-    """``opener(address)`` makes the way to a backend of the table, ``pass_on`` gives a transport to another protocol,
-    ``https_port()`` is '' or such as ':8443'. ``now``: the time of the last tick. ``watchers`` are called after each
-    change of the table or of a backend's state."""
+    """Holds the routes, pools and backends of the reverse proxy.
+
+    Args:
+        opener: Creates the connector for a backend address.
+        pass_on: Hands a transport over to another protocol.
+        https_port: Returns the port suffix for HTTPS redirects, such as ':8443' or ''.
+
+    Attributes:
+        now: The time of the last tick.
+        watchers: Callbacks that run after each change to the table or to a backend's state.
+    """
 
     def __init__(
         self,
@@ -58,7 +66,7 @@ class Proxy:
         self.table = config.Table()
         self.routes = RouteIndex()
         self.own = RouteIndex()
-        """Those of the table alone."""
+        """The routes of the operator's table, without dynamic ones."""
         self.pools: dict[str, Pool] = {}
         self.offers: dict[str, DynamicRoute] = {}
         self.leaving: list[tuple[Pool, Backend]] = []
@@ -74,12 +82,12 @@ class Proxy:
         self._count = 0
 
     def id(self) -> bytes:
-        """A name for one request."""
+        """Return a new request ID."""
         self._count += 1
         return self._ids % self._count
 
     def use(self, table: config.Table) -> None:
-        """Go by ``table``, in which ``table.problems`` has found none."""
+        """Activate ``table``, which must have passed ``validation.problems``."""
         old, self.table = self.table, table
         for name in {each.name for each in old.pools} - {each.name for each in table.pools}:
             self._remove(name)
@@ -96,10 +104,14 @@ class Proxy:
         route: config.Route | None = None,
         policy: config.Policy = "round_robin",
     ) -> None:
-        """From now on ``ways`` are what ``name`` stands for: behind ``route``, and as the backend ``tunnel:NAME``.
+        """Register ``ways`` as the backends for ``tunnel:NAME`` and, if given, for ``route``.
 
-        Raises ``BadName`` for a route that is none, ``Conflict`` for one that would take requests from the table's
-        route for the same host or has the host and path of another offer, ``LimitExceeded``; then nothing changes.
+        Nothing changes if an error is raised.
+
+        Raises:
+            BadName: The route is invalid.
+            Conflict: The route would shadow a table route for the same host, or duplicates another dynamic route.
+            LimitExceeded: There are too many dynamic routes.
         """
         label, before = TUNNEL + name, self.offers.get(name)
         if before is None and len(self.offers) >= self.options.routes_max:
@@ -117,7 +129,7 @@ class Proxy:
             self._swap()
 
     def withdraw(self, name: str) -> None:
-        """The opposite; requests under way go on."""
+        """Remove the backends and route registered as ``name``. Requests in flight continue."""
         offer = self.offers.pop(name, None)
         if offer is not None:
             self._unroute(offer)
@@ -126,18 +138,18 @@ class Proxy:
             self._swap()
 
     def backends(self) -> Iterator[tuple[Pool, Backend]]:
-        """All, those that are leaving too."""
+        """Yield each backend with its pool, including removed ones that still have requests."""
         for pool in self.pools.values():
             for backend in pool.backends:
                 yield pool, backend
         yield from (each for each in self.leaving if each[1].active)
 
     def under_way(self) -> int:
-        """Requests that are, without connections that were upgraded."""
+        """Return the number of requests in flight, excluding upgraded connections."""
         return sum(backend.active for _, backend in self.backends()) - self.spliced
 
     def tick(self, now_s: float) -> None:
-        """A second has passed."""
+        """Update the pools and close stale idle connections. Call this every second."""
         self.now = now_s
         self.leaving = [each for each in self.leaving if each[1].active]
         for pool in self.pools.values():
@@ -147,7 +159,7 @@ class Proxy:
                     backend.close_idle(now_s - self.options.idle_s)
 
     def stop(self) -> None:
-        """End checks, and the connections that wait."""
+        """Stop the health checks and close idle connections."""
         self.watchers.clear()
         for name in list(self.pools):
             self._remove(name)
@@ -164,7 +176,7 @@ class Proxy:
             raise errors.Conflict(f"{route.host}{route.path} belongs to a route of the proxy's table")
 
     def _taken(self, route: config.Route) -> bool:
-        """A route of the table that names a host keeps all that is below its path."""
+        """Return whether ``route`` lies under the path of a table route for the same host."""
         host, path = tables.place_of(route)
         return any(each.route.host == host and (path + "/").startswith(each.below) for each in self.own.of_host(host))
 
@@ -173,7 +185,7 @@ class Proxy:
             del self._offered[tables.place_of(offer.route)]
 
     def _swap(self) -> None:
-        # The table may have got the place of an offer since that was made.
+        # A newer table may have claimed the host and path of a dynamic route.
         offered = (each for each in self._offered.values() if not self._taken(each.route))
         self.routes = RouteIndex([*self._entries, *offered])
         self._changed()
@@ -188,7 +200,7 @@ class Proxy:
                 self._fill(options)
 
     def _fill(self, options: config.Pool) -> None:
-        """Make a pool what ``options`` say."""
+        """Create or update a pool to match ``options``."""
         pool = self.pools.get(options.name)
         if pool is None:
             pool = self.pools[options.name] = Pool(options.name, self.clock.seconds, self._changed)

@@ -82,7 +82,7 @@ class RequestForwarder:
         self._key = b""
         self._tried: tuple[Backend, ...] = ()
         self._whole: bytes | None = b""
-        """The body, if it came with the head."""
+        """The request body, if all of it arrived with the headers."""
         self._work: Deferred[Any] | None = None
         self._outlet: ResponseWriter | None = None
         self._began = 0.0
@@ -92,7 +92,7 @@ class RequestForwarder:
     # --- for the connection -----------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Send it on."""
+        """Start forwarding the request."""
         body = self.body
         if body is not None:
             if body.failure is not None:
@@ -104,11 +104,11 @@ class RequestForwarder:
         self._try()
 
     def lost(self) -> None:
-        """The client is gone."""
+        """Release the backend after the client has disconnected."""
         self._let_go(False)
 
     def patience_s(self) -> float | None:
-        """How long what is waited for now may take."""
+        """Return the timeout for the current phase of the request."""
         if self._link is None:
             return self._proxy.options.connect_s
         if self._answering:
@@ -116,7 +116,7 @@ class RequestForwarder:
         return self._connection.factory.options.idle_s if self._waits_for_client() else self._pool.options.answer_s
 
     def expire(self) -> bool:
-        """That time is over; False: there is nothing left but to cut the client off."""
+        """Handle a timeout. Return False if the client's connection must be aborted."""
         if self._answering:
             return False
         if self._link is None:
@@ -128,7 +128,7 @@ class RequestForwarder:
         return True
 
     def progressed(self) -> None:
-        """Something of the body has come."""
+        """Handle the arrival of more of the request body."""
         assert self.body is not None
         if self.body.failure is not None:
             self._refuse(self.body.failure)
@@ -152,7 +152,7 @@ class RequestForwarder:
             self._key = dict(headers).get(name) or self._address.encode()
 
     def _try(self, otherwise: HttpError = NO_BACKEND, fresh: bool = False) -> None:
-        """Choose a backend, and ask it. ``fresh``: not over a link that has been waiting."""
+        """Choose a backend and send it the request. ``fresh`` forces a new connection."""
         pool = self._pool
         backend = pool.choose(self._key, self._tried) if len(self._tried) < self._proxy.options.tries_max else None
         if backend is None:
@@ -207,7 +207,7 @@ class RequestForwarder:
             self._stream(link)
 
     def _stream(self, link: BackendConnection) -> None:
-        """Send the body as it comes, and as the backend takes it."""
+        """Stream the request body to the backend, with backpressure."""
         assert self.body is not None
         connection = self._connection
         outlet = self._outlet = ResponseWriter(connection.factory.later, connection.watch)
@@ -315,7 +315,7 @@ class RequestForwarder:
         self._pass(b"%b%b%b\r\n" % (answer.lines, self._cookie, lines), data)
 
     def _pass(self, start: bytes, data: bytes) -> None:
-        """Write ``start``, and what ``data`` has of the body. Raises ``BadFraming`` before anything is written."""
+        """Write ``start`` and the body bytes in ``data``. Raises ``BadFraming`` before writing anything."""
         connection, framing, link = self._connection, self._framing, self._link
         assert link is not None
         piece, rest = (data, b"") if framing is None else framing.take(data)
@@ -361,7 +361,7 @@ class RequestForwarder:
         self._connection.write(answer.lines + self._cookie + upgrade + early)
         self._connection.hand_over(take)
 
-    # --- its end ----------------------------------------------------------------------------------------------------
+    # --- completion -------------------------------------------------------------------------------------------------
 
     def _broke(self, why: str, unheard: bool) -> None:
         link, backend = self._link, self._backend
@@ -389,7 +389,7 @@ class RequestForwarder:
         connection = self._connection
         if self._answering:
             self._let_go(False)
-            connection.abort()  # so the client knows that something is missing
+            connection.abort()  # signals to the client that the response is truncated
             return
         self._status = refused.status
         self._pool.answers[refused.status // 100] += 1

@@ -1,8 +1,8 @@
-"""Which route takes a request: an index that is made once for a table, and never changes.
+"""Matches requests to proxy routes by host and path.
 
-Paths are compared as a backend would read them, with ``%61`` as ``a`` and ``//`` as ``/``; so no other spelling leads
-around a route's ``allow``. A path with ``.`` or ``..`` as a segment is refused, because backends differ on what it is.
-They differ on ``;`` too, so a path is refused that has another route when its parameters are left out.
+Paths are normalized as a backend would read them (``%61`` as ``a``, ``//`` as ``/``), so that another spelling cannot
+bypass a route's ``allow`` list. Backends disagree about ``.`` and ``..`` segments, so those are rejected. They also
+disagree about ``;`` parameters, so a path is rejected if removing them would change its route.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from relay.nat.proxy.pool import Pool
 
 EXACT: Final = 1000
-"""How exact a host without ``*`` is: more than the longest one with."""
+"""The specificity of an exact host, which is higher than that of any wildcard host."""
 
 _SLASHES: Final = re.compile(r"//+")
 _PARAMETERS: Final = re.compile(r";[^/]*")
@@ -32,13 +32,13 @@ Rank = tuple[int, int, int]
 
 
 def rank_of(route: Route) -> Rank:
-    """Of the routes that fit a request, that of the highest rank takes it."""
+    """Return a route's rank. The matching route with the highest rank wins."""
     host, path = place_of(route)
     return route.priority, len(host) if host[:1] in ("", "*") else EXACT, len(path)
 
 
 def patterns_of(host: str) -> Iterator[str]:
-    """What routes may say that are for ``host``, which may be a pattern itself; the most exact first."""
+    """Yield the host patterns that match ``host``, most specific first. ``host`` may itself be a pattern."""
     if host and not host.startswith("*."):
         yield host
     at = host.find(".")
@@ -49,13 +49,13 @@ def patterns_of(host: str) -> Iterator[str]:
 
 
 def host_of(header: bytes) -> str:
-    """The name in a ``Host`` header, as routes have it."""
+    """Return the lower-case host name in a ``Host`` header, without the port."""
     text = header.decode("latin-1").lower()
     return text[: text.find("]") + 1] if text.startswith("[") else text.partition(":")[0].rstrip(".")
 
 
 def plain_path(path: str) -> str:
-    """``path`` as it is compared. Raises ``HttpError``."""
+    """Normalize ``path`` for matching. Raises ``HttpError`` if it has a dot segment."""
     if "%" in path:
         path = unquote(path, "latin-1")
     if "." in path and _DOTS.search(path):
@@ -77,7 +77,7 @@ class RouteEntry:
         self.networks = NetworkFilter(route.allow, route.deny) if route.allow or route.deny else None
 
     def stripped(self, target: str) -> str:
-        """The target of a request that it takes, without its path."""
+        """Remove the route's path prefix from a request target."""
         path, mark, query = target.partition("?")
         if not (path + "/").startswith(self.below):
             path = self.prefix + quote(plain_path(path)[len(self.prefix) :], "/~@:+=,;!$&'()*", "latin-1")
@@ -85,7 +85,7 @@ class RouteEntry:
 
 
 class RouteIndex:
-    """See the module."""
+    """An immutable index of routes by host, built once per table."""
 
     def __init__(self, entries: Iterable[RouteEntry] = ()) -> None:
         self._hosts: dict[str, list[RouteEntry]] = {}
@@ -93,22 +93,22 @@ class RouteIndex:
             self._hosts.setdefault(entry.route.host, []).append(entry)
 
     def hosts(self) -> list[str]:
-        """The names that have routes of their own."""
+        """Return the exact host names that have routes."""
         return [each for each in self._hosts if each[:1] not in ("", "*")]
 
     def of_host(self, host: str) -> list[RouteEntry]:
-        """Those that are for ``host``, the highest rank first."""
+        """Return the routes that match ``host``, highest rank first."""
         found = [entry for pattern in patterns_of(host) for entry in self._hosts.get(pattern, ())]
         found.sort(key=lambda each: each.rank, reverse=True)
         return found
 
 
 def first_for(entries: list[RouteEntry], path: str) -> RouteEntry | None:
-    """The first of ``entries`` that takes ``path``. Raises ``HttpError``."""
+    """Return the first of ``entries`` that matches ``path``. Raises ``HttpError`` for an ambiguous path."""
     plain = plain_path(path)
     entry = _first(entries, plain)
     if ";" in plain:
-        # A backend may take parameters off before it decodes, or after.
+        # A backend may strip parameters either before or after decoding.
         for bare in (plain_path(_PARAMETERS.sub("", path)), _SLASHES.sub("/", _PARAMETERS.sub("", plain))):
             if _first(entries, bare) is not entry:
                 raise HttpError(HTTPStatus.BAD_REQUEST, "the path has ; in a segment that chooses its route")

@@ -1,4 +1,4 @@
-"""Two connections that carry each other's bytes, after an upgrade. Each is read as fast as the other takes."""
+"""Relays bytes between client and backend after an HTTP upgrade, with backpressure in both directions."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from relay.nat.proxy.backend import BackendConnection
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 CLOSE_S: Final = 30.0
-"""For one side to take the last bytes of the other."""
+"""How long one side has to read the remaining data after the other closes."""
 
 
 class Splice(TimerEntry, protocol.Protocol):
-    """The protocol of the client's connection, and the user of ``link``. ``ended()`` is called once, when the client's
-    connection is gone."""
+    """Joins a client's connection to the backend connection ``link``. ``ended()`` is called when the client's closes.
+    """
 
     transport: Any
 
@@ -30,18 +30,18 @@ class Splice(TimerEntry, protocol.Protocol):
         self._open = True
 
     def received(self, data: bytes) -> None:
-        """As ``User``."""
+        """Forward backend data to the client."""
         if self._open:
             self._wheel.add(self, self._silence_s)
             self.transport.write(data)
 
     def closed(self, clean: bool) -> None:
-        """As ``User``."""
+        """Close the client's connection after flushing it."""
         if self._open:
             self._close(self.transport)
 
     def expire(self) -> None:
-        """Both are silent, or one does not take the other's last bytes."""
+        """Abort both connections after the idle or close timeout."""
         self._open = False
         self._link.drop()
         if self.transport is not None:
@@ -57,20 +57,20 @@ class Splice(TimerEntry, protocol.Protocol):
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Join the two."""
+        """Register each connection as the other's producer."""
         self._link.user = self
         self.transport.registerProducer(_Valve(self._link.transport), True)
         self._link.transport.registerProducer(_Valve(self.transport), True)
         self._wheel.add(self, self._silence_s)
 
     def dataReceived(self, data: bytes) -> None:
-        """For the backend."""
+        """Forward client data to the backend."""
         if self._open:
             self._wheel.add(self, self._silence_s)
             self._link.transport.write(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """The link ends when all is written."""
+        """Close the backend connection after flushing it."""
         self.transport = None
         if self._open:
             self._close(self._link.transport)
@@ -80,11 +80,12 @@ class Splice(TimerEntry, protocol.Protocol):
 
 
 class _Valve:
-    """Pauses a transport for another. A transport as the producer itself would be closed with its consumer, unasked."""
+    """A producer that only pauses and resumes a transport. Registered directly, it would be closed with its consumer.
+    """
 
     def __init__(self, transport: Any) -> None:
         self.pauseProducing = transport.pauseProducing
         self.resumeProducing = transport.resumeProducing
 
     def stopProducing(self) -> None:
-        """The splice is told, too."""
+        """Do nothing, since the splice handles the close itself."""

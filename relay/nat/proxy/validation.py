@@ -1,4 +1,4 @@
-"""What makes a table of routes and pools one that can be used."""
+"""Validates the reverse proxy's routing table and settings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOST_LETTERS_MAX: Final = 253
 PATH_LETTERS_MAX: Final = 1024
 UNIX_LETTERS_MAX: Final = 107
 
-# These come into the files of other programs, and onto a command line: nothing in them means anything there.
+# These values end up in other programs' files and command lines, so they must not contain special characters.
 _NAME: Final = r"[a-z0-9_][a-z0-9_-]{0,62}(?:\.[a-z0-9_][a-z0-9_-]{0,62})*"
 _HOST: Final = re.compile(rf"(?:\*\.)?{_NAME}")
 _SERVER: Final = re.compile(rf"{_NAME}|[0-9a-f:.]+", re.IGNORECASE | re.ASCII)
@@ -27,7 +27,7 @@ _UNIX: Final = re.compile(r"/[A-Za-z0-9_./@+=,-]+")
 
 
 def of_section(options: Proxy) -> Iterator[str]:
-    """As ``problems``, for the section of the configuration."""
+    """Yield an error message for each problem in the ``proxy`` configuration section."""
     yield from problems(options, options)
     outside = options.outside
     if options.driver == "builtin":
@@ -43,7 +43,7 @@ def of_section(options: Proxy) -> Iterator[str]:
 
 
 def problems(table: Table, options: Proxy) -> Iterator[str]:
-    """One sentence for each thing that is wrong, beginning with its place."""
+    """Yield an error message for each problem in ``table``, prefixed with the path of the setting."""
     if len(table.routes) > options.routes_max:
         yield f"routes: there are more than {options.routes_max} (proxy.routes_max)"
     if max(len(table.pools), sum(len(pool.backends) for pool in table.pools)) > options.backends_max:
@@ -64,12 +64,12 @@ def problems(table: Table, options: Proxy) -> Iterator[str]:
 
 
 def place_of(route: Route) -> tuple[str, str]:
-    """Its host, and its path without a slash at the end."""
+    """Return a route's host and its path without a trailing slash."""
     return route.host, route.path.rstrip("/")
 
 
 def of_route(route: Route) -> Iterator[str]:
-    """As ``problems``, for one route on its own."""
+    """Yield an error message for each invalid field of ``route``."""
     if route.host and (len(route.host) > HOST_LETTERS_MAX or not _HOST.fullmatch(route.host)):
         yield f"host: expected a name in small letters without a port, or *. and such a name, got {route.host[:80]!r}"
     if len(route.path) > PATH_LETTERS_MAX or not _PATH.fullmatch(route.path):
@@ -93,7 +93,7 @@ def _backends(pool: Pool) -> Iterator[str]:
 
 
 def of_address(address: str) -> str:
-    """What is wrong with the address of a backend; '' for nothing."""
+    """Return an error message for an invalid backend address, or '' if it is valid."""
     rest = address.partition(":")[2]
     if address.startswith(UNIX):
         fits = _UNIX.fullmatch(rest) and len(rest) <= UNIX_LETTERS_MAX

@@ -1,7 +1,7 @@
-"""The last tables that were in force, to go back to. They are kept in a file, so that a restart undoes no change.
+"""Stores recent versions of the proxy's routing table in a file, for rollback and to survive restarts.
 
-The configuration's table becomes a new version whenever it differs from the one that the configuration had before, at
-a start or at a reload. Otherwise what an operator has set stays in force.
+At start-up or reload, the configuration file's table becomes a new version only if it has changed. Otherwise the
+operator's latest change stays active.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ BY_FILE: Final = "the configuration"
 
 
 class Version(msgspec.Struct, frozen=True):
-    """``time``: Unix time, in seconds; ``what``: what was done, in words."""
+    """One version of the table. ``time`` is Unix time in seconds, and ``what`` describes the change."""
 
     number: int
     time: float
@@ -30,14 +30,14 @@ class Version(msgspec.Struct, frozen=True):
 
 
 class SavedVersions(msgspec.Struct, frozen=True):
-    """``configured``: the table that the configuration had last."""
+    """The content of the history file. ``configured`` is the table last seen in the configuration file."""
 
     configured: Table = Table()
     versions: tuple[Version, ...] = (Version(0, 0.0, BY_FILE, "no routes", Table()),)
 
 
 class TableHistory:
-    """``file`` None: nothing is written. Raises ``ConfigError`` for a file that cannot be read."""
+    """The table's version history, kept in memory only if ``file`` is None. Raises ``ConfigError`` if unreadable."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -50,11 +50,11 @@ class TableHistory:
 
     @property
     def newest(self) -> Version:
-        """The one in force."""
+        """The active version."""
         return self.kept.versions[-1]
 
     def get(self, number: int) -> Version:
-        """Raises ``NotFound``."""
+        """Return version ``number``. Raises ``NotFound``."""
         for each in self.kept.versions:
             if each.number == number:
                 return each
@@ -62,7 +62,7 @@ class TableHistory:
         raise errors.NotFound(f"there is no version {number} of the table; {first} to {self.newest.number} are kept")
 
     def add(self, table: Table, time: float, by: str, what: str) -> None:
-        """Make ``table`` the newest, unless it is. Raises ``Unavailable`` when that cannot be written down."""
+        """Add ``table`` as a new version if it differs from the newest. Raises ``Unavailable`` if saving fails."""
         versions = self.kept.versions
         if table != self.newest.table:
             versions = (*versions, Version(self.newest.number + 1, time, by, what, table))[-VERSIONS_MAX - 1 :]

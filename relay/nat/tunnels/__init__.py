@@ -1,11 +1,10 @@
-"""Tunnels at the node: a visitor's connection becomes a stream to the client that has the name.
+"""The node's side of tunnels, which expose a client's local service on a public port or host name.
 
 ::
 
-    visitor ─▶ port, or the proxy ─▶ Name ─▶ Tunnel ─▶ Passage ─▶ Carrier ═══ one connection ═══▶ client ─▶ service
-                                    chooses  a client's  counts,   all streams
-                                    a tunnel share of it  slows    of a client
+    external client ─▶ port or proxy ─▶ TunnelEndpoint ─▶ Tunnel ─▶ MeteredStream ─▶ ServerMuxSession ══▶ client
 
-A client asks for all of it over its session (``procedures``), which says who it is; the bytes go over a connection of
-their own, so they never meet the router. ``accounts`` has the quotas, ``registry`` what is open.
+A client manages its tunnels through its authenticated session (``procedures``). The data uses a separate multiplexed
+connection, the carrier (``mux_session``), and bypasses the message router. ``registry`` tracks open tunnels, ``quotas``
+limits them, and ``http_ingress`` connects them to the reverse proxy.
 """

@@ -1,4 +1,4 @@
-"""A name that visitors reach, and the tunnels behind it: one, or several of the same user."""
+"""Public tunnel endpoints, each of which balances connections across one or more tunnels of the same user."""
 
 from __future__ import annotations
 
@@ -19,30 +19,37 @@ from relay.wire.tunnels.stream import Sink
 
 INWARDS: Final = 0
 OUTWARDS: Final = 1
-"""From visitors to the client, and back."""
+"""Traffic directions: inwards is from external clients to the tunnel client, and outwards is the reverse."""
 
 
 class Ingress(Protocol):
-    """Where the visitors of a name come in: a port, or a route of the proxy."""
+    """The public entry point of a tunnel endpoint: a port or a proxy route."""
 
     port: int
     url: str
 
     def changed(self) -> None:
-        """The name has other tunnels, or other ones are usable."""
+        """Handle a change in the endpoint's tunnels or their availability."""
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
-        """A new secret of its shortcut; b'' where there is none."""
+        """Return a new secret for the tunnel's direct UDP path, or b'' if it has none."""
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """A datagram for a visitor has come through the carrier."""
+        """Send an external client a datagram that arrived over the multiplexed connection."""
 
     def close(self) -> None:
-        """Let nobody in any more; who is in stays."""
+        """Stop accepting connections, leaving existing ones open."""
 
 
 class Tunnel:
-    """One client's share of a name. ``bytes``: by direction. ``streams``: now; ``opened``, ``refused``: ever."""
+    """One client's tunnel behind an endpoint.
+
+    Attributes:
+        bytes: The bytes transferred in each direction.
+        streams: The number of open streams.
+        opened: The total number of streams opened.
+        refused: The total number of streams and datagrams rejected.
+    """
 
     def __init__(
         self,
@@ -65,7 +72,7 @@ class Tunnel:
         self._buckets = buckets(wanted.bytes_per_s_max, wheel.clock.seconds())
 
     def open(self, sink: Sink, host: str = "", port: int = 0, to_host: str = "", to_port: int = 0) -> MeteredStream:
-        """A stream to the client, for a visitor. Raises ``Full``."""
+        """Open a stream to the tunnel client for an external connection. Raises ``Full``."""
         account = self.account
         try:
             if account.streams >= account.quota.streams_max:
@@ -78,7 +85,7 @@ class Tunnel:
             raise
 
     def count(self, direction: int, size: int) -> float:
-        """So many bytes pass. For how many seconds no more may; infinity: not today."""
+        """Charge ``size`` bytes and return the seconds to pause, or infinity if the daily quota is exceeded."""
         account = self.account
         self.bytes[direction] += size
         account.today += size
@@ -90,7 +97,7 @@ class Tunnel:
         return max(each[direction].take(size, now) for each in (self._buckets, account.buckets) if each is not None)
 
     def lets_pass(self, direction: int, size: int) -> bool:
-        """Count a datagram, unless it is beyond the rate or the quota."""
+        """Charge a datagram and return True, or return False if it exceeds the rate limit or quota."""
         if self.count(direction, 0) or self.account.spent:
             self.refused += 1
             return False
@@ -99,8 +106,12 @@ class Tunnel:
 
 
 class TunnelEndpoint:
-    """``wanted``: what its first tunnel asked for, with the name and the host filled in. ``make_door`` may raise
-    ``RelayError``."""
+    """A public tunnel name, with its ingress and the tunnels that serve it.
+
+    Args:
+        wanted: The first tunnel's request, with the name and host filled in.
+        make_door: Creates the ingress. It may raise ``RelayError``.
+    """
 
     def __init__(
         self, wanted: TunnelRequest, owner: tuple[str, str], make_door: Callable[[TunnelEndpoint], Ingress]
@@ -113,12 +124,12 @@ class TunnelEndpoint:
         self.door = make_door(self)
 
     def usable(self) -> list[Tunnel]:
-        """Those whose service answers. Those of clients that are away only when there are no others."""
+        """Return the healthy tunnels, using those of disconnected clients only if there are no others."""
         healthy = [each for each in self.tunnels if each.healthy]
         return [each for each in healthy if each.carrier.attached] or healthy
 
     def choose(self, host: str) -> Tunnel:
-        """The tunnel for a new visitor from ``host``. Raises ``Denied`` or ``Unavailable``."""
+        """Choose the tunnel for a new connection from ``host``. Raises ``Denied`` or ``Unavailable``."""
         try:
             if not self._networks.admits(host):
                 raise Denied("this address may not use this tunnel")
@@ -142,6 +153,6 @@ class TunnelEndpoint:
 
 
 def _affinity(tunnel: Tunnel, host: str) -> float:
-    """Rendezvous hashing with weights: when a tunnel goes, only its visitors move."""
+    """Score a tunnel by weighted rendezvous hashing, so that removing one moves only its own clients."""
     digest = blake2b(f"{host} {tunnel.carrier.lease.ticket} {tunnel.number}".encode(), digest_size=6).digest()
     return -tunnel.wanted.weight / log((int.from_bytes(digest) + 1) / (2**48 + 1))

@@ -1,4 +1,4 @@
-"""HTTP tunnels as backends of the reverse proxy: a route for the name, and a way for each of its tunnels."""
+"""Connects HTTP tunnels to the reverse proxy, with one route per endpoint and one backend per tunnel."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ POLICIES: Final[dict[Balance, Policy]] = {
 
 
 class HttpIngress:
-    """The door of an HTTP name; ``base``: such as ``https://{}:8443``. Raises what ``Proxy.offer`` does."""
+    """The ``Ingress`` of an HTTP endpoint. The constructor raises the errors of ``Proxy.offer``.
+
+    ``base`` is a URL template for the host, such as ``https://{}:8443``.
+    """
 
     port = 0
 
@@ -42,21 +45,21 @@ class HttpIngress:
         self._offer()
 
     def changed(self) -> None:
-        """As ``Door``."""
+        """Update the proxy's backends to match the usable tunnels."""
         usable = self._name.usable()
         if usable != list(self._ways):
             self._ways = {each: self._ways.get(each) or self._way(each) for each in usable}
             self._offer()
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
-        """It has no datagrams."""
+        """Return b'', since HTTP tunnels carry no datagrams."""
         return b""
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """It has no datagrams."""
+        """Ignore the datagram, since HTTP tunnels carry none."""
 
     def close(self) -> None:
-        """As ``Door``."""
+        """Remove the route from the proxy."""
         self._proxy.withdraw(self._name.wanted.name)
 
     def _way(self, tunnel: Tunnel) -> DynamicBackend:
@@ -80,12 +83,12 @@ class _Opener:
             transport = StreamTransport(self._tunnel, protocol, client, self._soon)
         except Full as error:
             return fail(ConnectionRefusedError(string=str(error)))
-        protocol.makeConnection(transport)  # type: ignore[arg-type]  # it has what ``Opener`` promises, no more
+        protocol.makeConnection(transport)  # type: ignore[arg-type]  # it has the methods that ``Connector`` requires
         return succeed(protocol)
 
 
 class StreamTransport:
-    """A stream of ``tunnel`` as the transport of ``protocol``. Raises ``Full``."""
+    """Opens a tunnel stream and adapts it as a Twisted transport for ``protocol``. Raises ``Full``."""
 
     def __init__(self, tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> None:
         self._protocol: IProtocol | None = protocol
@@ -103,7 +106,7 @@ class StreamTransport:
         self._passage.pause()
 
     def resumeProducing(self) -> None:
-        # As with a socket, what has waited comes in a turn of its own.
+        # As with a socket, buffered data is delivered in a later reactor iteration.
         if self._paused:
             self._paused = False
             self._soon(self._resume)
@@ -130,23 +133,23 @@ class StreamTransport:
     # --- Sink -------------------------------------------------------------------------------------------------------
 
     def data(self, data: bytes) -> None:
-        """A part of an answer."""
+        """Deliver response data to the protocol."""
         if self._protocol is not None:
             self._protocol.dataReceived(data)
 
     def ended(self) -> None:
-        """HTTP knows no half-close."""
+        """Close the connection, since HTTP does not use half-close."""
         self.loseConnection()
 
     def closed(self, why: str) -> None:
-        """The protocol is told in a turn of its own."""
+        """Notify the protocol in a later reactor iteration."""
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             reason = Failure(ConnectionLost(why) if why else ConnectionDone())
             self._soon(lambda: self._lost(protocol, reason))
 
     def writable(self, yes: bool) -> None:
-        """For the producer."""
+        """Pause or resume the producer."""
         if self._full == yes:
             self._full = not yes
             if self._producer is not None:

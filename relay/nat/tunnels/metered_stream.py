@@ -1,4 +1,4 @@
-"""One visitor's stream as the node lets it pass: counted, and slowed down to the rates of its tunnel and user."""
+"""Applies traffic accounting, rate limits and quotas to a tunnel stream."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class MeteredStream:
-    """To ``sink`` it is what a ``Stream`` is, to the stream it is the sink. Raises ``Full``."""
+    """Opens a tunnel ``Stream`` and wraps it to count and throttle its data. The constructor raises ``Full``."""
 
     __slots__ = ("_full", "_paused", "_sink", "_stream", "_tunnel", "_waits")
 
@@ -24,39 +24,39 @@ class MeteredStream:
         self._sink = sink
         self._full = self._paused = False
         self._waits: list[TimerCall | None] = [None, None]
-        """By direction: until its debt is paid."""
+        """For each direction, the timer that ends a rate limit pause."""
         tunnel.opened += 1
         tunnel.streams += 1
         tunnel.account.streams += 1
 
     def write(self, data: bytes) -> None:
-        """For the client."""
+        """Send data to the tunnel client."""
         if self._tunnel is not None:
             wait_s = self._tunnel.count(0, len(data))
             if not wait_s or self._wait(0, wait_s):
                 self._stream.write(data)
 
     def end(self) -> None:
-        """The visitor writes no more."""
+        """Half-close the stream because the external client has finished sending."""
         self._stream.end()
 
     def close(self) -> None:
-        """As ``Stream``."""
+        """Close the stream after sending queued data."""
         self._leave()
         self._stream.close()
 
     def reset(self, why: str) -> None:
-        """As ``Stream``."""
+        """Abort the stream."""
         self._leave()
         self._stream.reset(why)
 
     def pause(self) -> None:
-        """The visitor takes no more."""
+        """Pause delivery to the external client."""
         self._paused = True
         self._stream.pause()
 
     def resume(self) -> None:
-        """It does again."""
+        """Resume delivery, unless the rate limit is pausing it."""
         self._paused = False
         if self._waits[1] is None:
             self._stream.resume()
@@ -64,28 +64,28 @@ class MeteredStream:
     # --- Sink -------------------------------------------------------------------------------------------------------
 
     def data(self, data: bytes) -> None:
-        """For the visitor."""
+        """Deliver data to the external client."""
         if self._tunnel is not None:
             wait_s = self._tunnel.count(1, len(data))
             if not wait_s or self._wait(1, wait_s):
                 self._sink.data(data)
 
     def ended(self) -> None:
-        """The service writes no more."""
+        """Pass on the service's half-close."""
         self._sink.ended()
 
     def closed(self, why: str) -> None:
-        """The stream is over."""
+        """Release the stream's quota and notify the sink."""
         self._leave()
         self._sink.closed(why)
 
     def writable(self, yes: bool) -> None:
-        """The stream takes more, or not."""
+        """Pass on the stream's flow control signal, combined with the rate limit."""
         self._full = not yes
         self._sink.writable(yes and self._waits[0] is None)
 
     def _wait(self, direction: int, wait_s: float) -> bool:
-        """Stop that direction behind these bytes. False: the quota is used up, and they do not pass either."""
+        """Pause a direction after the current bytes. If the quota is exhausted, reset the stream and return False."""
         tunnel = self._tunnel
         assert tunnel is not None
         if wait_s == inf:

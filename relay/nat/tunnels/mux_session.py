@@ -1,13 +1,13 @@
-"""One client's carrier at the node: its streams, and the connection that has them for now.
+"""The node's side of a tunnel client's multiplexed connection (carrier), which survives reconnects.
 
 ::
 
-    made ── greeted ──▶ attached ── connection lost ──▶ away ── tunnels.away_s ──▶ over
-                           ▲───────────── greeted ───────┘
+    created ── handshake ──▶ attached ── connection lost ──▶ disconnected ── tunnels.away_s ──▶ closed
+                                ▲────────────── handshake ────────┘
 
-Bytes flow only while a session answers for the carrier. When that session ends, the connection is cut and none is let
-in, until a session of the same user shows the ticket: so who was thrown out is out at once, and who was only away
-loses nothing.
+Data flows only while a relay session owns the carrier. When that session ends, the connection is closed and new ones
+are rejected until a session of the same user presents the ticket. A kicked client therefore loses access immediately,
+while one that merely reconnects loses no data.
 """
 
 from __future__ import annotations
@@ -29,18 +29,24 @@ if TYPE_CHECKING:
 
 
 class MuxConnection(Protocol):
-    """A connection that has greeted."""
+    """A tunnel connection that has completed its handshake."""
 
     def write(self, data: bytes) -> None:
         """Send ``data``."""
 
     def cut(self, gently: bool) -> None:
-        """Close it, ``gently``: after what was written. The carrier hears nothing more of it."""
+        """Close the connection, flushing it first if ``gently`` is set. The carrier gets no further callbacks."""
 
 
 class ServerMuxSession:
-    """``label``: a name that may be shown. ``owner``: realm and user, or what stands for a client without one.
-    ``ended(carrier)`` is called once."""
+    """A client's tunnels and streams, and the connection that currently carries them.
+
+    ``ended(carrier)`` is called once, when it closes.
+
+    Attributes:
+        label: An identifier that, unlike the ticket, is safe to display.
+        owner: The realm and user, with a unique placeholder for an anonymous client.
+    """
 
     def __init__(
         self,
@@ -64,11 +70,11 @@ class ServerMuxSession:
 
     @property
     def attached(self) -> bool:
-        """Whether it has a connection."""
+        """Whether a connection is attached."""
         return self._line is not None
 
     def attach(self, line: MuxConnection, received: int) -> None:
-        """``line`` has shown the ticket, and takes the place of the one before."""
+        """Attach a connection that presented the ticket, replacing any previous one."""
         self.cut()
         self._line = line
         line.write(WELCOME.pack(True, self.mux.received))
@@ -79,18 +85,18 @@ class ServerMuxSession:
         self._changed()
 
     def receive(self, data: bytes) -> None:
-        """Bytes of its connection."""
+        """Process bytes from the connection."""
         try:
             self.mux.receive(data)
         except RemoteProtocolError as error:
             self.close(str(error))
 
     def writable(self, yes: bool) -> None:
-        """Its connection takes more, or not."""
+        """Record whether the connection can accept more data."""
         self.mux.writable(yes)
 
     def cut(self, gently: bool = False) -> None:
-        """Be without a connection."""
+        """Close the current connection but keep the streams."""
         line, self._line = self._line, None
         if line is not None:
             self._lost_at = self._now()
@@ -99,13 +105,13 @@ class ServerMuxSession:
             self._changed()
 
     def close(self, why: str) -> None:
-        """End it with all its streams, and tell the client."""
+        """Close the carrier and all its streams, and notify the client."""
         if not self.mux.over:
             self.mux.close(why)
             self.left(why)
 
     def tick(self) -> None:
-        """Look at the time."""
+        """Send keep-alives, and enforce the idle and reconnect timeouts."""
         now = self._now()
         if self._line is None:
             if now - self._lost_at > self.lease.away_s:
@@ -120,19 +126,19 @@ class ServerMuxSession:
         for tunnel in self.tunnels.values():
             tunnel.name.door.changed()
 
-    # --- Listening --------------------------------------------------------------------------------------------------
+    # --- StreamAcceptor ---------------------------------------------------------------------------------------------
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
-        """A client reaches nothing through the node."""
+        """Reject the stream, because clients may not open streams through the node."""
         raise RemoteProtocolError("only the node opens streams")
 
     def datagram(self, number: int, flow: int, data: bytes) -> None:
-        """An answer for a visitor."""
+        """Forward a datagram to an external client."""
         tunnel = self.tunnels.get(number)
         if tunnel is not None:
             tunnel.name.door.answer(tunnel, flow, data)
 
     def left(self, why: str) -> None:
-        """It is over."""
+        """Close the connection and report that the carrier has ended."""
         self.cut(gently=True)
         self._ended(self)

@@ -1,4 +1,4 @@
-"""``$tunnel.…``, as clients call them. Source: ``docs/tunnels.md``."""
+"""The ``$tunnel.…`` procedures, with which clients manage their tunnels. See ``docs/tunnels.md``."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGran
 
 @app.route(PREFIX)
 class TunnelProcedures:
-    """Each is about the carrier of the session that calls."""
+    """Manages the tunnels on the calling session's multiplexed connection (carrier)."""
 
     def __init__(self, registry: TunnelRegistry) -> None:
         self._registry = registry
 
     @app.pull
     def carrier(self, ctx: app.Context, ticket: Short = "") -> Lease:
-        """Go on with the carrier that has this ticket; if there is none, a new one, without tunnels."""
+        """Resume the carrier with this ticket, or create an empty one if it does not exist."""
         return self._registry.lease(ctx.session, ticket)
 
     @app.pull
@@ -26,14 +26,14 @@ class TunnelProcedures:
 
     @app.pull
     def close(self, ctx: app.Context, number: Number) -> None:
-        """Take no more visitors for a tunnel; its open streams go on."""
+        """Stop accepting connections for a tunnel. Its open streams continue."""
         tunnel = self._registry.carrier_of(ctx.session).tunnels.get(number)
         if tunnel is not None:
             self._registry.close(tunnel)
 
     @app.pull
     def health(self, ctx: app.Context, number: Number, healthy: bool) -> None:
-        """Say whether the service behind a tunnel answers."""
+        """Report whether the service behind a tunnel is responding."""
         tunnel = self._registry.carrier_of(ctx.session).tunnels.get(number)
         if tunnel is not None and tunnel.healthy != healthy:
             tunnel.healthy = healthy

@@ -1,4 +1,4 @@
-"""What a user, or a token, may use of tunnels, and has used."""
+"""Tunnel quotas and usage accounting, per user or token."""
 
 from __future__ import annotations
 
@@ -12,21 +12,24 @@ from relay.util.token_bucket import TokenBucket
 
 DAY_S: Final = 86_400
 BURST_S: Final = 0.25
-"""Of its rate, so much may pass at once."""
+"""The burst allowance, in seconds of the rate limit."""
 
 Key = tuple[str, str, str]
-"""Realm, user, and the token's id where the quota is the token's."""
+"""The realm, the user and, for a per-token quota, the token ID."""
 
 
 def buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBucket] | None:
-    """One for each direction; None without a limit."""
+    """Return one token bucket per direction, or None if the rate is unlimited."""
     if not bytes_per_s:
         return None
     return TokenBucket(bytes_per_s, bytes_per_s * BURST_S, now), TokenBucket(bytes_per_s, bytes_per_s * BURST_S, now)
 
 
 class Account:
-    """``today``: bytes in both directions. ``buckets``: towards the client, and from it."""
+    """The usage of one user or token.
+
+    ``today`` counts bytes in both directions. ``buckets`` limits the rate to and from the tunnel client.
+    """
 
     def __init__(self, quota: Quota, now: float) -> None:
         self.quota = quota
@@ -34,20 +37,20 @@ class Account:
         self.tunnels = self.streams = self.today = 0
 
     def use(self, quota: Quota, now: float) -> None:
-        """Go by ``quota`` from now on."""
+        """Switch to ``quota``."""
         if quota.bytes_per_s_max != self.quota.bytes_per_s_max:
             self.buckets = buckets(quota.bytes_per_s_max, now)
         self.quota = quota
 
     @property
     def spent(self) -> str:
-        """Why nothing more passes today; '': it does."""
+        """An error message if the daily quota is exhausted, and otherwise ''."""
         most = self.quota.bytes_per_day_max
         return f"the {most} bytes of the day are used up (bytes_per_day_max)" if 0 < most <= self.today else ""
 
 
 class Accounts:
-    """All accounts. One is kept while it has a tunnel or a stream, or bytes of the day that count."""
+    """Tracks accounts for as long as they have tunnels, streams or usage against a daily quota."""
 
     def __init__(self, config: Tunnels) -> None:
         self.config = config
@@ -55,7 +58,7 @@ class Accounts:
         self._day = 0
 
     def of(self, identity: Identity, now: float) -> Account:
-        """The account of who has this identity; sessions without a user share one."""
+        """Return the account for ``identity``. Anonymous sessions in a realm share one."""
         key, quota = self._find(identity.realm, identity.user, identity.token_id)
         account = self._accounts.get(key)
         if account is None:
@@ -63,13 +66,13 @@ class Accounts:
         return account
 
     def reconfigure(self, config: Tunnels, now: float) -> None:
-        """Other quotas; what is open stays."""
+        """Apply new quotas without closing anything."""
         self.config = config
         for key, account in self._accounts.items():
             account.use(self._find(*key)[1], now)
 
     def tick(self, unix_s: float) -> None:
-        """Begin a new day when it is time, and forget accounts that say nothing."""
+        """Reset the daily usage at midnight UTC, and remove unused accounts."""
         day, self._day = self._day, int(unix_s // DAY_S)
         for key, account in list(self._accounts.items()):
             if day and day != self._day:
@@ -78,14 +81,14 @@ class Accounts:
                 del self._accounts[key]
 
     def ports(self, quota: Quota) -> Iterator[int]:
-        """The ports that ``quota`` may take."""
+        """Yield the public ports that ``quota`` allows."""
         own = isinstance(quota, OwnQuota) and quota.ports
         reserved = [] if own else [port_range(each) for other in self.config.quotas for each in other.ports]
         for each in own or self.config.quota.ports:
             yield from (port for port in port_range(each) if not any(port in taken for taken in reserved))
 
     def has_host(self, quota: Quota, host: str) -> bool | None:
-        """Whether ``host`` is for ``quota``; None: no quota names it."""
+        """Return whether ``quota`` allows ``host``, or None if no quota lists it."""
         if isinstance(quota, OwnQuota) and _names(quota, host):
             return True
         if any(_names(other, host) for other in self.config.quotas):

@@ -1,7 +1,7 @@
-"""Which tunnels are open, and who may open which.
+"""Tracks open tunnels, and enforces permissions, quotas and name ownership.
 
-A name, and a host of HTTP, belong to one user as long as one of that user's tunnels has them. Another client of the
-same user takes a name over, or with ``balance`` joins it; streams that are open stay where they are.
+A name or HTTP host belongs to one user for as long as one of that user's tunnels uses it. Another client of the same
+user takes the name over, or shares it if ``balance`` is set. Open streams are not affected.
 """
 
 from __future__ import annotations
@@ -30,14 +30,17 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerWheel
 
 NAME_BYTES: Final = 5
-"""Of a name that the node chooses: not to be guessed by trying."""
+"""The random bytes in a generated name, enough to prevent guessing."""
 
 MakeDoor = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
-"""Opens the door of a name, on the first of these ports that is free if it needs one. Raises ``RelayError``."""
+"""Creates an endpoint's ingress, on the first free one of the given ports if it needs a port. Raises ``RelayError``."""
 
 
 class TunnelRegistry:
-    """As a plugin it hears of sessions that end. ``stopping()``: whether the node sends its clients away."""
+    """Manages a node's tunnels and their multiplexed connections (carriers).
+
+    It is registered as a plugin so that it sees sessions end. ``stopping()`` returns whether the node is draining.
+    """
 
     name = "tunnels"
 
@@ -63,7 +66,7 @@ class TunnelRegistry:
         self._of: dict[Session, ServerMuxSession] = {}
 
     def lease(self, session: Session, ticket: str) -> Lease:
-        """The carrier with that ticket, if it is this user's; else a new one. Raises ``RelayError``."""
+        """Resume the user's carrier with this ticket, or create a new one. Raises ``RelayError``."""
         if not allows_anything(session.identity.permissions, "expose"):
             raise errors.Denied("no permission `expose`")
         if self._stopping():
@@ -87,19 +90,19 @@ class TunnelRegistry:
         return msgspec.structs.replace(carrier.lease, tunnels=tuple(carrier.tunnels))
 
     def greeted(self, ticket: bytes) -> ServerMuxSession | None:
-        """The carrier that a connection with this ticket may serve."""
+        """Return the carrier for a connection's ticket, or None if it is unknown or has no session."""
         carrier = self.carriers.get(ticket.decode("latin-1"))
         return carrier if carrier is not None and carrier.session is not None else None
 
     def carrier_of(self, session: Session) -> ServerMuxSession:
-        """Raises ``NotFound``."""
+        """Return the session's carrier. Raises ``NotFound``."""
         carrier = self._of.get(session)
         if carrier is None:
             raise errors.NotFound(f"this session has no carrier: call {PREFIX}.carrier first", temporary=True)
         return carrier
 
     def open(self, session: Session, number: int, wanted: TunnelRequest) -> TunnelGrant:
-        """Open the tunnel ``number`` of a session's carrier; again, if it is open. Raises ``RelayError``."""
+        """Open tunnel ``number`` on the session's carrier, or grant it again if it is open. Raises ``RelayError``."""
         carrier = self.carrier_of(session)
         tunnel = carrier.tunnels.get(number)
         if tunnel is None:
@@ -117,7 +120,7 @@ class TunnelRegistry:
         return TunnelGrant(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
 
     def close(self, tunnel: Tunnel, why: str = "") -> None:
-        """No more visitors for it; with ``why`` its client is told."""
+        """Close a tunnel to new connections. If ``why`` is given, notify its client."""
         name, session = tunnel.name, tunnel.carrier.session
         del tunnel.carrier.tunnels[tunnel.number]
         tunnel.account.tunnels -= 1
@@ -132,7 +135,7 @@ class TunnelRegistry:
             self._node.push_session(session, Message(kinds.PUSH, f"{PREFIX}.closed", body, kinds.JSON))
 
     def sweep(self, unix_s: float) -> None:
-        """A second has passed."""
+        """Enforce timeouts and recheck permissions. Call this every second."""
         self.accounts.tick(unix_s)
         for carrier in list(self.carriers.values()):
             session = carrier.session
@@ -145,7 +148,8 @@ class TunnelRegistry:
             carrier.tick()
 
     def session_ended(self, session: Session, text: str) -> None:
-        """As a plugin's hook. A node that sends its clients away gives their names up, and lets their streams end."""
+        """Disconnect the session's carrier (plugin hook). A draining node closes its tunnels but lets streams finish.
+        """
         carrier = self._of.pop(session, None)
         if carrier is None:
             return
@@ -157,7 +161,7 @@ class TunnelRegistry:
             carrier.cut()
 
     def _check_room(self, session: Session) -> None:
-        """For one more carrier. Raises ``LimitExceeded``."""
+        """Raise ``LimitExceeded`` if the node or the user has too many carriers."""
         if len(self.carriers) >= self.accounts.config.clients_max:
             text = f"the node has {len(self.carriers)} clients with tunnels, its limit (tunnels.clients_max)"
             raise errors.LimitExceeded(text, temporary=True)
@@ -176,7 +180,7 @@ class TunnelRegistry:
             self.close(tunnel)
 
     def _check(self, carrier: ServerMuxSession, session: Session) -> None:
-        """The session may have become another user, or have lost a permission."""
+        """Close whatever the session may no longer use after its user or permissions changed."""
         if session.user != carrier.identity.user:
             carrier.close("the session has become another user's")
             return
@@ -186,7 +190,7 @@ class TunnelRegistry:
                 self.close(tunnel, f"no permission `expose` for {tunnel.wanted.name} any more")
 
     def _allowed(self, session: Session, account: Account, wanted: TunnelRequest) -> TunnelRequest:
-        """``wanted`` with a name and a host. Raises ``Denied`` or ``BadBody``."""
+        """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
         domain = self.accounts.config.domain
         name = wanted.name or self._random_bytes(NAME_BYTES).hex()
         authorize(session, "expose", "tunnel", name)
@@ -208,7 +212,7 @@ class TunnelRegistry:
         return msgspec.structs.replace(wanted, name=name, host=host, path=wanted.path.rstrip("/"))
 
     def _name(self, carrier: ServerMuxSession, account: Account, wanted: TunnelRequest) -> TunnelEndpoint:
-        """The name that ``wanted`` is to be a tunnel of, made if there is none. Raises ``RelayError``."""
+        """Find or create the endpoint for a request. Raises ``RelayError``."""
         name = self.names.get(wanted.name)
         if name is not None and name.owner != carrier.owner:
             raise errors.Conflict(f"the name {wanted.name} belongs to another user's tunnel; choose another")
@@ -216,7 +220,7 @@ class TunnelRegistry:
         if wanted.host and any(each.wanted.host == wanted.host for each in others):
             raise errors.Conflict(f"the host {wanted.host} belongs to another user's tunnel; choose another")
         fits = name is not None and _terms(name.wanted) == _terms(wanted) and wanted.port in (0, name.door.port)
-        # Who comes alone replaces what there is; so does anybody where no client is there any more.
+        # Existing tunnels are replaced by an "alone" request, or by an incompatible one if all are disconnected.
         leaving = [] if name is None else name.tunnels
         if wanted.balance != "alone" and (fits or any(each.carrier.attached for each in leaving)):
             if not fits:
@@ -230,11 +234,11 @@ class TunnelRegistry:
         if wanted.kind != "http" and not ports:
             raise errors.Denied(f"port {wanted.port} is not among this user's (ports of its quota)")
         if name is not None:
-            # The port may be needed again, and is not free before the next turn.
+            # The new tunnel may need the same port, which is not free until the next reactor iteration.
             for each in list(name.tunnels):
                 self.close(each, "another client of this user has taken the name")
             raise errors.Unavailable(f"the former tunnel {wanted.name} is being closed; ask again", temporary=True)
-        # Not the lowest: that may have been another user's a moment ago, whose visitors still come.
+        # Start at a random port. The lowest free one may still get traffic meant for its previous user.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
         name = self.names[wanted.name] = TunnelEndpoint(
@@ -244,5 +248,5 @@ class TunnelRegistry:
 
 
 def _terms(wanted: TunnelRequest) -> object:
-    """What all tunnels of a name have in common."""
+    """Return the settings on which all tunnels of an endpoint must agree."""
     return wanted.kind, wanted.host, wanted.path, wanted.balance, wanted.allow, wanted.deny

@@ -1,12 +1,12 @@
-"""Who may use a TURN server, and how much: short-lived credentials, nonces, quotas of users and realms.
+"""TURN authentication and quotas: short-lived credentials, nonces, and limits per user and realm.
 
 ::
 
-    username   EXPIRY ":" REALM "/" USER          seconds since 1970; relay's realm, quoted; without one, "default"
-    password   base64(HMAC-SHA1(secret, username))                        as coturn's ``use-auth-secret``
-    nonce      EXPIRY, 8 hex digits · 16 of an HMAC over it and the client's address
+    username   EXPIRY ":" REALM "/" USER       Unix time; relay's realm, URL-quoted ("default" if omitted)
+    password   base64(HMAC-SHA1(secret, username))                as in coturn's ``use-auth-secret``
+    nonce      EXPIRY as 8 hex digits · 16 hex digits of an HMAC of it and the client's address
 
-Nothing is kept for either: a nonce proves that its client receives at its address.
+Credentials and nonces are stateless. A valid nonce shows that the client can receive at its address.
 """
 
 from __future__ import annotations
@@ -22,42 +22,42 @@ from relay.config.direct import Turn
 from relay.nat.ice.stun import Place
 
 REALM: Final = "relay"
-"""STUN's realm; short, for the answer that names it may only be three times its question."""
+"""The STUN realm. It is short because a challenge may be only three times the size of the request."""
 NONCE_S: Final = 3600
 DRAW_BYTES: Final = 16_384
-"""Taken from the quotas at a time, so that a packet costs one subtraction."""
+"""Bytes are drawn from the quotas in batches of this size, so that a packet usually costs one subtraction."""
 
 
 def credentials(secret: bytes, realm: str, user: str, until: float) -> tuple[str, str]:
-    """Username and password that are good ``until`` then."""
+    """Return a username and password that expire at Unix time ``until``."""
     username = f"{int(until)}:{quote(realm, safe='')}/{quote(user, safe='')}"
     return username, password_of(secret, username)
 
 
 def password_of(secret: bytes, username: str) -> str:
-    """See the module."""
+    """Derive the password for ``username`` from the shared secret."""
     return base64.b64encode(hmac.digest(secret, username.encode(), "sha1")).decode()
 
 
 def key_of(secret: bytes, username: str) -> bytes:
-    """What signs the messages of that user (RFC 8489 section 9.2.2)."""
+    """Return the key that signs this user's messages (RFC 8489 section 9.2.2)."""
     return hashlib.md5(f"{username}:{REALM}:{password_of(secret, username)}".encode()).digest()
 
 
 def is_current(username: str, now: float) -> bool:
-    """Whether its time is not over."""
+    """Return whether the expiry time in ``username`` is valid and has not passed."""
     expiry = username.partition(":")[0]
     return expiry.isascii() and expiry.isdecimal() and len(expiry) < 20 and int(expiry) >= now
 
 
 def nonce_for(secret: bytes, client: Place, until: int) -> str:
-    """See the module."""
+    """Return a nonce that is bound to the client's address and expires at ``until``."""
     stamp = f"{until:08x}"
     return stamp + hmac.digest(secret, f"nonce {stamp} {client[0]} {client[1]}".encode(), "sha256")[:8].hex()
 
 
 def is_fresh(secret: bytes, client: Place, nonce: str, now: float) -> bool:
-    """Whether that client was given it, and not too long ago."""
+    """Return whether ``nonce`` was issued to this client and has not expired."""
     try:
         until = int(nonce[:8], 16)
     except ValueError:
@@ -66,7 +66,7 @@ def is_fresh(secret: bytes, client: Place, nonce: str, now: float) -> bool:
 
 
 class Quota:
-    """Of a realm or a user: its allocations, and the bytes that it has saved up, one second's at most."""
+    """A realm's or user's allocation count and token bucket, which holds at most one second of bytes."""
 
     __slots__ = ("allocations", "at", "name", "saved")
 
@@ -77,7 +77,7 @@ class Quota:
         self.at = float("-inf")
 
     def available(self, rate: int, now: float) -> float:
-        """Bytes that may be taken from ``saved`` now."""
+        """Refill the bucket and return the number of bytes available."""
         if not rate:
             return float("inf")
         self.saved = min(rate, max(0.0, self.saved) + max(0.0, now - self.at) * rate)
@@ -86,7 +86,7 @@ class Quota:
 
 
 class Account(Quota):
-    """A user's. ``left``: bytes that were taken from both quotas and are not used yet."""
+    """A user's quota. ``left`` is the unused bytes already drawn from the user's and the realm's buckets."""
 
     __slots__ = ("_accounts", "left", "realm")
 
@@ -97,7 +97,7 @@ class Account(Quota):
         self._accounts = accounts
 
     def pay(self, size: int) -> bool:
-        """Whether the quotas cover a packet of ``size``. If not it costs nothing."""
+        """Charge a packet to the quotas. Return False, charging nothing, if they do not cover it."""
         self.left -= size
         if self.left >= 0:
             return True
@@ -116,7 +116,7 @@ class Account(Quota):
 
 
 class Accounts:
-    """Those of users with allocations. ``over_quota``: packets that were dropped."""
+    """Tracks the accounts of users with allocations. ``over_quota`` counts dropped packets."""
 
     def __init__(self, config: Turn, clock: Callable[[], float]) -> None:
         self.config = config
@@ -126,7 +126,7 @@ class Accounts:
         self._realms: dict[str, Quota] = {}
 
     def take(self, username: str) -> Account | None:
-        """The account for one more allocation; None: its user or its realm has as many as it may."""
+        """Reserve an allocation and return its account, or None if the user or realm is at its limit."""
         name = username.partition(":")[2]
         realm_name = name.partition("/")[0] if "/" in name else "default"
         realm = self._realms.get(realm_name) or Quota(realm_name)
@@ -141,11 +141,11 @@ class Accounts:
         return account
 
     def give_back(self, account: Account) -> None:
-        """One allocation less."""
+        """Release one allocation."""
         account.allocations -= 1
         account.realm.allocations -= 1
 
     def sweep(self) -> None:
-        """Forget who has none. Not at once: a new account would have saved up anew."""
+        """Remove accounts without allocations. Doing so immediately would let a user reset the token bucket."""
         self._users = {name: each for name, each in self._users.items() if each.allocations}
         self._realms = {name: each for name, each in self._realms.items() if each.allocations}

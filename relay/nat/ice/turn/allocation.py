@@ -1,4 +1,4 @@
-"""One allocation of a TURN server, and the way of its packets (RFC 8656 sections 9 to 12).
+"""A TURN allocation and its packet forwarding (RFC 8656 sections 9 to 12).
 
 ::
 
@@ -6,7 +6,7 @@
            ── Send indication ───────────────────────────────▶ permission ─▶
     client ◀─ ChannelData, or a Data indication ◀──────────── permission ◀─ relayed port ◀── peer
 
-No packet reads a clock: ``expire`` takes away what is over.
+Forwarding does not check expiry times; ``expire`` removes stale permissions and channels.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ from relay.nat.ice.turn.peer_policy import Verdict
 
 CHANNEL: Final = struct.Struct(">HH")
 HEAD_BYTES: Final = CHANNEL.size
-"""Counts for the quotas: an empty packet is not for free."""
+"""Charged to the quotas with each packet, so that empty packets are not free."""
 DATA_BYTES_MAX: Final = 65_000
-"""With the header of an indication it still fits a datagram."""
+"""The largest payload that still fits in a datagram as a Data indication."""
 
 _pack = CHANNEL.pack
 _unpack = CHANNEL.unpack_from
 
 
 class ClientTransport(Protocol):
-    """Where clients come: a UDP port, or one connection. ``padded``: it is a stream, whose frames end at 4 bytes."""
+    """A UDP port or connection to TURN clients. ``padded`` is True for streams, which align frames to 4 bytes."""
 
     allocations: dict[Any, Allocation]
     padded: bool
 
     def send(self, datagrams: Sequence[bytes], place: Any) -> None:
-        """Send, or drop."""
+        """Send datagrams to a client, dropping those that cannot be sent."""
 
     def released(self) -> None:
-        """One of its allocations has ended."""
+        """Handle the end of one of this transport's allocations."""
 
 
 class RelayedPort(Protocol):
-    """A relayed port."""
+    """The UDP socket through which an allocation exchanges data with peers."""
 
     def send(self, datagrams: Sequence[bytes], place: Place) -> None:
-        """Send, or drop."""
+        """Send datagrams to a peer, dropping those that cannot be sent."""
 
 
 class RelayState:
-    """What all allocations of a server share: who has which relayed address, and the counts."""
+    """State shared by a server's allocations: the index by relayed address, and traffic counters."""
 
     __slots__ = ("by_relayed", "bytes", "dropped", "packets")
 
@@ -63,7 +63,7 @@ class RelayState:
 
 
 class ChannelBinding:
-    """``leaves``: its peer is outside of the node."""
+    """Binds a channel number to a peer. ``leaves`` is True if the peer is not another allocation on this node."""
 
     __slots__ = ("leaves", "number", "peer", "until")
 
@@ -75,8 +75,14 @@ class ChannelBinding:
 
 
 class Allocation:
-    """``until``: when it ends unless it is refreshed, ``ends``: in any case. ``due``: nothing of it expires before.
-    ``made``: the request's id and its answer, for when that is lost."""
+    """One client's relayed address, with its permissions and channels.
+
+    Attributes:
+        until: When it expires unless it is refreshed.
+        ends: When it expires regardless of refreshes.
+        due: The earliest time at which it or any of its permissions or channels can expire.
+        made: The transaction ID and response of the Allocate request, for retransmissions.
+    """
 
     __slots__ = (
         "account", "by_peer", "channels", "client", "due", "ends", "made", "permissions", "relay", "relayed", "traffic",
@@ -107,7 +113,7 @@ class Allocation:
         self.by_peer: dict[Place, ChannelBinding] = {}
 
     def channel_data(self, datagrams: Sequence[bytes]) -> None:
-        """From the client, each of at least 4 bytes. Those in a row for one channel leave together."""
+        """Forward a client's ChannelData messages (4 bytes or more each), batching runs for the same channel."""
         run: list[bytes] = []
         last = None
         for datagram in datagrams:
@@ -125,10 +131,10 @@ class Allocation:
             self.to_peer(run, last.peer, last.leaves)
 
     def to_peer(self, run: list[bytes], peer: Place, leaves: bool) -> None:
-        """Relay what the client may send there."""
+        """Relay datagrams to a permitted peer, subject to the quotas."""
         account, traffic = self.account, self.traffic
         size = sum(map(len, run))
-        # Fast path: the account covers all.
+        # Fast path: the account covers the whole batch.
         if account.left >= size + HEAD_BYTES * len(run):
             account.left -= size + HEAD_BYTES * len(run)
         else:
@@ -145,7 +151,7 @@ class Allocation:
         traffic.bytes += size
 
     def from_peers(self, batch: Sequence[tuple[bytes, Place]]) -> None:
-        """Datagrams have come to the relayed port."""
+        """Forward datagrams from the relayed port to the client."""
         account, traffic, wire = self.account, self.traffic, self.wire
         out: list[bytes] = []
         for data, peer in batch:
@@ -157,7 +163,7 @@ class Allocation:
                 continue
             channel = self.by_peer.get(peer)
             if channel is None:
-                # Indications are not answered: their id only has to differ.
+                # Indications get no response, so their transaction IDs only need to be distinct.
                 told = {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
                 transaction = (traffic.packets + len(out)).to_bytes(stun.TRANSACTION_BYTES)
                 out.append(
@@ -173,7 +179,7 @@ class Allocation:
             wire.send(out, self.client)
 
     def expire(self, now: float) -> None:
-        """Take away permissions and channels whose time is over, and set ``due``."""
+        """Remove expired permissions and channels, and update ``due``."""
         self.permissions = {host: each for host, each in self.permissions.items() if each[0] > now}
         self.channels = {number: each for number, each in self.channels.items() if each.until > now}
         self.by_peer = {each.peer: each for each in self.channels.values()}

@@ -1,15 +1,12 @@
-"""To whom a TURN server relays. The first row that fits decides:
+"""Decides which peer addresses the TURN server may relay to. The first matching rule applies.
 
-=======================================================  ==============================================================
-the peer's address is                                    datagrams go
-=======================================================  ==============================================================
-in ``deny``, or none that a host has (``reach``)         nowhere
-this machine's, and ``allow`` names it alone (/32)       to all its ports but those that the node listens on
-that of the relayed ports                                to other allocations, inside of the node
-another of this machine's                                nowhere
-public, or in ``allow``                                  to all its ports
-loopback, link-local, private                            nowhere
-=======================================================  ==============================================================
+    Peer address                                       Allowed destinations
+    in ``deny``, or of scope ``never``                 none
+    of this host, and listed in ``allow`` as a /32     all ports except the node's listening ports
+    the address of the relayed ports                   other allocations on this node
+    any other address of this host                     none
+    public, or in ``allow``                            all ports
+    loopback, link-local or private                    none
 """
 
 from __future__ import annotations
@@ -25,7 +22,10 @@ Verdict = Literal["refused", "allocations", "own", "all"]
 
 
 class PeerPolicy:
-    """``is_own(host)``: whether this machine has that address. ``own_ports()``: those that the node listens on."""
+    """Applies the ``allow`` and ``deny`` settings, and protects the node's own services from TURN clients.
+
+    ``is_own(host)`` returns whether an address belongs to this host, and ``own_ports()`` the node's listening ports.
+    """
 
     def __init__(self, config: Turn, is_own: Callable[[str], bool], own_ports: Callable[[], Collection[int]]) -> None:
         self._allow = [ip_network(each, strict=False) for each in config.allow]
@@ -35,7 +35,7 @@ class PeerPolicy:
         self._own_ports = own_ports
 
     def verdict(self, host: str) -> Verdict:
-        """See the module."""
+        """Return which destinations at ``host`` are allowed."""
         scope = scope_of(host)
         if scope == "never":
             return "refused"
@@ -52,5 +52,5 @@ class PeerPolicy:
         return "all"
 
     def leaves(self, verdict: Verdict, port: int) -> bool:
-        """Whether a datagram for that port of an address with ``verdict`` may be given to a socket."""
+        """Return whether a datagram may be sent on the network to ``port`` of an address with this verdict."""
         return port > 0 and (verdict == "all" or (verdict == "own" and port not in self._own_ports()))

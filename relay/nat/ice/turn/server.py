@@ -1,14 +1,12 @@
-"""A TURN server's requests (RFC 8656), without I/O: who is let in, and what each method does.
+"""Authenticates and handles TURN requests (RFC 8656), without I/O.
 
-=================  ===================================================================================================
-Allocate           a relayed UDP port for this client's address; EVEN-PORT may reserve the next one for 30 s
-Refresh            more time, at most an hour; 0 ends it
-CreatePermission   peers' addresses from and to which datagrams pass, for 300 s
-ChannelBind        a number that stands for a peer's address and port, for 600 s
-=================  ===================================================================================================
+    Allocate           Create a relayed UDP port for the client. EVEN-PORT may reserve the next port for 30 s.
+    Refresh            Extend the allocation by up to an hour. A lifetime of 0 deletes it.
+    CreatePermission   Allow traffic to and from peer addresses for 300 s.
+    ChannelBind        Bind a channel number to a peer's address and port for 600 s.
 
-A request without proof is answered with a nonce, in at most three times its size, and leaves nothing behind.
-Credentials that have expired make no new allocation; one that they have made can be kept up.
+An unauthenticated request creates no state, and gets a nonce in a response of at most three times its size. Expired
+credentials cannot create an allocation, but can maintain an existing one.
 """
 
 from __future__ import annotations
@@ -31,10 +29,10 @@ PERMISSION_S: Final = 300
 CHANNEL_S: Final = 600
 RESERVED_S: Final = 30
 CHANNELS: Final = range(0x4000, 0x8000)
-"""RFC 8656 ends at 0x4FFF; clients of RFC 5766 go on."""
+"""RFC 8656 stops at 0x4FFF, but RFC 5766 clients use the whole range."""
 UDP: Final = 17
 FAMILIES: Final = {1: False, 2: True}
-"""Whether it is IPv6."""
+"""Maps each REQUESTED-ADDRESS-FAMILY value to whether it means IPv6."""
 RESERVE: Final = 0x80
 MESSAGE_BYTES_MAX: Final = 65_555
 
@@ -46,37 +44,40 @@ REASONS: Final = {
 }  # fmt: skip
 
 Said = dict[int, Any]
-"""Attributes of an answer. Any: as in ``StunMessage``."""
+"""STUN attributes by number, as in ``StunMessage``."""
 
 
 class RelayAllocator(Protocol):
-    """The sockets and addresses of the machine."""
+    """Provides the TURN server with sockets, address information and randomness."""
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
-        """``count`` free ports in a row, the first of them in ``ports``; none if there are none."""
+        """Open ``count`` consecutive ports, the first of them in ``ports``. Return [] if that is impossible."""
 
     def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
-        """Give it what comes to that port."""
+        """Deliver the datagrams that arrive on ``relay`` to ``allocation``."""
 
     def close(self, relay: RelayedPort) -> None:
-        """Give the port back."""
+        """Close a relayed port."""
 
     def is_own(self, host: str) -> bool:
-        """Whether the machine has that address."""
+        """Return whether the address belongs to this host."""
 
     def own_ports(self) -> Collection[int]:
-        """Those on which the node listens."""
+        """Return the ports on which the node listens."""
 
     def random_bytes(self, size: int) -> bytes:
-        """Unpredictable ones."""
+        """Return cryptographically secure random bytes."""
 
 
 class _Refusal(Exception):
-    """A request gets that error code."""
+    """Rejects a request with a STUN error code."""
 
 
 class TurnServer:
-    """``wall``: seconds since 1970, for credentials; ``clock``: for everything else. ``refused``: requests by code."""
+    """Manages TURN allocations. ``refused`` counts rejected requests by error code.
+
+    ``wall`` returns Unix time, for credentials. ``clock`` is used for all other timing.
+    """
 
     def __init__(
         self,
@@ -103,17 +104,17 @@ class TurnServer:
         }
 
     def reconfigure(self, config: Turn, secret: bytes) -> None:
-        """For requests to come."""
+        """Use a new configuration and secret for future requests."""
         self._config = self.accounts.config = config
         self._secret = secret
         self._peers = PeerPolicy(config, self._machine.is_own, self._machine.own_ports)
 
     def credentials(self, realm: str, user: str) -> tuple[str, str]:
-        """Username and password, good for ``credentials_s``."""
+        """Return a username and password that are valid for ``credentials_s``."""
         return accounts.credentials(self._secret, realm, user, self._wall() + self._config.credentials_s)
 
     def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:
-        """A STUN message that is no binding request."""
+        """Handle a STUN message other than a binding request."""
         try:
             asked = stun.decode(datagram, MESSAGE_BYTES_MAX)
         except RemoteProtocolError:
@@ -132,7 +133,7 @@ class TurnServer:
                 wire.send([told], client)
 
     def tick(self) -> None:
-        """About a second has passed."""
+        """Expire allocations, permissions, channels and reservations. Call this about once a second."""
         now = self._clock()
         for allocation in [each for each in self.traffic.by_relayed.values() if each.due <= now]:
             if allocation.until <= now:
@@ -146,21 +147,21 @@ class TurnServer:
         self.accounts.sweep()
 
     def release(self, allocation: Allocation) -> None:
-        """End it."""
+        """Delete an allocation and close its port."""
         del self.traffic.by_relayed[allocation.relayed], allocation.wire.allocations[allocation.client]
         self._machine.close(allocation.relay)
         self.accounts.give_back(allocation.account)
         allocation.wire.released()
 
     def stop(self) -> None:
-        """End all."""
+        """Release all allocations and reserved ports."""
         for allocation in list(self.traffic.by_relayed.values()):
             self.release(allocation)
         while self._reserved:
             self._machine.close(self._reserved.popitem()[1][0])
 
     def _key(self, datagram: bytes, asked: StunMessage, client: Place, allocation: Allocation | None) -> bytes:
-        """That of the user who has signed it (RFC 8489 section 9.2.4)."""
+        """Authenticate a request and return the user's key (RFC 8489 section 9.2.4)."""
         if not asked.signed:
             raise _Refusal(401)
         username, realm, nonce = (asked.attributes.get(each) for each in (stun.USERNAME, stun.REALM, stun.NONCE))
@@ -228,7 +229,7 @@ class TurnServer:
         return told
 
     def _ports(self, wishes: Said) -> list[tuple[RelayedPort, Place, accounts.Account]]:
-        """One, and the next if it is to be reserved; each counts for the quotas."""
+        """Open a port, and the next one if it is to be reserved. Both count against the quotas."""
         config = self._config
         six = FAMILIES.get(wishes.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
         host = next((each for each in config.addresses if (":" in each) is six), None)
@@ -258,7 +259,7 @@ class TurnServer:
         return {stun.LIFETIME: max(0, round(allocation.until - now))}
 
     def _permit(self, allocation: Allocation, wishes: Said) -> Said:
-        """For all that are named, or none."""
+        """Install permissions for all the listed peers, or for none if any is rejected."""
         verdicts: dict[str, Verdict] = {}
         hosts = {host for host, _ in wishes.get(stun.XOR_PEER_ADDRESS, ())}
         if not hosts:

@@ -1,9 +1,9 @@
-"""What the drivers for other programs share: the table as such a program needs it, and keeping one up to date.
+"""The base class for drivers that keep an external proxy (HAProxy or nginx) in sync with the routing table.
 
-    table, backends' states ──▶ Plan ──▶ Driver.apply, one at a time ──fails──▶ ``error``; again after ``AGAIN_S``
+    table, backend states ──▶ DriverConfig ──▶ apply, one at a time ──fails──▶ ``error``; retry after ``AGAIN_S``
 
-What a program cannot do, it passes to the node's own proxy, which goes by the same table: tunnels, procedures, backends
-by name, ``allow``, ``deny``, ``https_only``, challenges of ACME. Health is checked by the node for all drivers.
+The external proxy passes routes that it cannot handle to the built-in proxy: tunnels, procedures, backends given by
+host name, ``allow``, ``deny``, ``https_only`` and ACME challenges. The node runs the health checks for all drivers.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ log = Logger(namespace="relay.proxy")
 
 AGAIN_S: Final = 3.0
 PROGRAM_S: Final = 30.0
-"""For the program to start, to check a file, to answer a command, or to end."""
+"""The timeout for the program to start, check a file, answer a command or exit."""
 LOOK_S: Final = 0.05
 STRIP_SEGMENTS_MAX: Final = 8
 NODE: Final = ""
-"""In the place of a pool's name: the node's own proxy."""
+"""The pool name that refers to the node's built-in proxy."""
 DOTS: Final = r"^[^?]*(/|%2f|\x5c|%5c)([.]|%2e){1,2}(/|%2f|\x5c|%5c|;|[?]|$)"
-"""Finds ``.`` and ``..`` as segments of a target, as ``routes.plain_path`` does."""
+"""Matches ``.`` and ``..`` segments in a request target, like ``routes.plain_path``."""
 
 
 class DriverFailed(Exception):
-    """The program does not go by the plan; the sentence says why."""
+    """The configuration could not be applied to the external proxy."""
 
 
 class Rule(NamedTuple):
-    """A route. ``prefix`` has no slash at its end."""
+    """A route for the external proxy. ``prefix`` has no trailing slash."""
 
     host: str
     prefix: str
@@ -54,14 +54,14 @@ class Rule(NamedTuple):
     strip: bool = False
 
     def pattern(self) -> str:
-        """A regular expression for the beginning of its paths. Whether a path with ``;`` leads to a route of the
-        node's, only the node can tell."""
+        """Return a regex for the path prefix. Rules for the node also match paths with ``;``, which only it can route.
+        """
         plain = f"{pattern_of(self.prefix)}(/|$)"
         return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain
 
 
 class Server(NamedTuple):
-    """A backend. ``name``: what its cookie says; ``share``: its weight of the moment."""
+    """A backend for the external proxy. ``name`` is its cookie value and ``share`` its current effective weight."""
 
     name: str
     address: str
@@ -72,8 +72,14 @@ class Server(NamedTuple):
 
 
 class DriverConfig(NamedTuple):
-    """``rules``: the first that fits counts. ``pools``: without their backends, which are in ``servers``. ``node``: the
-    address of the node's own proxy, which takes what no rule does; '' for none."""
+    """The configuration to apply to an external proxy.
+
+    Attributes:
+        rules: The routes, of which the first match wins.
+        pools: The pool settings, without their backends.
+        servers: The backends of each pool.
+        node: The address of the built-in proxy, which receives unmatched requests, or '' if there is none.
+    """
 
     rules: tuple[Rule, ...]
     pools: dict[str, config.Pool]
@@ -82,16 +88,19 @@ class DriverConfig(NamedTuple):
 
 
 def pattern_of(text: str) -> str:
-    """A regular expression for a host or path of a table, without a backslash."""
+    """Escape a validated host or path as a regex, without using backslashes."""
     return "".join(f"[{letter}]" if letter in ".+" else letter for letter in text)
 
 
 class ExternalProxyDriver:
-    """``node()``: see ``DriverConfig``. ``error``: why the program does not go by the table; '' when it does."""
+    """Runs an external proxy and reconfigures it whenever the table changes. Subclasses implement ``apply``.
+
+    ``node()`` returns the built-in proxy's address. ``error`` explains why the program is out of sync, or is ''.
+    """
 
     name = ""
     policies: tuple[config.Policy, ...] = ()
-    """Those that the program has."""
+    """The balancing policies that the program supports."""
 
     def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:
         self.error = ""
@@ -107,7 +116,7 @@ class ExternalProxyDriver:
         self._waiting: list[Deferred[None]] = []
 
     def problems(self, table: config.Table) -> Iterator[str]:
-        """As ``table.problems``."""
+        """Yield an error message for each route that this driver cannot serve."""
         pools = {each.name: each for each in table.pools}
         for index, route in enumerate(table.routes):
             if not self._node() and not self._takes(route, pools[route.pool]):
@@ -117,24 +126,24 @@ class ExternalProxyDriver:
                 )
 
     def start(self) -> None:
-        """Follow the proxy from now on."""
+        """Apply the current table and watch for changes."""
         self._proxy.watchers.append(self._changed)
         self._changed()
 
     def tick(self) -> None:
-        """Try again what has failed."""
+        """Retry a failed update when it is due."""
         if self.error and not self._working and self._reactor.seconds() >= self._again:
             self._changed()
 
     def settled(self) -> Deferred[None]:
-        """Fires when all changes up to now have been applied, or have failed."""
+        """Return a Deferred that fires once all changes so far have been applied or have failed."""
         if not self._working:
             return succeed(None)
         self._waiting.append(Deferred())
         return self._waiting[-1]
 
     async def stop(self) -> None:
-        """End the program."""
+        """Terminate the program."""
         self._stopped = True
         await self.settled()
         program, self._program = self._program, None
@@ -143,20 +152,20 @@ class ExternalProxyDriver:
             await program.ended.addTimeout(PROGRAM_S, self._reactor)
 
     async def apply(self, plan: DriverConfig) -> None:
-        """Have the program go by ``plan``, after starting it if need be. Raises ``DriverFailed``, ``OSError``."""
+        """Apply ``plan``, starting the program if necessary. Raises ``DriverFailed`` or ``OSError``."""
         raise NotImplementedError
 
     # --- for the drivers --------------------------------------------------------------------------------------------
 
     async def _run(self, *arguments: str) -> None:
-        """Run the program once. Raises ``DriverFailed``."""
+        """Run the program to completion. Raises ``DriverFailed``."""
         ended = await child_process.run(self._reactor, [self._file, *arguments], PROGRAM_S)
         if not ended.good:
             raise DriverFailed(ended.said)
 
     async def _launch(self, arguments: Sequence[str], ready: Callable[[], Awaitable[bool]]) -> None:
-        """Start it for good. Raises ``DriverFailed``."""
-        # So it ends with a node that is killed, and leaves the port to the next.
+        """Start the program as a server and wait until it is ready. Raises ``DriverFailed``."""
+        # setpriv makes it exit if the node is killed, which frees the port for the next node.
         bound = ["setpriv", "--pdeathsig", "TERM"] if child_process.found("setpriv") else []
         command = [*bound, child_process.found(self._file) or self._file, *arguments]
         program = self._program = child_process.start(self._reactor, command)
@@ -193,7 +202,7 @@ class ExternalProxyDriver:
 
     async def _work(self) -> None:
         try:
-            await deferLater(self._reactor, 0)  # a table is changed in several steps
+            await deferLater(self._reactor, 0)  # coalesce the steps of one table change
             while self._due and not self._stopped:
                 self._due = False
                 waiting, self._waiting = self._waiting, []
@@ -222,7 +231,7 @@ class ExternalProxyDriver:
         proxy, node = self._proxy, self._node()
         pools = {each.name: each for each in proxy.table.pools}
         hosts = {each.host for each in proxy.table.routes}
-        # Tunnels come and go: they need a rule only where one of the table could take their requests.
+        # Tunnels change often, so give them a rule only if a table route could capture their requests.
         offered = [each.route for each in proxy.offers.values() if each.route is not None]
         offered = [each for each in offered if each.host[:1] in ("", "*") or hosts & set(patterns_of(each.host))]
         rules = [] if proxy.options.acme is None else [Rule("", CHALLENGES.rstrip("/"), NODE)]
@@ -242,7 +251,7 @@ class ExternalProxyDriver:
 
 
 def _is_plain(address: str) -> bool:
-    """Whether any program can connect to it, and always to the same place."""
+    """Return whether ``address`` is a Unix socket or IP address, which needs no name resolution or relay feature."""
     if address.startswith((UNIX, TUNNEL, PROCEDURE)):
         return address.startswith(UNIX)
     host = host_and_port(address)[0]

@@ -1,10 +1,10 @@
-"""The driver for HAProxy: changes go through its runtime socket, so that no connection notices them.
+"""The HAProxy driver, which applies changes through the runtime socket without disturbing connections.
 
-Routes are a map, which is replaced in one transaction; servers are added and removed one by one. HAProxy cannot be
-given a ``backend`` while it runs, so its file has spare ones of each kind (a policy, with the limits of a pool), and a
-new pool moves into one. Only when there is none, HAProxy gets another file and reloads.
+Routes are a map that is replaced in one transaction, and servers are added and removed individually. HAProxy cannot add
+a ``backend`` at run time, so its file defines spare ones for each combination of policy and limits. A new pool takes a
+spare. HAProxy reloads with a new file only when none is left::
 
-    new servers ──▶ the map ──▶ old servers take no more ──their connections have ended──▶ they are deleted
+    add new servers ──▶ replace the map ──▶ disable old servers ──their connections end──▶ delete them
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ backend node
 
 
 class PoolConfig(NamedTuple):
-    """What of a pool stands in HAProxy's file."""
+    """The pool settings that are fixed in HAProxy's configuration file."""
 
     balance: str
     cookie: str
@@ -90,7 +90,7 @@ class PoolConfig(NamedTuple):
 
 
 class ServerConfig(NamedTuple):
-    """Of a server. ``state``: ready, drain or maint."""
+    """The runtime settings of an HAProxy server. ``state`` is ready, drain or maint."""
 
     address: str
     weight: int
@@ -99,7 +99,7 @@ class ServerConfig(NamedTuple):
 
 
 def kind_of(pool: config.Pool) -> PoolConfig:
-    """See ``PoolConfig``."""
+    """Return the settings that an HAProxy ``backend`` needs to serve ``pool``."""
     balance = BALANCE.get(pool.policy, "roundrobin")
     if pool.policy == "hash":
         what, _, header = pool.hash_by.partition(":")
@@ -109,7 +109,7 @@ def kind_of(pool: config.Pool) -> PoolConfig:
 
 
 class HAProxy(ExternalProxyDriver):
-    """See the module. A slot is a ``backend`` of HAProxy's; ``_servers`` is what HAProxy has in each."""
+    """Runs and reconfigures HAProxy. A slot is an HAProxy ``backend``, and ``_servers`` mirrors each slot's servers."""
 
     name = "haproxy"
     policies = get_args(config.Policy)
@@ -125,23 +125,23 @@ class HAProxy(ExternalProxyDriver):
         self._untidy = False
 
     def tick(self) -> None:
-        """Servers that still had connections are deleted later."""
+        """Retry failed updates, and the deletion of servers that still had connections."""
         super().tick()
         if self._untidy and not self.error:
             self._changed()
 
     async def stop(self) -> None:
-        """As ``ExternalProxyDriver``."""
+        """Terminate HAProxy and remove its runtime socket."""
         await super().stop()
         if self._socket:
             shutil.rmtree(Path(self._socket).parent, ignore_errors=True)
 
     async def apply(self, plan: DriverConfig) -> None:
-        """As ``ExternalProxyDriver``."""
-        # Not in the data directory: the path of a socket has to be short.
+        """Apply ``plan`` through the runtime socket if possible, and otherwise by reloading."""
+        # The data directory's path may be too long for a Unix socket.
         self._socket = self._socket or tempfile.mkdtemp(prefix="relay-haproxy-") + "/socket"
         head = self._head_for(plan)
-        known, self._head = self._head, ""  # what fails half-way is mended by a new file
+        known, self._head = self._head, ""  # a partial failure forces a full reload next time
         if self._program is not None and head == known and self._place(plan):
             await self._change(plan)
         else:
@@ -151,7 +151,7 @@ class HAProxy(ExternalProxyDriver):
     # --- by the socket ----------------------------------------------------------------------------------------------
 
     def _place(self, plan: DriverConfig) -> bool:
-        """Find each pool a slot; False: there are not enough."""
+        """Assign each pool a slot. Return False if there are not enough."""
         slots = {
             name: slot
             for name, slot in self._slots.items()
@@ -170,7 +170,7 @@ class HAProxy(ExternalProxyDriver):
     async def _change(self, plan: DriverConfig) -> None:
         wanted = {slot: _settings(plan, name) for name, slot in self._slots.items()}
         for slot, servers in wanted.items():
-            # Those that take requests first, so that there is always one.
+            # Update ready servers first, so that one is always available.
             for name, setting in sorted(servers.items(), key=lambda each: each[1].state != "ready"):
                 await self._set(slot, name, setting)
         lines = self._lines(plan)
@@ -217,7 +217,7 @@ class HAProxy(ExternalProxyDriver):
             raise DriverFailed(f"its socket does not answer: {error}") from None
 
     async def _process(self) -> str:
-        """The number of the one that answers; '' for none."""
+        """Return the PID of the HAProxy process that answers on the socket, or ''."""
         try:
             return (await self._ask("show info")).partition("\nPid: ")[2].partition("\n")[0]
         except DriverFailed:
@@ -275,7 +275,7 @@ class HAProxy(ExternalProxyDriver):
 
 
 class RuntimeCommand(protocol.Protocol):
-    """One command over the runtime socket, which closes after its answer."""
+    """Sends one command over HAProxy's runtime socket and reads the reply until the socket closes."""
 
     def __init__(self, command: str) -> None:
         self.answer: Deferred[str] = Deferred(self._cancelled)
@@ -287,22 +287,22 @@ class RuntimeCommand(protocol.Protocol):
         self.transport.loseConnection()
 
     def connectionMade(self) -> None:
-        """Ask."""
+        """Send the command."""
         assert self.transport is not None
         self.transport.write(self._command.encode() + b"\n")
 
     def dataReceived(self, data: bytes) -> None:
-        """Collect."""
+        """Buffer the reply."""
         self._said.append(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """That was all."""
+        """Fire ``answer`` with the complete reply."""
         if not self.answer.called:
             self.answer.callback(b"".join(self._said).decode(errors="replace").strip())
 
 
 def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
-    """Weights are as large as they can be, so that a slow start has steps."""
+    """Return a pool's server settings, with weights scaled up so that slow start has fine steps."""
     pool, servers = plan.pools[name], plan.servers[name]
     most = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
     return {
@@ -335,7 +335,7 @@ def _backend(slot: str, kind: PoolConfig, servers: dict[str, ServerConfig]) -> I
         yield f"    http-response add-header Set-Cookie '{cookie}' unless {{ srv_name,strcmp(txn.was) eq 0 }}"
     for name, setting in servers.items():
         if setting.state == "drain":
-            # A file cannot say so; without a weight a server takes only the clients that it has.
+            # The file cannot express drain. A server with weight 0 likewise serves only its existing clients.
             setting = servers[name] = setting._replace(weight=0, state="ready")
         yield f"    server {name} {_line(setting)}{' disabled' if setting.state == 'maint' else ''}"
 

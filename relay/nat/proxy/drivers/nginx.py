@@ -1,7 +1,7 @@
-"""The driver for nginx: the table becomes a file, which is checked by ``nginx -t`` and then reloaded.
+"""The nginx driver, which writes the routing table as a file, checks it with ``nginx -t`` and reloads.
 
-A file that nginx refuses is replaced by the last good one. A reload closes the connections that clients keep, and a
-request that is sent at that moment is lost; so there is one only when the file has changed, and at most one a second.
+If nginx rejects the file, the previous one is restored. A reload closes keep-alive connections and loses requests sent
+at that moment, so the driver reloads only when the file changes, and at most once a second.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from relay.util.atomic_write import atomic_write
 
 RELOAD_S_MIN: Final = 1.0
 NODE_S: Final = 86_400
-"""The node has time limits of its own."""
+"""The read timeout for the built-in proxy, which enforces its own timeouts."""
 
 MAIN: Final = """\
 # Written by relay.
@@ -53,7 +53,7 @@ http {
 }
 """
 UPGRADES: Final = """\
-# Written by relay, anew with each change of its table.
+# Written by relay, and overwritten whenever its routing table changes.
 map $http_upgrade $relay_upgrade { default ""; ~*^websocket$ websocket; }
 map $relay_upgrade $relay_connection { default ""; websocket upgrade; }"""
 EACH_SERVER: Final = f"""\
@@ -74,7 +74,7 @@ EACH_SERVER: Final = f"""\
 
 
 class Nginx(ExternalProxyDriver):
-    """See the module."""
+    """Runs its own nginx, or maintains an include file for an existing one."""
 
     name = "nginx"
     policies = ("round_robin", "weighted", "least_connections", "two_choices", "hash")
@@ -82,7 +82,7 @@ class Nginx(ExternalProxyDriver):
     _loaded_at = float("-inf")
 
     async def apply(self, plan: DriverConfig) -> None:
-        """As ``ExternalProxyDriver``."""
+        """Write and check the configuration file, then start or reload nginx."""
         options, folder = self._options, self._folder
         text = "\n".join([*rendered(plan, self._proxy.options), ""]).encode()
         runs = bool(options.include) or self._program is not None
@@ -110,13 +110,13 @@ class Nginx(ExternalProxyDriver):
         self._loaded, self._loaded_at = text, self._reactor.seconds()
 
     async def _ready(self) -> bool:
-        """It writes the number of its process when it listens."""
+        """Return whether nginx has written its PID file, which it does once it is listening."""
         pid = self._folder / "nginx.pid"
         return pid.exists() and pid.stat().st_size > 0
 
 
 def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
-    """The lines of the file, for an ``http`` block."""
+    """Yield the configuration lines for an nginx ``http`` block."""
     yield UPGRADES
     upstreams = {name: f"relay_{number}" for number, name in enumerate(plan.pools)}
     kept = f"    keepalive {max(1, options.idle_connections_max)};\n    keepalive_requests 1000000;\n}}"
@@ -128,7 +128,7 @@ def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
     if plan.node:
         yield f"upstream relay_node {{\n    server {plan.node};\n{kept}"
     for host in dict.fromkeys(["", *(each.host for each in plan.rules)]):
-        # In somebody else's nginx the default server is theirs.
+        # When included in an existing nginx, leave its default server alone.
         if not host and options.outside.include and all(each.host for each in plan.rules):
             continue
         yield f"server {{\n    listen {options.outside.listen}{'' if host else ' default_server'};"
