@@ -1,12 +1,12 @@
-"""Outgoing connections: an attempt to connect a socket, and the connectors that own the attempts.
+"""Outgoing TCP and UNIX connections for the uvloop reactor.
 
-Twisted's connectors hold the state (connecting, connected, disconnected), the time-out and the factory; here an
-attempt takes the place of Twisted's client transport until the socket is connected::
+Twisted's connectors keep the state, timeout and factory. An ``Attempt`` replaces Twisted's client transport until the
+socket is connected::
 
-    make socket, bind ─▶ (a turn later) resolve the name ─▶ connect ─▶ writable ─▶ hand over to uvloop ─▶ stream
-         └───────────────────────┴──────────────────────────┴───────────┴── an error, the time-out ─▶ connectionFailed
+    create socket, bind ─▶ (next iteration) resolve ─▶ connect ─▶ writable ─▶ hand over to uvloop ─▶ stream
+         └──────────────────────────────────┴──────────┴──────────┴── error or timeout ─▶ connectionFailed
 
-A socket that is connecting is watched for writability once; from then on uvloop's transport has it.
+A connecting socket is polled for writability once, and then belongs to uvloop's transport.
 """
 # ruff: noqa: N802 - the names of methods and arguments are Twisted's
 
@@ -30,13 +30,13 @@ from relay.reactor.stream import PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpClient
 from relay.reactor.unix import UnixClient
 
-_UNIX_RETRY_INTERVAL_S = 0.01  # a UNIX socket whose peer's backlog is full cannot be waited for, only asked again
+_UNIX_RETRY_INTERVAL_S = 0.01  # a UNIX socket with a full backlog cannot be polled, so connecting is retried
 
 Bind = Any  # None, (host, port), or the object that Twisted's makeBinding returns
 
 
 class Attempt:
-    """One attempt to connect; its connector sees it as a transport that is not connected yet."""
+    """One connection attempt, which its connector treats as a transport that is not yet connected."""
 
     logstr = "Uninitialized"  # as in Twisted, until there is a protocol
 
@@ -47,7 +47,7 @@ class Attempt:
         self._watched = False
 
     def prepare(self) -> None:
-        """Make the socket, so that errors of binding are known first; go on in the next turn."""
+        """Create and bind the socket, and continue (or report a bind error) in the next reactor iteration."""
         try:
             self.socket = self.make_socket()
         except OSError as error:
@@ -56,7 +56,7 @@ class Attempt:
             self.reactor.callLater(0, self.start)
 
     def make_socket(self) -> socket.socket:
-        """Return a socket that does not block, bound if that was asked for.  Raises ``OSError``."""
+        """Return a non-blocking socket, bound if requested. Raises ``OSError``."""
         raise NotImplementedError
 
     def find_address(self) -> Any:
@@ -75,7 +75,7 @@ class Attempt:
         """Connect the socket; ends in ``_connected`` or ``failIfNotConnected``."""
         sock = self.socket
         if sock is None:
-            return  # given up meanwhile
+            return  # cancelled in the meantime
         code = sock.connect_ex(address)
         loop = self.reactor.turn.loop
         if code in (0, EISCONN):
@@ -112,10 +112,10 @@ class Attempt:
         if protocol is None:
             stream.loseConnection()
 
-    # What the connector calls
+    # Called by the connector
 
     def failIfNotConnected(self, reason: BaseException | Failure) -> None:
-        """Give up with ``reason``, unless that has happened already or the socket is connected."""
+        """Fail with ``reason``, unless the attempt has already succeeded or failed."""
         connector, self.connector = self.connector, None
         if connector is None:
             return
@@ -126,7 +126,7 @@ class Attempt:
         connector.connectionFailed(reason if isinstance(reason, Failure) else Failure(reason))
 
     def stopConnecting(self) -> None:
-        """Give up because the user asked for it."""
+        """Cancel the attempt."""
         self.failIfNotConnected(UserError())
 
 
@@ -185,7 +185,7 @@ class UnixAttempt(Attempt):
         return sock
 
     def find_address(self) -> bytes:
-        """Return the path.  Raises ``BadFileError`` if its lock file should be held by somebody and is not."""
+        """Return the socket path. Raises ``BadFileError`` if ``checkPID`` is set and no process holds its lock file."""
         if self._check_pid and not lockfile.isLocked(self._path + b".lock"):
             raise BadFileError(self._path)
         return self._path
@@ -196,7 +196,7 @@ class UnixAttempt(Attempt):
 
 
 class TcpConnector(tcp.Connector):
-    """Twisted's connector of TCP, over our attempts."""
+    """Twisted's TCP connector, adapted to use ``TcpAttempt``."""
 
     def _makeTransport(self) -> TcpAttempt:  # type: ignore[override]  # Twisted's type is its own transport
         attempt = TcpAttempt(self, self.reactor)
@@ -205,7 +205,7 @@ class TcpConnector(tcp.Connector):
 
 
 class UnixConnector(unix.Connector):
-    """Twisted's connector of UNIX sockets, over our attempts."""
+    """Twisted's UNIX connector, adapted to use ``UnixAttempt``."""
 
     def _makeTransport(self) -> UnixAttempt:  # type: ignore[override]  # Twisted's type is its own transport
         attempt = UnixAttempt(self, self.reactor)
@@ -214,7 +214,7 @@ class UnixConnector(unix.Connector):
 
 
 def bind(sock: socket.socket, binding: Bind) -> None:
-    """Bind ``sock`` to ``binding``, with the options of it.  Raises ``OSError``."""
+    """Bind ``sock`` to the address in ``binding``, and apply its reuse options. Raises ``OSError``."""
     if isinstance(binding, tuple):
         binding = tcp.makeBinding(*binding)
     if binding._reuseAddress:
@@ -226,8 +226,8 @@ def bind(sock: socket.socket, binding: Bind) -> None:
 
 
 def _numeric_ipv6(host: str, port: int) -> tuple[str, int, int, int]:
-    # The literal may name a zone (RFC 4007 section 11), which only getaddrinfo turns into a number.  It also turns a
-    # port that is out of range into another, so the port is kept away from it.
+    # Only getaddrinfo can convert a zone name (RFC 4007 section 11) to a number. It would also wrap an out-of-range
+    # port silently, so it is given a dummy port.
     numeric = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     found = socket.getaddrinfo(host, 1, socket.AF_INET6, socket.SOCK_STREAM, 0, numeric)[0][4]
     return (str(found[0]), port, int(found[2]), int(found[3]))  # type: ignore[misc]  # four parts for AF_INET6

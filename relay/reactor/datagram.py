@@ -1,7 +1,7 @@
-"""Datagram ports: Twisted's own, except that uvloop receives.
+"""Twisted's UDP ports, adapted to receive through uvloop.
 
-Twisted's port makes and binds the socket and sends with it.  Where it would ask the reactor to watch the socket,
-these give uvloop a duplicate of the descriptor, and uvloop calls back for each datagram (up to 32 in one wake-up).
+Twisted's port still creates and binds the socket, and sends on it. Instead of registering with the reactor, these
+classes give uvloop a duplicate descriptor, from which it delivers up to 32 datagrams per wake-up.
 """
 # ruff: noqa: N802, N815 - the names of methods and arguments are Twisted's
 
@@ -20,13 +20,13 @@ from relay.reactor.iteration import LoopIteration
 
 
 class NativeDatagrams:
-    """Mixed in before one of Twisted's datagram ports: uvloop receives for it."""
+    """A mixin for Twisted's datagram ports that receives through uvloop."""
 
     _receiver: Receiver | None = None
     _closing = False
     _caught: tuple[tuple[bytes, Any], ...] = ()
 
-    # Twisted's base classes are not typed; what is used of them:
+    # Attributes of Twisted's untyped base classes:
     reactor: Any
     socket: socket.socket
     protocol: Any
@@ -37,11 +37,11 @@ class NativeDatagrams:
 
     @property
     def reading(self) -> bool:
-        """Whether datagrams are received."""
+        """Whether the port is receiving datagrams."""
         return self._receiver is not None
 
     def startReading(self) -> None:
-        """Receive from the next turn on."""
+        """Start receiving in the next reactor iteration."""
         if self._receiver is None and self.connected and not self._closing:
             self.reactor.opened(self)
             self._receiver = Receiver(self.reactor.turn, self)
@@ -51,14 +51,14 @@ class NativeDatagrams:
                 self.reactor.turn.loop.call_soon(self.received, data, address)
 
     def stopReading(self) -> None:
-        """Receive no more; datagrams queue in the kernel."""
+        """Stop receiving, so that datagrams queue in the kernel."""
         receiver, self._receiver = self._receiver, None
         if receiver is not None:
             receiver.stop()
 
     def _loseConnection(self) -> None:
-        # Twisted closes in the next turn; uvloop's duplicate of the descriptor must be closed before, or the address
-        # would still be taken when the Deferred of stopListening fires.
+        # Twisted closes the socket in the next iteration. uvloop's duplicate must be closed first, or the address would
+        # still be in use when the Deferred of stopListening fires.
         if not self.connected or self._closing:
             return
         self._closing = True
@@ -70,18 +70,18 @@ class NativeDatagrams:
             receiver.when_closed = self.connectionLost
 
     def connectionLost(self, reason: Any = None) -> None:
-        """Close the socket and tell the protocol."""
+        """Close the socket and notify the protocol."""
         self.stopReading()
         self.reactor.closed(self)
         super().connectionLost(reason)  # type: ignore[misc]  # Twisted's port follows in the MRO
 
-    # What the receiver calls
+    # Called by the receiver
 
     def received(self, data: bytes, address: Any) -> None:
-        """Give one datagram to the protocol; its exceptions are logged.
+        """Deliver a datagram to the protocol, logging any exception.
 
-        uvloop reads from the moment at which ``connection_made`` returns, even if the transport was closed in it.  So
-        a port that was paused in its first turn may still be given datagrams, which it keeps until it is resumed.
+        uvloop starts reading when ``connection_made`` returns, even if that closed the transport. A port paused in its
+        first iteration may therefore still get datagrams, which it buffers until it is resumed.
         """
         if self._receiver is None:
             if self.connected and not self._closing:
@@ -96,13 +96,13 @@ class NativeDatagrams:
         turn.speaker = None
 
     def refused(self) -> None:
-        """Tell a protocol that is connected to one peer that nobody listens there."""
+        """Report a refused connection to the protocol of a connected UDP port."""
         if self._connectedAddr:
             self.protocol.connectionRefused()
 
 
 class Receiver(asyncio.DatagramProtocol):
-    """Faces uvloop for a datagram port, from one ``startReading`` to the next ``stopReading``."""
+    """The asyncio protocol for a datagram port, used from one ``startReading`` until the next ``stopReading``."""
 
     def __init__(self, turn: LoopIteration, port: NativeDatagrams) -> None:
         self._turn = turn
@@ -112,41 +112,41 @@ class Receiver(asyncio.DatagramProtocol):
         self.when_closed: Any = None
 
     def start(self, sock: socket.socket) -> None:
-        """Give ``sock``, and with it its descriptor, to uvloop."""
+        """Transfer ownership of ``sock`` to uvloop."""
         steps = self._turn.loop.create_datagram_endpoint(lambda: self, sock=sock)
 
         def last(waiter: asyncio.Future[None]) -> None:
             with suppress(StopIteration):
                 steps.send(None)
 
-        # As with streams: the coroutine waits only for its own connection_made, so no task is needed to run it.
+        # The coroutine waits only for its own connection_made, so it can be driven without a task.
         steps.send(None).add_done_callback(last)
 
     def stop(self) -> None:
-        """Receive no more; the descriptor is closed in the next turn."""
+        """Stop receiving. The descriptor is closed in the next reactor iteration."""
         self._stopped = True
         if self._transport is not None:
             self._transport.abort()  # type: ignore[attr-defined]  # a datagram transport can be aborted
 
-    # What uvloop calls
+    # Called by uvloop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Note the transport, or close it if the port has stopped meanwhile."""
+        """Store the transport, or close it if the port has already stopped."""
         self._transport = transport
         if self._stopped:
             self.stop()
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """Pass it on."""
+        """Pass a datagram to the port."""
         self._port.received(data, addr)
 
     def error_received(self, exc: Exception) -> None:
-        """Pass on a refusal; other errors of receiving are of single datagrams and mean nothing to a protocol."""
+        """Report ECONNREFUSED to the port. Other errors affect only single datagrams and are ignored."""
         if not self._stopped and isinstance(exc, OSError) and exc.errno == ECONNREFUSED:
             self._port.refused()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Finish the port's close, once uvloop has closed the descriptor: it does so when this returns."""
+        """Finish closing the port after this returns, which is when uvloop closes the descriptor."""
         if self.when_closed is not None:
             self._turn.loop.call_soon(self.when_closed)
 
@@ -156,4 +156,4 @@ class UdpPort(NativeDatagrams, udp.Port):
 
 
 class MulticastPort(NativeDatagrams, udp.MulticastPort):
-    """A UDP port that can join groups."""
+    """A UDP port that can join multicast groups."""

@@ -11,10 +11,10 @@ from twisted.internet.interfaces import ILoggingContext
 
 
 class BorrowedSocket(socket.socket):
-    """A Python socket over a descriptor that uvloop owns: all of a socket's methods, but closing it only forgets it."""
+    """A socket object for a descriptor that uvloop owns. Closing it leaves the descriptor open."""
 
     def close(self) -> None:
-        """Let go of the descriptor without closing it."""
+        """Detach from the descriptor without closing it."""
         self.detach()
 
     def __del__(self) -> None:
@@ -22,9 +22,9 @@ class BorrowedSocket(socket.socket):
 
 
 def borrowed(transport: asyncio.BaseTransport) -> BorrowedSocket | None:
-    """Return the socket of ``transport``, or None when it is closed.
+    """Return the socket of ``transport``, or None if it is closed.
 
-    It is valid as long as the connection is: keep the transport, not the socket.
+    The result is valid only while the connection is open, so do not store it.
     """
     handle = transport.get_extra_info("socket")
     if handle is None or handle.fileno() < 0:
@@ -33,7 +33,7 @@ def borrowed(transport: asyncio.BaseTransport) -> BorrowedSocket | None:
 
 
 def internet_address(name: tuple[Any, ...]) -> IPv4Address | IPv6Address:
-    """Return Twisted's address for a socket name of TCP; a link-local IPv6 host carries its zone (``fe80::1%eth0``)."""
+    """Convert a TCP socket name to a Twisted address. A link-local IPv6 host includes its zone (``fe80::1%eth0``)."""
     if len(name) == 2:
         return IPv4Address("TCP", name[0], name[1])
     host = name[0]

@@ -1,14 +1,14 @@
-"""The turn: what runs once after everything that one wake-up of the event loop brought.
+"""Runs callbacks and flushes writes once at the end of each reactor iteration.
 
-A turn is the batch of callbacks between two waits for input: all sockets that became readable, all timers that
-came due.  Writes and callbacks of a turn are collected here and happen once, at its end::
+An iteration (a "turn" in the API) is the batch of socket and timer callbacks between two polls. Its writes and
+end-of-iteration callbacks are collected here::
 
-    wait ─▶ read A ─▶ read B ─▶ timers ─▶ end of turn: callbacks, then one send per stream written to ─▶ wait
+    poll ─▶ read A ─▶ read B ─▶ timers ─▶ end of iteration: callbacks, then one send per dirty stream ─▶ poll
 
-Nothing waits longer for it: the end of the turn comes before the loop sleeps again, with no system call between.
+This adds no waiting, because the end of the iteration runs before the loop sleeps, with no system call in between.
 
-Cost on one core of a 2.5 GHz Xeon, with the call of an empty function: 0.2 us, and 1 us more for the first that asks
-in a turn (one callback of the loop).  ``callLater(0, …)`` costs 4 to 7 us there.
+On one core of a 2.5 GHz Xeon, scheduling and calling an empty function costs 0.2 us, plus 1 us for the first in each
+iteration. ``callLater(0, …)`` costs 4 to 7 us.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -32,36 +32,38 @@ _log = Logger(namespace="relay.reactor.turn")
 
 
 class Flushable(Protocol):
-    """What can be on the dirty list: anything with output to send."""
+    """An object with buffered output, which can be put on the dirty list."""
 
     def flush(self) -> None:
-        """Send what was written during the turn."""
+        """Send the data written during this iteration."""
 
 
 class HasLogPrefix(Protocol):
-    """What can be the source of a log message: a transport."""
+    """A transport that provides a prefix for log messages."""
 
     def logPrefix(self) -> str:
         """Return the prefix of messages logged on behalf of this transport."""
 
 
 class IReactorTurn(Interface):
-    """A reactor that can run a callable once at the end of its current turn."""
+    """A reactor that can run callbacks at the end of the current iteration."""
 
     def callAtTurnEnd(callable: Callable[[], object]) -> None:  # noqa: N805 - an interface has no self
-        """Run ``callable`` at the end of this turn, before the sends of the turn.
+        """Run ``callable`` at the end of this reactor iteration, before buffered writes are sent.
 
-        Callables run in the order in which they were given.  One that is given while the end of a turn is being
-        run comes at the end of the next.  An exception is logged and does not disturb the others.  Must be called in
-        the reactor's thread; it cannot be cancelled.
+        Callbacks run in the order in which they were added. One added by another such callback runs at the end of the
+        next iteration. Exceptions are logged and do not affect the others. Call this only from the reactor thread. The
+        callback cannot be cancelled.
         """
 
 
 class LoopIteration:
-    """The dirty list and the callbacks of the current turn of one reactor.
+    """Collects the callbacks and unflushed streams of the current reactor iteration.
 
-    ``dirty`` is appended to directly by streams, because it is the hottest line of the reactor; whoever appends
-    also calls ``schedule`` unless ``scheduled``.  ``speaker`` is the transport whose protocol is running, or None.
+    Attributes:
+        dirty: The streams to flush. For speed they append themselves directly, and must then call ``schedule``
+            unless ``scheduled`` is set.
+        speaker: The transport whose protocol is currently running, or None. It provides the log prefix.
     """
 
     __slots__ = ("_call_soon", "_calls", "dirty", "loop", "reactor", "scheduled", "speaker")
@@ -76,18 +78,18 @@ class LoopIteration:
         self._call_soon = loop.call_soon
 
     def schedule(self) -> None:
-        """Ask the loop for the end of the turn; at most once in a turn."""
+        """Schedule the end-of-iteration work. Call this at most once per iteration."""
         self.scheduled = True
         self._call_soon(self._end)
 
     def call(self, function: Callable[[], object]) -> None:
-        """Run ``function`` at the end of the turn."""
+        """Run ``function`` at the end of the iteration."""
         self._calls.append(function)
         if not self.scheduled:
             self.schedule()
 
     def _end(self) -> None:
-        # ``scheduled`` stays set until the end, so that what the callbacks write is sent below without another turn.
+        # ``scheduled`` stays set during the callbacks, so that their writes are flushed in this iteration.
         calls = self._calls
         if calls:
             self._calls = []
@@ -110,7 +112,7 @@ class LoopIteration:
 
 @implementer(IDelayedCall)
 class _AtTurnEnd:
-    """A call with no delay, in the shape of a delayed call."""
+    """An ``IDelayedCall`` that runs at the end of the current iteration."""
 
     def __init__(self, turn: LoopIteration, function: Callable[..., object], args: tuple[object, ...]) -> None:
         self._turn = turn
@@ -125,32 +127,32 @@ class _AtTurnEnd:
             self._function(*self._args)
 
     def getTime(self) -> float:
-        """Return when the call is due, in seconds of the reactor: now."""
+        """Return the current reactor time, since the call has no delay."""
         return self._turn.reactor.seconds()
 
     def cancel(self) -> None:
-        """Forget the call."""
+        """Cancel the call."""
         self._active = False
 
     def delay(self, secondsLater: float) -> None:
-        """Refuse: the end of the turn does not move."""
+        """Raise ``NotImplementedError``, because the call cannot be rescheduled."""
         raise NotImplementedError("the end of the turn cannot be delayed")
 
     def reset(self, secondsFromNow: float) -> None:
-        """Refuse: the end of the turn does not move."""
+        """Raise ``NotImplementedError``, because the call cannot be rescheduled."""
         raise NotImplementedError("the end of the turn cannot be delayed")
 
     def active(self) -> bool:
-        """Return whether the call is still to come."""
+        """Return whether the call is still pending."""
         return self._active
 
 
 @implementer(IReactorTime)
 class IterationClock:
-    """The reactor's clock, except that a call without delay runs at the end of the turn.
+    """A reactor clock that runs zero-delay calls at the end of the current iteration.
 
-    Twisted's TLS protocol gathers small writes until ``clock.callLater(0, …)``; over this clock it encrypts them
-    at the end of the same turn and without a timer.
+    Twisted's TLS protocol batches small writes with ``clock.callLater(0, …)``. With this clock it encrypts them in the
+    same iteration, without a timer.
     """
 
     def __init__(self, turn: LoopIteration) -> None:
@@ -161,7 +163,7 @@ class IterationClock:
         return self._turn.reactor.seconds()
 
     def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kw: object) -> IDelayedCall:
-        """Run ``callable`` after ``delay`` seconds; with no delay and no keywords, at the end of the turn."""
+        """Run ``callable`` after ``delay`` seconds or, with no delay or keywords, at the end of the iteration."""
         if delay == 0 and not kw:
             return _AtTurnEnd(self._turn, callable, args)
         return self._turn.reactor.callLater(delay, callable, *args, **kw)
@@ -172,10 +174,10 @@ class IterationClock:
 
 
 class LazyLogContext(dict[str, object]):
-    """The legacy log context of everything that the reactor runs: its "system" is the speaker's prefix.
+    """A legacy log context whose "system" is the log prefix of the currently running transport.
 
-    Twisted's reactors push a context around every event (1.2 us); this one is pushed once, and asks who is speaking
-    only when something is logged.
+    Twisted's reactors push a context around every event, which costs 1.2 us. This one is pushed once, and looks up the
+    transport only when something is logged.
     """
 
     def __init__(self, turn: LoopIteration) -> None:
@@ -183,14 +185,14 @@ class LazyLogContext(dict[str, object]):
         self._turn = turn
 
     def __getitem__(self, key: str) -> object:
-        """Return the value of ``key``; of "system", the speaker's prefix."""
+        """Return the value for ``key``, computing "system" on demand."""
         speaker = self._turn.speaker
         if key == "system" and speaker is not None:
             return speaker.logPrefix()
         return super().__getitem__(key)
 
     def copy(self) -> dict[str, object]:
-        """Return a plain dict with the values of this moment, as ``twisted.python.log.msg`` starts from."""
+        """Return a snapshot as a plain dict, for ``twisted.python.log.msg``."""
         return {"isError": 0, "system": self["system"]}
 
     def pushed(self) -> dict[type[ILogContext], LazyLogContext]:

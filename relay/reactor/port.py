@@ -1,15 +1,15 @@
-"""Listening ports: Twisted's own, except that uvloop accepts.
+"""Twisted's listening ports, adapted to accept through uvloop.
 
-Twisted's port makes, binds and names the socket, takes the lock file of a UNIX socket, logs and tells the factory.
-Where it would ask the reactor to watch the socket (``startReading``), these give uvloop a duplicate of the listening
-descriptor.  So a port can be paused and resumed, and its own socket is there for ``getHost`` until it is closed.
+Twisted's port still creates and binds the socket, takes a UNIX socket's lock file, logs and notifies the factory. In
+``startReading``, these classes give uvloop a duplicate of the descriptor. A port can therefore be paused and resumed,
+and keeps its own socket for ``getHost``.
 
-libuv accepts one connection for each time it waits for input.  With thousands of busy connections a turn takes
-milliseconds, and a wave of reconnecting clients would be let in one by one; so when turns are that long, the port
-accepts more by itself, as many as would make 5000 a second, and hands them over.
+libuv accepts only one connection per poll. With thousands of busy connections an iteration takes milliseconds, which
+would throttle a wave of reconnects. When iterations are that slow, the port accepts extra connections itself, up to
+5000 per second.
 
-Some versions of libuv close a listener when ``accept`` fails for a reason other than the connection (no memory, no
-descriptors in the system), and uvloop does not say so.  A check once a second notices that and listens again.
+Some libuv versions close a listener when ``accept`` runs out of memory or descriptors, and uvloop does not report it. A
+check every second detects this and listens again.
 """
 # ruff: noqa: N802 - the names of methods and arguments are Twisted's
 
@@ -34,7 +34,7 @@ from relay.reactor.unix import UnixServer
 
 _CHECK_INTERVAL_S = 1.0
 
-#: How many connections are accepted at least, when as many come.
+#: The minimum accept rate to sustain while connections are waiting.
 _ACCEPTS_PER_S = 5000
 _LONG_TURN_S = 0.002
 _ACCEPTS_PER_TURN_MAX = 64  # each costs about 50 us until the protocol has it
@@ -43,9 +43,9 @@ _log = Logger()
 
 
 class NativePort:
-    """Mixed in before one of Twisted's ports: uvloop listens for it.
+    """A mixin for Twisted's listening ports that accepts through uvloop.
 
-    Of the port it uses what Twisted's classes set: ``socket``, ``backlog``, ``factory``, ``connected``.
+    It uses the ``socket``, ``backlog``, ``factory`` and ``connected`` attributes of the base class.
     """
 
     _stream_type: type[Stream]
@@ -53,7 +53,7 @@ class NativePort:
     _accepted_at = 0.0  # seconds of time.monotonic
     _check: asyncio.TimerHandle | None = None
 
-    # Twisted's base classes are not typed; what is used of them:
+    # Attributes of Twisted's untyped base classes:
     reactor: Any
     socket: socket.socket
     factory: Any
@@ -63,11 +63,11 @@ class NativePort:
 
     @property
     def reading(self) -> bool:
-        """Whether connections are accepted."""
+        """Whether the port is accepting connections."""
         return self._server is not None
 
     def startReading(self) -> None:
-        """Accept connections from the next turn on."""
+        """Start accepting connections in the next reactor iteration."""
         if self._server is not None or not self.connected:
             return
         turn: LoopIteration = self.reactor.turn
@@ -82,7 +82,7 @@ class NativePort:
         self._check = turn.loop.call_later(_CHECK_INTERVAL_S, self._check_server)
 
     def stopReading(self) -> None:
-        """Accept no more; clients queue in the kernel as long as the port's own socket is open."""
+        """Stop accepting. Clients queue in the kernel while the port's own socket stays open."""
         if self._check is not None:
             self._check.cancel()
             self._check = None
@@ -91,7 +91,7 @@ class NativePort:
             server.close()
 
     def connectionLost(self, reason: Any) -> None:
-        """Close the socket and tell the factory."""
+        """Close the socket and notify the factory."""
         self.stopReading()
         self.reactor.closed(self)
         super().connectionLost(reason)  # type: ignore[misc]  # Twisted's port follows in the MRO
@@ -112,7 +112,7 @@ class NativePort:
             try:
                 sock, _ = self.socket.accept()
             except OSError:
-                return  # there is none, or it has gone; other errors libuv meets at its next accept
+                return  # none is pending; libuv will hit any other error on its next accept
             sock.setblocking(False)
             stream = self._stream_type(self.reactor.turn, PendingTransport(sock), self)
             protocol = self.accepted(stream)
@@ -123,7 +123,7 @@ class NativePort:
                 stream.open(protocol)
 
     def accepted(self, stream: Stream) -> Protocol | None:
-        """Return the factory's protocol for a new connection, or None to refuse it; number the connection."""
+        """Number a new connection and build its protocol. Return None to reject it."""
         if not self.connected:
             return None  # stopped meanwhile
         stream.sessionno = self.sessionno
@@ -165,9 +165,9 @@ class UnixPort(NativePort, unix.Port):
 
 
 def backlog_of(sock: socket.socket) -> int:
-    """Return how many connections may wait on the listening ``sock`` (listening again would change it).
+    """Return the backlog of the listening ``sock``, so that listening again does not change it.
 
-    Linux tells it in ``tcpi_sacked`` of TCP_INFO, a 32-bit number at offset 28; elsewhere the system's maximum is used.
+    Linux reports it in ``tcpi_sacked`` of TCP_INFO (32 bits at offset 28). Elsewhere the system maximum is returned.
     """
     if hasattr(socket, "TCP_INFO") and sock.family in (socket.AF_INET, socket.AF_INET6):
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 32)

@@ -1,6 +1,6 @@
-"""The functions of ``relay/reactor/_sending.c``, which says what they do.
+"""Loads ``relay/reactor/_sending.c``, the optional C fast path for flushing streams.
 
-It is not used where it was not compiled, is of another version, or ``RELAY_PURE`` is set: then uvloop sends everything.
+If the extension is missing, is of another version, or is disabled by ``RELAY_PURE``, uvloop sends everything.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ VERSION: Final = 1
 
 
 def _compiled() -> Any:
-    # As ``relay.wire.speedups.compiled``: the reactor imports nothing else of relay.
+    # Duplicates ``relay.wire.speedups.compiled``, because the reactor must not import the rest of relay.
     try:
         module = importlib.import_module("relay.reactor._sending")
     except ImportError:

@@ -1,8 +1,7 @@
-"""Signals under uvloop: Twisted's own, and SIGCHLD, which Twisted would hear of through a descriptor that uvloop takes.
+"""Signal handling for the uvloop reactor, including reaping child processes.
 
-While it runs, uvloop has the interpreter's wake-up descriptor (``signal.set_wakeup_fd``).  Twisted learns of ended
-processes by exactly that descriptor, so under uvloop it would never reap.  Here SIGCHLD has a Python handler instead,
-which uvloop runs as soon as the signal wakes it.
+Twisted detects SIGCHLD through the interpreter's wake-up descriptor (``signal.set_wakeup_fd``), but uvloop takes that
+over while it runs. This module uses a Python handler instead, which uvloop runs as soon as the signal arrives.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ from twisted.internet import process
 
 
 class Signals:
-    """Twisted's handling of signals with our own for SIGCHLD: installed and uninstalled by the reactor.
+    """Installs Twisted's signal handlers and a replacement for SIGCHLD.
 
-    ``others`` is what the reactor's base class installs for SIGINT, SIGTERM and SIGBREAK.
+    ``others`` is the base reactor's handling of SIGINT, SIGTERM and SIGBREAK.
     """
 
     def __init__(self, others: Any, loop: asyncio.AbstractEventLoop) -> None:
@@ -26,7 +25,7 @@ class Signals:
         self._installed = False
 
     def install(self) -> None:
-        """Install all handlers, and reap what ended before."""
+        """Install all handlers, and reap any processes that have already exited."""
         self._others.install()
         signal.signal(signal.SIGCHLD, self._child_ended)
         signal.siginterrupt(signal.SIGCHLD, False)
@@ -34,7 +33,7 @@ class Signals:
         process.reapAllProcesses()
 
     def uninstall(self) -> None:
-        """Put the system's default for SIGCHLD back; for the others this does what Twisted does."""
+        """Uninstall Twisted's handlers and restore the default for SIGCHLD."""
         if self._installed:
             self._installed = False
             self._others.uninstall()

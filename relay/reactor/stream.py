@@ -1,18 +1,18 @@
-"""A stream connection: a Twisted transport on one side, a protocol of uvloop's native transport on the other.
+"""Adapts uvloop's native stream transports to Twisted's transport interfaces.
 
 ::
 
     uvloop ──data_received──▶ Stream ──dataReceived──▶ protocol          one call in between
     uvloop ◀──write (joined)── Stream ◀──write──────── protocol
 
-Life of a connection.  Whatever ends it, ``connectionLost`` of the protocol comes from one place, uvloop's
-``connection_lost``, in a later turn than the cause and never inside one of our methods::
+However a connection ends, the protocol's ``connectionLost`` is called from uvloop's ``connection_lost``, in a later
+reactor iteration and never from within a transport method::
 
     peer's FIN, abortConnection, an error of the application ──┐
     loseConnection ──drained──▶ close ─────────────────────────┴──▶ connection_lost ──▶ protocol.connectionLost
 
-The reason is the first line that fits: what was noted when the end was decided (aborted, the application's error);
-no error from uvloop: ``ConnectionDone``; else ``ConnectionLost``.
+The reason is the abort or application error that ended the connection, if any. Otherwise it is ``ConnectionDone``, or
+``ConnectionLost`` if uvloop reports an error.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
 _DONE = Failure(main.CONNECTION_DONE)
 _LOST = Failure(main.CONNECTION_LOST)
 
-#: A protocol gets so much in one turn, then the other sockets come first: uvloop would read up to 32 times 256 KB in a
-#: row, as long as the peer keeps up, and nobody else would be served meanwhile.
+#: The most data that a protocol receives per reactor iteration. uvloop would otherwise read up to 32 times 256 KB in a
+#: row from a fast peer, starving the other sockets.
 READ_BYTES = 64 * 1024
 
 _LINGER_NONE = struct.pack("ii", 1, 0)  # close with a reset and drop what is not sent: l_onoff 1, l_linger 0
@@ -86,10 +86,10 @@ class Stream(CoalescedOutput):
         self._eof = False
         self._held: NativeProtocolProxy | ReadBacklog | None = None
 
-    # What uvloop calls (asyncio.Protocol)
+    # Called by uvloop (asyncio.Protocol)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take uvloop's transport; if uvloop accepted the connection, ask the port for a protocol."""
+        """Store uvloop's transport and, for an accepted connection, get a protocol from the port."""
         before, self.uv = self.uv, cast(asyncio.Transport, transport)
         if before is UNOPENED:
             protocol = self.owner.accepted(self)
@@ -103,7 +103,7 @@ class Stream(CoalescedOutput):
             self._ready()
 
     def data_received(self, data: bytes) -> None:
-        """Give ``data`` to the protocol, what is too much for one turn in portions; its errors close the connection."""
+        """Deliver ``data`` to the protocol, ``READ_BYTES`` per iteration. An exception closes the connection."""
         if len(data) >= READ_BYTES and self._held is None:
             self.uv.pause_reading()
             self._held = ReadBacklog(self, data)
@@ -117,7 +117,7 @@ class Stream(CoalescedOutput):
         turn.speaker = None
 
     def eof_received(self) -> bool:
-        """Tell a half-closeable protocol, or end the connection; what is not sent is dropped then, as in Twisted."""
+        """Notify a half-closeable protocol. Otherwise close, dropping unsent data as Twisted does."""
         self._eof = True
         self.reading = False
         half = IHalfCloseableProtocol(self.protocol, None)
@@ -132,13 +132,13 @@ class Stream(CoalescedOutput):
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the protocol; uvloop closes the descriptor as soon as this returns."""
+        """Notify the protocol. uvloop closes the descriptor as soon as this returns."""
         self.connectionLost(_DONE if exc is None else _LOST)
 
-    # The life of the connection
+    # Connection lifecycle
 
     def open(self, protocol: Protocol) -> None:
-        """Begin to serve ``protocol`` over the socket; an error of its ``makeConnection`` closes the connection."""
+        """Connect ``protocol`` to this transport. An exception in ``makeConnection`` closes the connection."""
         self.protocol = protocol
         self.connected = self._writable = True
         turn = self.turn
@@ -151,7 +151,7 @@ class Stream(CoalescedOutput):
         turn.speaker = speaker
 
     def _ready(self) -> None:
-        # Output may flow, now that uvloop has the socket; a pause that was asked for meanwhile must be kept.
+        # uvloop now has the socket, so enable output. Preserve any pause requested in the meantime.
         self.uv.set_write_buffer_limits(high=0)
         self._blocked = False
         if self._size or self._on_drain:
@@ -159,11 +159,11 @@ class Stream(CoalescedOutput):
         self._held = self._hold()
 
     def _hold(self) -> NativeProtocolProxy | None:
-        # Returns whoever has to face uvloop in our place.
+        # Return the object that must temporarily replace this stream as uvloop's protocol, if any.
         return None if self.reading else PausedProtocol(self)
 
     def connectionLost(self, reason: Failure) -> None:
-        """Give up the connection now: tell the producer, then the protocol.  Does nothing the second time."""
+        """Close the connection, then notify the producer and the protocol. Later calls do nothing."""
         if self.disconnected:
             return
         self.disconnected = True
@@ -188,13 +188,13 @@ class Stream(CoalescedOutput):
         turn.speaker = speaker
 
     def abortConnection(self) -> None:
-        """Close at once with a reset; what is not sent is dropped.  The reason is ``ConnectionAborted``."""
+        """Reset the connection, dropping unsent data. The reason is ``ConnectionAborted``."""
         if self.disconnected or self._reason is not None:
             return
         self._end(Failure(ConnectionAborted()))
 
     def fail(self, failure: Failure) -> None:
-        """Log ``failure``, an error of the application, and close at once with it as the reason."""
+        """Log an application error and close immediately, with ``failure`` as the reason."""
         log.err(failure)
         self._end(failure)
 
@@ -212,7 +212,7 @@ class Stream(CoalescedOutput):
     # IPushProducer: the reading side
 
     def pauseProducing(self) -> None:
-        """Stop reading; what the peer sends stays in the kernel."""
+        """Stop reading, leaving incoming data in the kernel."""
         self.stopReading()
 
     def resumeProducing(self) -> None:
@@ -230,7 +230,7 @@ class Stream(CoalescedOutput):
         self.uv.pause_reading()
 
     def startReading(self) -> None:
-        """Read again; what was caught while uvloop was starting comes first."""
+        """Resume reading, starting with any buffered data."""
         if not self.connected or self._eof or self.reading or self._reason is not None:
             return
         self.reading = True
@@ -242,13 +242,13 @@ class Stream(CoalescedOutput):
 
     @property
     def waiting(self) -> bool:
-        """Whether there is output that the kernel has not taken."""
+        """Whether there is output that has not reached the kernel."""
         return self.connected and self.unsent > 0
 
     # Writing and closing (ITransport, IConsumer)
 
     def loseConnection(self, _connDone: object = None) -> None:
-        """Close once everything is sent and no producer is waiting; nothing more is read from now on."""
+        """Stop reading, and close once all data is sent and no producer is waiting."""
         if self.connected and not self.disconnecting:
             self.disconnecting = True
             self._on_drain = True
@@ -256,15 +256,15 @@ class Stream(CoalescedOutput):
             self._touch()
 
     def loseWriteConnection(self) -> None:
-        """Close the write side once everything is sent; the protocol then hears ``writeConnectionLost``."""
+        """Close the write side once all data is sent, then call the protocol's ``writeConnectionLost``."""
         self._write_ending = True
         self._on_drain = True
         self._touch()
 
     def registerProducer(self, producer: IProducer, streaming: bool) -> None:
-        """Take data from ``producer``: a push producer if ``streaming``, else one that is pulled when drained.
+        """Register a push producer if ``streaming`` is True, and otherwise a pull producer.
 
-        Raises ``RuntimeError`` when there is one already.
+        Raises ``RuntimeError`` if one is already registered.
         """
         if self.producer is not None:
             raise RuntimeError(
@@ -281,13 +281,13 @@ class Stream(CoalescedOutput):
             cast(IPullProducer, producer).resumeProducing()
 
     def unregisterProducer(self) -> None:
-        """Forget the producer; a close that waited for it goes on."""
+        """Unregister the producer, allowing a pending close to proceed."""
         self.producer = None
         if self.connected and self.disconnecting:
             self._touch()
 
     def stopConsuming(self) -> None:
-        """Forget the producer and close."""
+        """Unregister the producer and close."""
         self.unregisterProducer()
         self.loseConnection()
 
@@ -297,7 +297,7 @@ class Stream(CoalescedOutput):
             return
         if producer is not None and (self.producerPaused or not self.streamingProducer):
             self.producerPaused = False
-            # Nobody waits any more, and the flush of each turn need not ask; unless the producer pauses again.
+            # Skip the drain check in future flushes, unless something else needs it.
             self._on_drain = self.disconnecting or self._write_ending or not self.streamingProducer
             try:
                 cast(IPullProducer, producer).resumeProducing()
@@ -335,7 +335,7 @@ class Stream(CoalescedOutput):
 
     @property
     def socket(self) -> BorrowedSocket:
-        """The connection's socket, lent: see ``getHandle``."""
+        """The connection's socket, with the restrictions described in ``getHandle``."""
         handle = None if self.disconnected else borrowed(self.uv)
         if handle is None:
             raise AttributeError("the connection is closed")
@@ -352,7 +352,7 @@ class Stream(CoalescedOutput):
         return -1 if handle is None else handle.fileno()
 
     def logPrefix(self) -> str:
-        """Return the prefix of what is logged while the protocol runs."""
+        """Return the prefix for messages logged while the protocol runs."""
         return self.logstr
 
     @property
@@ -362,9 +362,9 @@ class Stream(CoalescedOutput):
 
 
 class ReadBacklog:
-    """What uvloop has read beyond the first portion: a stream's protocol gets one more a turn, while it wants to read.
+    """Delivers the remainder of a large read, ``READ_BYTES`` per reactor iteration, while the stream is not paused.
 
-    uvloop reads on when all is delivered; so it sees the end of input after that, too.
+    uvloop resumes reading only afterwards, so the end of input is also reported in order.
     """
 
     __slots__ = ("_at", "_coming", "_data", "_stream")
@@ -373,13 +373,13 @@ class ReadBacklog:
         self._stream = stream
         self._data = data
         self._at = READ_BYTES
-        self._coming = True  # whether the next portion has its turn already
-        # The next turn begins before the other sockets are looked at: one round more.
+        self._coming = True  # whether the next delivery is already scheduled
+        # Defer twice, so that the other sockets are polled first.
         loop = stream.turn.loop
         loop.call_soon(loop.call_soon, self._next)
 
     def release(self) -> None:
-        """Go on."""
+        """Resume delivery."""
         if not self._coming:
             self._next()
 
@@ -400,34 +400,34 @@ class ReadBacklog:
 
 
 class NativeProtocolProxy(asyncio.BaseProtocol):
-    """Faces uvloop in a stream's place; passes on what it does not do differently."""
+    """Replaces a stream as uvloop's protocol, and forwards the callbacks that subclasses do not override."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         stream.uv.set_protocol(self)
 
     def release(self) -> None:
-        """Go on reading; called in a turn of its own when the stream resumes."""
+        """Resume reading. Called in a later reactor iteration after the stream resumes."""
         raise NotImplementedError
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Pass it on."""
+        """Forward the close to the stream."""
         self._stream.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        """Pass it on."""
+        """Forward the pause to the stream."""
         self._stream.pause_writing()
 
     def resume_writing(self) -> None:
-        """Pass it on."""
+        """Forward the resume to the stream."""
         self._stream.resume_writing()
 
 
 class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
-    """Takes a stream's place while uvloop starts to read although the stream is paused.
+    """Buffers data for a protocol that paused reading in its ``connectionMade``.
 
-    uvloop reads from the moment at which ``connection_made`` returns.  A protocol that paused inside of its
-    ``connectionMade`` must not see data before it resumes; so in that one turn what arrives is caught here.
+    uvloop starts reading as soon as ``connection_made`` returns, even if the transport is paused. This class holds
+    whatever arrives in that one iteration until the protocol resumes.
     """
 
     def __init__(self, stream: Stream) -> None:
@@ -446,14 +446,14 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
                 self._step_aside()
 
     def release(self) -> None:
-        """Give the stream what was caught, and its place, if it still wants to read."""
+        """If the stream is reading, restore it as uvloop's protocol and deliver the buffered data."""
         stream = self._stream
         if stream._held is not self or not stream.reading:
             return
         self._step_aside()
         stream.uv.resume_reading()
         if self._data and self._eof:
-            stream._held = self  # so that all of it is given now, before its end
+            stream._held = self  # deliver all of it now, before the EOF
             stream.data_received(self._data)
             stream._held = None
         elif self._data:
@@ -466,10 +466,10 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
         if not self._stream.disconnected:
             self._stream.uv.set_protocol(self._stream)
 
-    # What uvloop calls
+    # Called by uvloop
 
     def data_received(self, data: bytes) -> None:
-        """Catch ``data``, and stop reading."""
+        """Buffer ``data`` and stop reading."""
         self._data += data
         self._stream.uv.pause_reading()
 
@@ -480,7 +480,7 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
 
 
 class PendingTransport(asyncio.Transport):
-    """Stands for uvloop's transport from the moment a socket is handed over until uvloop answers, one turn later."""
+    """A placeholder for uvloop's transport during the one reactor iteration in which a socket is handed over."""
 
     def __init__(self, sock: socket.socket | None) -> None:
         super().__init__({"socket": sock})
@@ -506,26 +506,26 @@ class PendingTransport(asyncio.Transport):
         self._closing = True
 
     def pause_reading(self) -> None:
-        """Nothing to do: the stream knows."""
+        """Do nothing, since the stream tracks the paused state."""
 
     def resume_reading(self) -> None:
-        """Nothing to do: the stream knows."""
+        """Do nothing, since the stream tracks the paused state."""
 
     def get_write_buffer_size(self) -> int:
         """Return 0: nothing can have been written."""
         return 0
 
 
-#: Stands for the transport of a connection that uvloop has accepted and not yet presented.
+#: The placeholder transport of a connection that uvloop has accepted but not yet passed to ``connection_made``.
 UNOPENED = PendingTransport(None)
 
 
 def hand_over(stream: Stream, sock: socket.socket) -> None:
-    """Give the connected socket ``sock``, and with it its descriptor, to uvloop for ``stream``.
+    """Transfer ownership of the connected socket ``sock`` to uvloop, with ``stream`` as its protocol.
 
-    uvloop answers with ``connection_made`` in the next turn.  Raises ``OSError`` if it cannot take the socket.
+    uvloop calls ``connection_made`` in the next reactor iteration. Raises ``OSError`` if it cannot use the socket.
     """
-    # uvloop offers this as a coroutine that waits only for its own connection_made; so no task is needed to run it.
+    # The coroutine waits only for its own connection_made, so it can be driven without a task.
     steps = stream.turn.loop.connect_accepted_socket(lambda: stream, sock)
 
     def last(waiter: asyncio.Future[None]) -> None:

@@ -26,38 +26,38 @@ class TcpStream(Stream):
     #: Whether this side is the TLS client when ``startTLS`` does not say otherwise.
     is_client = False
 
-    #: What TCP_NODELAY is to begin with: uvloop sets it on every connection.
+    #: The initial value of TCP_NODELAY, which uvloop sets on every connection.
     nodelay = True
 
-    #: Whether the bytes go through TLS; see ``ISSLTransport`` for a better way to ask.
+    #: Whether TLS is active. Prefer checking for ``ISSLTransport``.
     TLS = False
 
     def getHost(self) -> IPv4Address | IPv6Address:
-        """Return our address."""
+        """Return the local address."""
         return internet_address(self.uv.get_extra_info("sockname"))
 
     def getPeer(self) -> IPv4Address | IPv6Address:
-        """Return the peer's address; also after the connection was lost."""
+        """Return the peer's address, even after the connection is lost."""
         return internet_address(self.uv.get_extra_info("peername"))
 
     def getTcpNoDelay(self) -> bool:
-        """Return whether small segments are sent at once; uvloop sets this on every connection."""
+        """Return whether TCP_NODELAY is set. uvloop sets it on every connection."""
         return bool(self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
 
     def setTcpNoDelay(self, enabled: bool) -> None:
-        """Send small segments at once, or gather them in the kernel (Nagle's algorithm, RFC 896)."""
+        """Set TCP_NODELAY, which disables Nagle's algorithm (RFC 896)."""
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, enabled)
 
     def getTcpKeepAlive(self) -> bool:
-        """Return whether the kernel probes an idle connection."""
+        """Return whether SO_KEEPALIVE is set."""
         return bool(self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
 
     def setTcpKeepAlive(self, enabled: bool) -> None:
-        """Let the kernel probe an idle connection, or not."""
+        """Set SO_KEEPALIVE, which makes the kernel probe an idle connection."""
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, enabled)
 
     def startTLS(self, contextFactory: ContextFactory, normal: bool = True) -> None:
-        """Put TLS between the protocol and the socket from the next byte on; see ``ITLSTransport``."""
+        """Start TLS on this connection. See ``ITLSTransport``."""
         start_tls(self, contextFactory, self.is_client == bool(normal))
 
     def _ready(self) -> None:
@@ -87,7 +87,7 @@ class TcpServer(TcpStream):
 
 
 class ClientSide(Stream):
-    """Mixed into the streams of connections that we made: the connector hears of the end too."""
+    """A mixin for outgoing connections that notifies the connector when they close."""
 
     __slots__ = ()
 
@@ -104,8 +104,8 @@ class ClientSide(Stream):
         return f"{log_prefix_of(self.protocol)},client"
 
     def connectionLost(self, reason: Failure) -> None:
-        """Give up the connection; the protocol hears of it first, then the connector."""
-        connector, self.owner = self.owner, None  # the connector keeps us: no cycle should be left
+        """Close the connection, notifying the protocol first and then the connector."""
+        connector, self.owner = self.owner, None  # break the reference cycle with the connector
         super().connectionLost(reason)
         if connector is not None:
             connector.connectionLost(self._reason or reason)
@@ -114,7 +114,7 @@ class ClientSide(Stream):
 class TcpClient(ClientSide, TcpStream):
     """A connection made by ``connectTCP``.
 
-    ``addr`` is what was asked for: the host, perhaps a name, and the port.  ``realAddress`` is what was connected to.
+    ``addr`` is the requested host (possibly a name) and port, and ``realAddress`` is the resolved address.
     """
 
     __slots__ = ("addr", "realAddress")
@@ -123,7 +123,7 @@ class TcpClient(ClientSide, TcpStream):
     realAddress: tuple[Any, ...]
 
     def getPeer(self) -> IPv4Address | IPv6Address:
-        """Return the address that was connected to; also when the peer has left already."""
+        """Return the resolved address, even if the peer has already disconnected."""
         return internet_address(self.realAddress)
 
     def __repr__(self) -> str:

@@ -1,8 +1,8 @@
-"""TLS on a stream that is already open (``startTLS``), with Twisted's TLS protocol.
+"""Implements ``startTLS`` on an open stream, using Twisted's TLS protocol.
 
-After it, what the application writes must go through the TLS protocol, and what the TLS protocol writes to the
-socket.  So that plain streams need not ask for each write, the stream changes its class to a twin that overrides the
-five methods in question; the TLS protocol gets a ``TlsBypass``, which calls those of the plain class.
+Application writes must then go through the TLS protocol, and its own writes to the socket. To spare plain streams a
+check on every write, the stream's class is swapped for a subclass that overrides the five methods concerned. The TLS
+protocol gets a ``TlsBypass``, which calls the original methods.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from relay.reactor.stream import Stream
 
 
-#: What TLS connections are made by.
+#: An object that creates TLS connections.
 ContextFactory = IOpenSSLClientConnectionCreator | IOpenSSLServerConnectionCreator
 
 _twins: dict[type, type[Stream]] = {}  # by plain class
 
 
 def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) -> None:
-    """Put TLS between ``stream`` and its protocol, as the TLS client or server."""
+    """Insert TLS between ``stream`` and its protocol, as either client or server."""
     producer, streaming = stream.producer, stream.streamingProducer
     if producer is not None:
         stream.unregisterProducer()
@@ -49,7 +49,7 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
 
 
 class TlsMixin:
-    """What a stream does differently once TLS was started: everything is left to the TLS protocol."""
+    """The stream methods that delegate to the TLS protocol after ``startTLS``."""
 
     __slots__ = ()
 
@@ -74,14 +74,14 @@ class TlsMixin:
             self.protocol.loseConnection()
 
     def registerProducer(self, producer: IProducer, streaming: bool) -> None:
-        """Take data from ``producer``."""
+        """Register ``producer`` with the TLS protocol."""
         if self.protocol is None:
             producer.stopProducing()
         else:
             self.protocol.registerProducer(producer, streaming)
 
     def unregisterProducer(self) -> None:
-        """Forget the producer."""
+        """Unregister the producer from the TLS protocol."""
         if self.protocol is not None:
             self.protocol.unregisterProducer()
 
@@ -95,7 +95,7 @@ class TlsMixin:
 
 
 def twin(plain: type[Stream]) -> type[Stream]:
-    """Return the class that a stream of class ``plain`` has after ``startTLS``; the layout is the same."""
+    """Return the TLS subclass of the stream class ``plain``, which has the same memory layout."""
     if plain not in _twins:
         made = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
         _twins[plain] = implementer(ISSLTransport)(made)
@@ -103,7 +103,7 @@ def twin(plain: type[Stream]) -> type[Stream]:
 
 
 class TlsBypass:
-    """The socket as the TLS protocol sees it: the stream's own methods, without TLS."""
+    """The TLS protocol's transport, which calls the stream's original, unencrypted methods."""
 
     def __init__(self, stream: Stream, plain: type[Stream]) -> None:
         self._stream = stream
@@ -113,21 +113,21 @@ class TlsBypass:
         return getattr(self._stream, name)
 
     def write(self, data: bytes) -> None:
-        """Send ``data`` as it is."""
+        """Write ``data`` directly to the socket."""
         self._plain.write(self._stream, data)
 
     def writeSequence(self, iovec: Iterable[bytes]) -> None:
-        """Send the pieces of ``iovec`` as they are."""
+        """Write the pieces of ``iovec`` directly to the socket."""
         self._plain.writeSequence(self._stream, iovec)
 
     def loseConnection(self, _connDone: object = None) -> None:
-        """Close the connection, without a word of TLS."""
+        """Close the connection without a TLS shutdown."""
         self._plain.loseConnection(self._stream)
 
     def registerProducer(self, producer: IProducer, streaming: bool) -> None:
-        """Let the socket pace ``producer``, which is the TLS protocol's own."""
+        """Register the TLS protocol's producer with the underlying stream."""
         self._plain.registerProducer(self._stream, producer, streaming)
 
     def unregisterProducer(self) -> None:
-        """Forget the TLS protocol's producer."""
+        """Unregister the TLS protocol's producer."""
         self._plain.unregisterProducer(self._stream)

@@ -1,14 +1,13 @@
-"""UNIX streams: addresses, and passing descriptors (``IUNIXTransport``) over uvloop's transport.
+"""UNIX stream transports, including file descriptor passing (``IUNIXTransport``).
 
-uvloop reads with ``read(2)``, which loses descriptors, and cannot send them.  So
+uvloop cannot send descriptors, and reads with ``read(2)``, which discards them. Descriptors are therefore sent directly
+on the socket while uvloop has nothing to write.
 
-- to send one, the socket is used directly while uvloop has nothing to write;
-- to receive one, and only for a protocol that provides ``IFileDescriptorReceiver``, each read is preceded by a
-  ``recvmsg`` that only looks (MSG_PEEK).  Linux duplicates the descriptors for whoever looks and ends the look at the
-  message that carries them, so the read that follows is given room for exactly the bytes that were seen and cannot
-  pass by another descriptor.  (On systems other than Linux descriptors are not received.)
+To receive them, each read for an ``IFileDescriptorReceiver`` is preceded by ``recvmsg`` with MSG_PEEK. Linux duplicates
+the descriptors for the peek and stops at the message that carries them. The following read is limited to the peeked
+bytes, so it cannot skip another descriptor. This works only on Linux.
 
-Descriptors that arrive for other protocols are closed by the kernel, without a message in the log.
+The kernel silently closes descriptors that arrive for other protocols.
 """
 # ruff: noqa: N803 - the names of methods and arguments are Twisted's
 
@@ -43,7 +42,7 @@ from relay.reactor.tls import ContextFactory, start_tls
 #: More descriptors than this in the queue pause a producer, as in Twisted.
 _DESCRIPTORS_QUEUED_MAX = 64
 
-#: A look takes at most this much, and descriptors at most so many: Linux's limit for one message (SCM_MAX_FD).
+#: The most bytes and descriptors per peek. The latter is Linux's limit for one message (SCM_MAX_FD).
 _LOOK_BYTES = 64 * 1024
 _DESCRIPTORS_PER_MESSAGE_MAX = 253
 _ANCILLARY_BYTES = socket.CMSG_SPACE(_DESCRIPTORS_PER_MESSAGE_MAX * array.array("i").itemsize)
@@ -66,13 +65,13 @@ class UnixStream(Stream):
         self._peer: UNIXAddress | None = None
 
     def open(self, protocol: Protocol) -> None:
-        """Begin to serve ``protocol`` over the socket."""
+        """Cache the addresses and connect ``protocol`` to this transport."""
         self.getHost()
-        self.getPeer()  # both are asked for again when the socket is gone
+        self.getPeer()  # they may be needed after the socket is closed
         super().open(protocol)
 
     def getHost(self) -> UNIXAddress:  # type: ignore[override]  # not the internet address of ITCPTransport
-        """Return our address: the path that was listened on."""
+        """Return the local address, which is the listening path."""
         if self._host is None:
             self._host = UNIXAddress(self.uv.get_extra_info("sockname"))
         return self._host
@@ -84,30 +83,30 @@ class UnixStream(Stream):
         return self._peer
 
     def getTcpNoDelay(self) -> bool:
-        """Return False: there is nothing to delay."""
+        """Return False, since UNIX sockets have no TCP_NODELAY."""
         return False
 
     def setTcpNoDelay(self, enabled: bool) -> None:
-        """Do nothing: there is nothing to delay."""
+        """Do nothing, since UNIX sockets have no TCP_NODELAY."""
 
     def getTcpKeepAlive(self) -> bool:
-        """Return the option of the socket, which has no effect here."""
+        """Return SO_KEEPALIVE, which has no effect on UNIX sockets."""
         return bool(self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
 
     def setTcpKeepAlive(self, enabled: bool) -> None:
-        """Set the option of the socket, which has no effect here."""
+        """Set SO_KEEPALIVE, which has no effect on UNIX sockets."""
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, enabled)
 
     def startTLS(self, contextFactory: ContextFactory, normal: bool = True) -> None:
-        """Put TLS between the protocol and the socket from the next byte on; see ``ITLSTransport``."""
+        """Start TLS on this connection. See ``ITLSTransport``."""
         start_tls(self, contextFactory, self.is_client == bool(normal))
 
     # Descriptors
 
     def sendFileDescriptor(self, fileno: int) -> None:
-        """Send the descriptor ``fileno`` with the next byte written; it must stay open until then.
+        """Send the descriptor ``fileno`` with the next byte written. It must stay open until then.
 
-        At the end of the turn there must be a byte for each descriptor, else the connection is closed with
+        By the end of the reactor iteration there must be one byte per descriptor, or the connection is closed with
         ``FileDescriptorOverrun``.
         """
         self._descriptors.append(fileno)
@@ -118,7 +117,7 @@ class UnixStream(Stream):
                 cast(IPushProducer, self.producer).pauseProducing()
 
     def flush(self) -> None:
-        """Send what was written, descriptors first."""
+        """Send the queued descriptors and data."""
         if self._descriptors and not self._blocked and self._reason is None:
             self._send_descriptors()
         super().flush()
@@ -155,7 +154,7 @@ class UnixStream(Stream):
         self._size = len(data) - sent
 
     def _await_room(self, handle: socket.socket) -> None:
-        # uvloop does not watch its own descriptors for others, hence the copy.
+        # uvloop refuses to poll a descriptor that a transport owns, so poll a duplicate.
         self._blocked = True
         copy = os.dup(handle.fileno())
         self.turn.loop.add_writer(copy, self._room, copy)
@@ -194,14 +193,14 @@ class UnixClient(ClientSide, UnixStream):
         return UNIXAddress(None)
 
     def getPeer(self) -> UNIXAddress:
-        """Return the path that was connected to."""
+        """Return the path of the server's socket."""
         if self._peer is None:
             self._peer = self.owner.getDestination()
         return self._peer
 
 
 class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
-    """Faces uvloop for a stream whose protocol takes descriptors, for its whole life: looks before each read."""
+    """Permanently replaces a stream as uvloop's protocol, to peek for file descriptors before each read."""
 
     def __init__(self, stream: Stream) -> None:
         self._room = bytearray(1)
@@ -211,7 +210,7 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
         stream.turn.loop.call_soon(self._begin)
 
     def release(self) -> None:
-        """Deliver what was caught, then read again; called in a turn of its own."""
+        """Deliver any buffered data and resume reading. Called in a later reactor iteration."""
         stream = self._stream
         if stream.reading:
             data, self._data = self._data, b""
@@ -221,7 +220,7 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
             stream.uv.resume_reading()
 
     def _begin(self) -> None:
-        # uvloop has begun to read in any case; what it found while we were paused was caught.
+        # uvloop starts reading even if the stream is paused. Anything it has read so far is buffered.
         if not self._stream.reading:
             self._stream.uv.pause_reading()
 
@@ -237,10 +236,10 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
         if stream._reason is None:
             stream.data_received(data)
 
-    # What uvloop calls
+    # Called by uvloop
 
     def get_buffer(self, sizehint: int) -> bytearray:
-        """Look at what has arrived; return room for exactly that."""
+        """Peek at the pending data, collect its descriptors, and return a buffer of exactly its size."""
         handle = borrowed(self._stream.uv)
         seen = 0
         try:
@@ -253,12 +252,12 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
                         received.frombytes(content[: len(content) - len(content) % received.itemsize])
                         self._descriptors.extend(received)
         except OSError:
-            seen = 0  # the read that follows fails in the same way, and tells uvloop
+            seen = 0  # the following read fails too, and uvloop handles the error
         self._room = bytearray(seen or 1)  # with nothing seen, the read finds the end of input
         return self._room
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Deliver what was read; the next read comes in the next turn, after another look."""
+        """Deliver the data, and pause so that the next peek and read happen in the next iteration."""
         data = bytes(self._room[:nbytes])
         stream = self._stream
         stream.uv.pause_reading()
@@ -269,11 +268,11 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
         stream.turn.loop.call_soon(self.release)
 
     def eof_received(self) -> bool:
-        """Pass it on."""
+        """Forward the end of input to the stream."""
         return self._stream.eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Pass it on; close the descriptors that nobody took."""
+        """Close any undelivered descriptors and notify the stream."""
         for descriptor in self._descriptors:
             os.close(descriptor)
         self._descriptors = []

@@ -1,18 +1,18 @@
-"""The reactor: Twisted's asyncio reactor on a uvloop loop, with the sockets on uvloop's native transports.
+"""A Twisted reactor that extends the asyncio reactor to use uvloop's native transports.
 
-What goes where::
+The implementation is divided as follows::
 
     listenTCP, listenSSL, listenUNIX, adoptStreamPort      port.py        uvloop accepts
     connectTCP, connectSSL, connectUNIX                    connector.py   a descriptor, then a stream
     their connections, and adoptStreamConnection           stream.py      uvloop reads and writes
     listenUDP, listenMulticast, adoptDatagramPort          datagram.py    uvloop receives
-    the end of a turn, joined writes                       iteration.py, writer.py
+    end-of-iteration callbacks, write coalescing           iteration.py, writer.py
     processes, terminals, standard input, UNIX datagrams,
-    whoever calls addReader or addWriter                   inherited      the loop's add_reader and add_writer
-    timers, threads, signals                               inherited, improved below
+    other users of addReader and addWriter                 inherited      the loop's add_reader and add_writer
+    timers, threads, signals                               inherited, with optimizations in this module
 
-Install it with ``relay.reactor.uv.install()`` before anything imports ``twisted.internet.reactor``, or start with
-``twistd --reactor=uv`` or ``trial --reactor=uv``.
+Call ``relay.reactor.uv.install()`` before anything imports ``twisted.internet.reactor``, or use ``twistd --reactor=uv``
+or ``trial --reactor=uv``.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 # mypy: disallow-untyped-calls=False
@@ -54,8 +54,8 @@ _log = Logger()
 
 Native = Stream | NativePort | NativeDatagrams
 
-#: The reactor's time is that since 1970 as of the start, counted on by the monotonic clock: it goes on evenly when the
-#: machine's clock is set, and stands still while the machine is suspended.
+#: Reactor time is the Unix time at start-up plus elapsed monotonic time. It is unaffected by changes to the system
+#: clock, and does not advance while the host is suspended.
 _AHEAD_S = time.time() - time.monotonic()
 
 #: Timers of the loop count whole milliseconds.
@@ -67,7 +67,7 @@ _DATAGRAM_FAMILIES = (socket.AF_INET, socket.AF_INET6)
 
 @implementer(IReactorTurn)
 class UvReactor(AsyncioSelectorReactor):
-    """Twisted's reactor over uvloop; ``loop`` is a uvloop loop, by default a new one."""
+    """A Twisted reactor that runs on the uvloop loop ``loop``, or by default on a new one."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         loop = loop if loop is not None else uvloop.new_event_loop()
@@ -82,7 +82,7 @@ class UvReactor(AsyncioSelectorReactor):
     # IReactorTurn
 
     def callAtTurnEnd(self, callable: Callable[[], object]) -> None:
-        """Run ``callable`` once at the end of this turn, before the sends of the turn; costs 0.2 us.
+        """Run ``callable`` at the end of this reactor iteration, before buffered writes are sent. Costs 0.2 us.
 
         See ``relay.reactor.iteration.IReactorTurn``.
         """
@@ -171,18 +171,17 @@ class UvReactor(AsyncioSelectorReactor):
         maxPacketSize: int = 8192,
         listenMultiple: bool = False,
     ) -> MulticastPort:
-        """Receive and send datagrams on a UDP port that can join groups.  Raises ``CannotListenError``."""
-        reactor: Any = self  # a reactor, once this is mixed in
+        """Listen on a UDP port that can join multicast groups. Raises ``CannotListenError``."""
+        reactor: Any = self
         listening = MulticastPort(port, protocol, interface, maxPacketSize, reactor, listenMultiple)
         listening.startListening()
         return listening
 
     def adoptStreamPort(self, fileDescriptor: int, addressFamily: int, factory: IProtocolFactory) -> IListeningPort:
-        """Accept from a listening socket that somebody else made.
+        """Accept connections on an existing listening socket.
 
-        Its options stay as they are, and so does its backlog, except that a UNIX socket, which does not tell what it
-        has, gets the system's maximum. The file of a UNIX socket belongs to who made it: neither is its mode changed,
-        nor is it removed at the end.
+        Its options and backlog are preserved, except that a UNIX socket, whose backlog cannot be queried, gets the
+        system maximum. A UNIX socket's file is left to its creator: its mode is not changed and it is not removed.
         """
         if addressFamily not in _STREAM_FAMILIES:
             raise UnsupportedAddressFamily(addressFamily)
@@ -190,8 +189,8 @@ class UvReactor(AsyncioSelectorReactor):
         if addressFamily == socket.AF_UNIX:
             listening = UnixPort._fromListeningDescriptor(self, fileDescriptor, factory)
             listening.backlog = socket.SOMAXCONN
-            listening._bindPath = b"\0" + listening._bindPath  # Twisted's port takes it for one without a file
-            listening._shouldShutdown = False  # it would end for all who have it, as with TCP
+            listening._bindPath = b"\0" + listening._bindPath  # looks abstract, so Twisted leaves the file alone
+            listening._shouldShutdown = False  # a shutdown would affect every process that shares it
         else:
             listening = TcpPort._fromListeningDescriptor(self, fileDescriptor, addressFamily, factory)
         listening.startListening()
@@ -200,7 +199,7 @@ class UvReactor(AsyncioSelectorReactor):
     def adoptStreamConnection(
         self, fileDescriptor: int, addressFamily: int, factory: IProtocolFactory
     ) -> Stream | None:
-        """Serve a connected socket that somebody else made; return its transport, or None if the factory refused it."""
+        """Serve an existing connected socket. Return its transport, or None if the factory rejects it."""
         if addressFamily not in _STREAM_FAMILIES:
             raise UnsupportedAddressFamily(addressFamily)
         sock = socket.fromfd(fileDescriptor, addressFamily, socket.SOCK_STREAM)
@@ -224,7 +223,7 @@ class UvReactor(AsyncioSelectorReactor):
     def adoptDatagramPort(
         self, fileDescriptor: int, addressFamily: int, protocol: AbstractDatagramProtocol, maxPacketSize: int = 8192
     ) -> IListeningPort:
-        """Receive and send on a UDP socket that somebody else made."""
+        """Receive and send datagrams on an existing UDP socket."""
         if addressFamily not in _DATAGRAM_FAMILIES:
             raise UnsupportedAddressFamily(addressFamily)
         listening: Any = UdpPort._fromListeningDescriptor(self, fileDescriptor, addressFamily, protocol, maxPacketSize)
@@ -234,11 +233,11 @@ class UvReactor(AsyncioSelectorReactor):
     # Native transports
 
     def opened(self, native: Native) -> None:
-        """Note a stream or port that has begun to use a native transport."""
+        """Register a stream or port that uses a native transport."""
         self._native.add(native)
 
     def closed(self, native: Native) -> None:
-        """Forget a stream or port."""
+        """Unregister a stream or port."""
         self._native.discard(native)
 
     # IReactorFDSet
@@ -258,17 +257,17 @@ class UvReactor(AsyncioSelectorReactor):
             super().removeReader(reader)
 
     def addWriter(self, writer: IWriteDescriptor) -> None:
-        """Watch ``writer``; a native transport sends of itself."""
+        """Watch ``writer``. Native transports are ignored, since they flush themselves."""
         if not isinstance(writer, Native):
             super().addWriter(writer)
 
     def removeWriter(self, writer: IWriteDescriptor) -> None:
-        """Stop watching ``writer``; a native transport is left to send what it has."""
+        """Stop watching ``writer``. A native transport continues to send its buffered data."""
         if not isinstance(writer, Native):
             super().removeWriter(writer)
 
     def removeAll(self) -> list[Any]:
-        """Stop watching everything that is being watched, and return it."""
+        """Remove and return all readers and writers."""
         natives = [native for native in self._native if _watched(native)]
         self._native.difference_update(natives)
         for native in natives:
@@ -276,11 +275,11 @@ class UvReactor(AsyncioSelectorReactor):
         return [*super().removeAll(), *natives]
 
     def getReaders(self) -> list[Any]:
-        """Return what is being read from."""
+        """Return all active readers."""
         return [*super().getReaders(), *(native for native in self._native if native.reading)]
 
     def getWriters(self) -> list[Any]:
-        """Return what has output that the kernel has not taken."""
+        """Return all writers, including native transports with unsent output."""
         return [*super().getWriters(), *filter(_waiting, self._native)]
 
     # IReactorCore
@@ -292,10 +291,10 @@ class UvReactor(AsyncioSelectorReactor):
     def _signalsFactory(self) -> Signals:
         return Signals(ReactorBase._signalsFactory(self), self.turn.loop)
 
-    # IReactorTime.  The base class asks for the time and sorts all new calls at each call; only the earliest matters.
+    # IReactorTime. The base class reads the clock and sorts new calls every time, but only the earliest matters.
 
     seconds = staticmethod(lambda: time.monotonic() + _AHEAD_S)
-    monotonic = staticmethod(time.monotonic)  # for differences alone, at a third of the cost
+    monotonic = staticmethod(time.monotonic)  # for measuring intervals, at a third of the cost
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: object, **kw: object) -> DelayedCall:
         """Call ``callable`` after ``delay`` seconds, to the next millisecond."""
@@ -313,7 +312,7 @@ class UvReactor(AsyncioSelectorReactor):
         if self._timer is not None:
             self._timer.cancel()
         self._wake_at = when
-        # Rounded up: a timer that fires early finds nothing to do, and would be set again and again until it is time.
+        # Round up, because a timer that fires early would be rescheduled repeatedly until it is due.
         ticks = math.ceil((when - self.seconds()) / _TICK_S)
         self._timer = self.turn.loop.call_later(max(0, ticks) * _TICK_S, self._onTimer)
 
@@ -339,7 +338,7 @@ class UvReactor(AsyncioSelectorReactor):
         """Call ``callable`` in the reactor's thread as soon as possible; may be called from threads and signals."""
         loop = self.turn.loop
         if threadable.isInIOThread():
-            # One round more, so that a call that asks for itself again lets what is due come first.
+            # Defer twice, so that a call that reschedules itself cannot starve other work.
             loop.call_soon_threadsafe(loop.call_soon, _run_from_thread, callable, args, kwargs)
         else:
             loop.call_soon_threadsafe(_run_from_thread, callable, args, kwargs)
@@ -368,7 +367,7 @@ def _log_loop_error(loop: asyncio.AbstractEventLoop, details: dict[str, Any]) ->
 
 
 def install(loop: asyncio.AbstractEventLoop | None = None) -> None:
-    """Make this Twisted's reactor, and its loop the current one of asyncio.  Raises if there is a reactor already."""
+    """Install this reactor, and make its loop asyncio's current one. Raises if a reactor is already installed."""
     reactor = UvReactor(loop)
     asyncio.set_event_loop(reactor.turn.loop)
     installReactor(reactor)

@@ -1,16 +1,15 @@
 """Buffers a stream's writes and sends them together at the end of each reactor iteration.
 
-States of the write side, by what stands between a write and the kernel::
+The write side has these states::
 
-    empty ──write──▶ dirty ──end of turn, or 64 KiB──▶ sent ──kernel took all──▶ empty
-                                                        └────kernel full─────▶ blocked ──drained──▶ empty or dirty
+    empty ──write──▶ dirty ──end of iteration, or 64 KiB──▶ sent ──kernel took all──▶ empty
+                                                             └──kernel full──▶ blocked ──drained──▶ empty or dirty
 
-A streaming producer is paused while more than ``bufferSize`` bytes wait here, as Twisted does it; with a ``bufferSize``
-of 0 it is paused while blocked, however little waits, and otherwise not.
+As in Twisted, a streaming producer is paused while more than ``bufferSize`` bytes are buffered. With a ``bufferSize``
+of 0, it is paused exactly while the stream is blocked.
 
-While blocked nothing is handed to uvloop: everything written waits here and is sent joined when uvloop reports that
-its own buffer is empty (its limits are set to zero, so it reports exactly that).  "Drained" is the only moment at
-which a producer is resumed, a half-close is sent or the connection is closed; it is never inside ``write``.
+While blocked, writes accumulate here until uvloop reports that its own buffer is empty (its watermarks are zero).
+Producers are resumed, and half-closes and closes performed, only when the output has drained, never inside ``write``.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from twisted.internet.interfaces import IProducer, IPushProducer
 from relay.reactor import sending
 from relay.reactor.iteration import LoopIteration
 
-#: Joined output is sent without waiting for the end of the turn once it is this long: a pipe's worth, at which
-#: the cost of the call is small beside the cost of the copy.
+#: Output is sent before the end of the iteration once it reaches this size, at which the system call is cheap
+#: compared with the copy.
 FLUSH_BYTES = 64 * 1024
 
-#: Above this, and when the pieces are large, the pieces are handed over as they are (``writev``) instead of copied.
+#: Above this total size, large pieces are passed to ``writev`` instead of being joined.
 JOIN_BYTES_MAX = 128 * 1024
 _PIECE_BYTES_LARGE = 16 * 1024
 
@@ -36,12 +35,12 @@ _NOTHING: list[bytes] = []  # shared by all streams with nothing to send; never 
 
 
 class CoalescedOutput(asyncio.Protocol):
-    """What is written to a stream in one turn, sent in one piece at its end.
+    """Coalesces a stream's writes into one send per reactor iteration.
 
-    Subclasses say what happens when the output has drained, if ``_on_drain`` is set.
+    Subclasses implement ``_drained``, which is called when the output has drained if ``_on_drain`` is set.
     """
 
-    #: Says to programs that need not join small writes themselves that this is done here.
+    #: Signals to protocols that they need not batch small writes themselves.
     joins_writes = True
 
     __slots__ = (
@@ -71,14 +70,14 @@ class CoalescedOutput(asyncio.Protocol):
         self._out = _NOTHING
         self._size = 0  # bytes in _out; 0 exactly when there is nothing in it
         self._blocked = True  # until uvloop has the socket
-        self._descriptor = -1  # while compiled code may send to the socket itself; uvloop closes it after ``_drop``
+        self._descriptor = -1  # for direct sends from C; uvloop closes it after ``_drop``
         self._writable = False  # connected and not half-closed
-        self._on_drain = False  # whether anybody waits for the output to have drained: a producer, or a close
+        self._on_drain = False  # whether a producer or a close is waiting for the output to drain
 
     def write(self, data: bytes) -> None:
-        """Send ``data`` at the end of the turn, joined with everything else that is written to this stream.
+        """Buffer ``data`` until the end of the reactor iteration.
 
-        Ignored when the connection is lost or its write side is closed.  Raises ``TypeError`` for anything but bytes.
+        Does nothing if the connection or its write side is closed. Raises ``TypeError`` unless ``data`` is bytes.
         """
         if not isinstance(data, bytes):
             raise TypeError("Data must be bytes")
@@ -98,7 +97,7 @@ class CoalescedOutput(asyncio.Protocol):
             self._overflow()
 
     def writeSequence(self, iovec: Iterable[bytes]) -> None:
-        """Send the pieces of ``iovec``, as ``write`` does; nothing is sent if one of them is not bytes."""
+        """Write all pieces of ``iovec``. Nothing is written if any piece is not bytes."""
         pieces = list(iovec)
         for piece in pieces:
             if not isinstance(piece, bytes):
@@ -107,20 +106,19 @@ class CoalescedOutput(asyncio.Protocol):
 
     @property
     def unsent(self) -> int:
-        """Bytes written and not yet taken by the kernel."""
+        """The number of written bytes that have not reached the kernel."""
         return self._size + self.uv.get_write_buffer_size()
 
-    # The end of the turn, and uvloop
+    # Called at the end of the iteration, and by uvloop
 
     def flush(self) -> None:
-        """Send what was written, unless the kernel is full; then do what waited for that."""
+        """Send the buffered data unless blocked, then run the drain actions if all of it was sent."""
         if self._blocked:
             return
         size = self._size
         if size:
             out = self._out
-            # Fast path: one piece; in here, as a call for each stream of each turn would cost 60 ns.
-            # Its twin is in _sending.c.
+            # Fast path for a single piece, inlined to save 60 ns per stream and iteration. _sending.c has a C version.
             if len(out) == 1:
                 self._out = _NOTHING
                 self._size = 0
@@ -131,17 +129,17 @@ class CoalescedOutput(asyncio.Protocol):
             self._drained()
 
     def pause_writing(self) -> None:
-        """Note that the kernel did not take everything (uvloop calls this inside of its ``write``)."""
+        """Record that the kernel's buffer is full. uvloop calls this from within its ``write``."""
         self._blocked = True
         if not self.bufferSize:
             self._pause_producer()
 
     def resume_writing(self) -> None:
-        """Go on: the kernel has taken everything that uvloop had."""
+        """Resume sending, now that uvloop's buffer is empty."""
         self._blocked = False
         self.flush()
 
-    # Inside
+    # Internals
 
     def _touch(self) -> None:
         turn = self.turn
