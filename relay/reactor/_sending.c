@@ -1,8 +1,8 @@
-/* The module relay.reactor._sending: the fast path of JoinedOutput.flush (outgoing.py), straight to the socket.
+/* The C fast path of CoalescedOutput.flush (writer.py), which sends directly to the socket.
  *
- * With many connections nothing of a stream is in the processor's caches, and uvloop's transport, its list of buffers
- * and libuv's handle are three more waits for memory; `write` has the kernel look at the file's inode, `send` does not.
- * Whatever is not plain, errors too, is left to `flush`, and so to uvloop.
+ * With many connections a stream's memory is not cached, and going through uvloop's transport, its buffer list and
+ * libuv's handle costs three more cache misses. `send` also avoids the inode access that `write` makes in the kernel.
+ * All other cases, including errors, are left to `flush` and uvloop.
  */
 
 #define PY_SSIZE_T_CLEAN
@@ -11,17 +11,17 @@
 #include <structmember.h>
 #include <sys/socket.h>
 
-#define VERSION 1 /* relay/reactor/sending.py takes this one only */
+#define VERSION 1 /* must match relay/reactor/sending.py */
 
 enum { BLOCKED, DESCRIPTOR, ON_DRAIN, OUT, SIZE, SLOTS };
 static const char *const names[SLOTS] = {"_blocked", "_descriptor", "_on_drain", "_out", "_size"};
 static Py_ssize_t places[SLOTS];
-static PyTypeObject *output; /* JoinedOutput; NULL until `prepare` */
-static PyObject *nothing;    /* its list without pieces */
+static PyTypeObject *output; /* CoalescedOutput; NULL until `prepare` */
+static PyObject *nothing;    /* its shared empty list */
 
 #define AT(stream, slot) (*(PyObject **)((char *)(stream) + places[slot]))
 
-/* 1: all that `stream` had is sent; 0: it needs its `flush`, for what is left; -1 with an exception. */
+/* Returns 1 if all of the stream's output was sent, 0 if it still needs `flush`, or -1 with an exception. */
 static int send_plain(PyObject *stream)
 {
     if (output == NULL || !PyObject_TypeCheck(stream, output))
@@ -38,7 +38,7 @@ static int send_plain(PyObject *stream)
         return 0;
     const char *data = PyBytes_AS_STRING(PyList_GET_ITEM(out, 0));
     const Py_ssize_t size = PyBytes_GET_SIZE(PyList_GET_ITEM(out, 0));
-    /* It never waits, so the interpreter's lock is kept, as uvloop keeps it. */
+    /* This never blocks, so keep the GIL, as uvloop does. */
     const ssize_t sent = send((int)descriptor, data, (size_t)size, MSG_DONTWAIT);
     if (sent <= 0)
         return 0;
@@ -55,7 +55,7 @@ static int send_plain(PyObject *stream)
 
 PyDoc_STRVAR(next_unsent_doc,
              "next_unsent(streams, default)\n--\n\n"
-             "As next, but streams that have one piece for a socket that takes it are sent and passed over.");
+             "Like next(), but send and skip each stream whose output is one piece that its socket accepts.");
 
 static PyObject *next_unsent(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
@@ -76,7 +76,7 @@ static PyObject *next_unsent(PyObject *module, PyObject *const *args, Py_ssize_t
 
 PyDoc_STRVAR(prepare_doc,
              "prepare(output, nothing)\n--\n\n"
-             "Find the slots of the class JoinedOutput; nothing is its list without pieces. Until then none is sent.");
+             "Look up the slots of CoalescedOutput, which enables the fast path. nothing is its shared empty list.");
 
 static PyObject *prepare(PyObject *module, PyObject *args)
 {
@@ -94,7 +94,7 @@ static PyObject *prepare(PyObject *module, PyObject *args)
         places[slot] = is_slot ? ((PyMemberDescrObject *)found)->d_member->offset : 0;
         Py_DECREF(found);
         if (!is_slot)
-            return PyErr_Format(PyExc_TypeError, "%s.%s is no slot", type->tp_name, names[slot]);
+            return PyErr_Format(PyExc_TypeError, "%s.%s is not a slot", type->tp_name, names[slot]);
     }
     Py_XSETREF(nothing, Py_NewRef(empty));
     output = (PyTypeObject *)Py_NewRef(type);
@@ -110,8 +110,8 @@ static PyMethodDef methods[] = {
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.reactor._sending",
-    .m_doc = "The sends at the end of a turn, compiled; see relay.reactor.sending.",
-    .m_size = -1, /* the places are the process's */
+    .m_doc = "The C fast path for flushing streams. See relay.reactor.sending.",
+    .m_size = -1, /* the slot offsets are global to the process */
     .m_methods = methods,
 };
 

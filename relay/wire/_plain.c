@@ -1,14 +1,15 @@
-/* The plain frames of the binary form, compiled: what relay/wire/binary.py does without it, for the frames that most
- * traffic consists of. A frame that comes is plain when it has no fields, no critical flags, and a name that is UTF-8:
+/* The C fast path for the most common binary frames. The reference implementation is relay/wire/binary.py.
+ *
+ * An incoming frame is "plain" if it has no fields, no critical flags and a UTF-8 name:
  *
  *     length u32 | kind u8 | codec u8 | flags u16 | seq u32 | name_bytes u8 | reserved u8 | field_bytes u16 | name | body
  *
- * One that leaves may also have fields that are written already (the sender's), and behind them those of an event or an
- * answer: number u8 | length u16 | value for each of reached, offset and epoch, in this order, as far as they are there.
+ * An outgoing frame may also have pre-encoded sender fields, followed by the fields reached, offset and epoch of an
+ * event or reply. These are optional, appear in that order, and are each encoded as number u8 | length u16 | value.
  *
- * Whatever else a frame or a message is, these functions leave it alone, and Python says what is wrong with it. They
- * keep nothing between calls, take exact types only, and check every length before they read. The twin is pure Python
- * (relay/wire/binary.py); relay/test/unit/wire/test_speedups.py compares them. Built when a C compiler is there (setup.py).
+ * All other frames are left to Python, which also reports errors. These functions keep no state, accept only exact
+ * types, and check every length before reading. relay/test/unit/wire/test_speedups.py compares the two implementations.
+ * setup.py builds this module if a C compiler is available.
  */
 
 #define PY_SSIZE_T_CLEAN
@@ -16,19 +17,19 @@
 
 #include "frames.h"
 
-#define VERSION 3 /* relay/wire/speedups.py takes this one only */
+#define VERSION 3 /* must match relay/wire/speedups.py */
 #define PLAIN_FLAGS_MAX 0xFF
 #define FIELDS_MAX 3
-#define OFFSET 16 /* the numbers of relay/wire/kinds.py */
+#define OFFSET 16 /* field numbers from relay/wire/kinds.py */
 #define EPOCH 17
 #define REACHED 42
 
-/* Of _websocket.c. */
+/* Defined in _websocket.c. */
 PyObject *websocket_mask(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *websocket_messages(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
-/* One message of the frame at `at`, whose lengths were checked. NULL with an exception, or without one when the name
- * is not UTF-8. */
+/* Decode the frame at `at`, whose lengths have been checked. Returns NULL on error, without an exception if the name is
+ * not UTF-8. */
 static PyObject *message_of(PyObject *make, const unsigned char *at, Py_ssize_t name_bytes, Py_ssize_t body_bytes)
 {
     /* kind, name, body, codec, flags, seq: the order of Message's fields */
@@ -56,8 +57,8 @@ static PyObject *message_of(PyObject *make, const unsigned char *at, Py_ssize_t 
 
 PyDoc_STRVAR(take_doc,
              "take(data, at, length_max, make, messages)\n--\n\n"
-             "Append make(kind, name, body, codec, flags, seq) to messages for each plain frame of data from at on;\n"
-             "return where the first begins that is not plain, not whole, or longer than length_max.");
+             "Append make(kind, name, body, codec, flags, seq) to messages for each plain frame in data[at:].\n"
+             "Return the offset of the first frame that is not plain, is incomplete or exceeds length_max.");
 
 static PyObject *take(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
@@ -79,7 +80,7 @@ static PyObject *take(PyObject *module, PyObject *const *args, Py_ssize_t count)
         const unsigned char *frame = data + at;
         const uint32_t length = (uint32_t)read_number(frame, LENGTH_BYTES);
         const Py_ssize_t name_bytes = frame[12];
-        /* The rest of data holds the frame, so its length fits into Py_ssize_t; and it holds header and name. */
+        /* Check that the frame fits in the data (so its length fits Py_ssize_t), and holds its header and name. */
         if ((uint64_t)length > (uint64_t)(size - at - LENGTH_BYTES) || (Py_ssize_t)length > length_max ||
             (Py_ssize_t)length < HEADER_BYTES + name_bytes)
             break;
@@ -100,7 +101,7 @@ static PyObject *take(PyObject *module, PyObject *const *args, Py_ssize_t count)
     return PyLong_FromSsize_t(at);
 }
 
-/* A number of the header; -1 for anything but an int from 0 to `most`. */
+/* Convert an int from 0 to `most`. Returns -1 for any other object. */
 static int64_t number_of(PyObject *object, int64_t most)
 {
     int overflow;
@@ -110,7 +111,7 @@ static int64_t number_of(PyObject *object, int64_t most)
     return overflow || value < 0 || value > most ? -1 : value;
 }
 
-/* A field as it is written: `bytes` of a text, or of `number`, its first byte first. */
+/* A field to encode. Its value is `bytes` long, and is either `text` or the big-endian `number`. */
 struct field {
     unsigned char id;
     Py_ssize_t bytes;
@@ -118,8 +119,8 @@ struct field {
     uint64_t number;
 };
 
-/* What `fields` has, as far as it is one of {}, {reached}, {offset, epoch} and {reached, offset, epoch}: how many, or -1
- * when it is anything else, -2 with an exception. What is found lives as long as `fields`. */
+/* Extract the fields {}, {reached}, {offset, epoch} or {reached, offset, epoch}. Returns their count, -1 for any other
+ * combination, or -2 with an exception. `found` borrows from `fields`. */
 static int fields_of(PyObject *fields, struct field *found)
 {
     static const unsigned char order[FIELDS_MAX] = {REACHED, OFFSET, EPOCH};
@@ -176,8 +177,8 @@ static unsigned char *write_field(unsigned char *at, const struct field *field)
 
 PyDoc_STRVAR(frame_doc,
              "frame(kind, codec, flags, seq, name, body, section, fields, framing=0)\n--\n\n"
-             "The frame of these, behind what framing says; None when they do not make one that is written here.\n"
-             "section: fields that are written already, or None.");
+             "Encode a frame with the prefix that framing selects. Return None if Python must encode it.\n"
+             "section is the pre-encoded fields, or None.");
 
 static PyObject *frame(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
@@ -239,12 +240,12 @@ static PyObject *frame(PyObject *module, PyObject *const *args, Py_ssize_t count
 
 PyDoc_STRVAR(mask_doc,
              "mask(payload, mask)\n--\n\n"
-             "payload masked or unmasked with the four bytes of mask; None unless both are exactly bytes.");
+             "Mask or unmask payload with the four-byte mask. Return None unless both are exactly of type bytes.");
 
 PyDoc_STRVAR(messages_doc,
              "messages(data, at, size_max, events)\n--\n\n"
-             "Append (opcode, payload) to events for each WebSocket frame of a client in data from at on that is a\n"
-             "whole message of at most size_max bytes; return where the first begins that is anything else.");
+             "Append (opcode, payload) to events for each masked, unfragmented WebSocket message in data[at:] of at\n"
+             "most size_max bytes. Return the offset of the first other frame.");
 
 static PyMethodDef methods[] = {
     {"mask", (PyCFunction)(void (*)(void))websocket_mask, METH_FASTCALL, mask_doc},
@@ -261,7 +262,7 @@ static PyModuleDef_Slot slots[] = {{Py_mod_exec, prepare}, {0, NULL}};
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.wire._plain",
-    .m_doc = "Plain frames of the binary form, compiled; see relay.wire.speedups.",
+    .m_doc = "The C fast path for binary and WebSocket framing. See relay.wire.speedups.",
     .m_methods = methods,
     .m_slots = slots,
 };

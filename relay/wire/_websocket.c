@@ -1,5 +1,5 @@
-/* What a WebSocket's client sends, compiled: masks, and frames that are whole messages. Part of relay.wire._plain; the
- * twin is relay/wire/websocket.py, which also says what is wrong with all that is left alone here. */
+/* The C fast path for WebSocket masking and unfragmented client messages, which is part of relay.wire._plain.
+ * The reference implementation, relay/wire/websocket.py, handles all other frames and reports errors. */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -23,7 +23,7 @@ PyObject *websocket_mask(PyObject *module, PyObject *const *args, Py_ssize_t cou
                     (const unsigned char *)PyBytes_AS_STRING(args[1]));
 }
 
-/* 1 for UTF-8, 0 for anything else, -1 with an exception. */
+/* Returns 1 if the payload is valid UTF-8, 0 if not, or -1 with an exception. */
 static int is_text(PyObject *payload)
 {
     PyObject *text = PyUnicode_DecodeUTF8(PyBytes_AS_STRING(payload), PyBytes_GET_SIZE(payload), NULL);

@@ -1,5 +1,5 @@
-/* What all compiled code knows of frames: those of the binary form (docs/protocol.md section 2), and those of WebSocket
- * around them (RFC 6455 section 5.2). Nothing here looks at a Python object.
+/* Framing helpers shared by the C extensions: binary frames (docs/protocol.md section 2) and the WebSocket frames that
+ * carry them (RFC 6455 section 5.2). They do not use Python objects.
  *
  *     length u32 | kind u8 | codec u8 | flags u16 | seq u32 | name_bytes u8 | reserved u8 | field_bytes u16 | name | …
  *     0x82 | mask bit and size u8 | size u16 or u64, where that is 126 or 127 | mask, from a client | a frame, no length
@@ -24,7 +24,7 @@
 #define WHOLE_TEXT 0x81 /* the first byte of a WebSocket frame that is a whole message */
 #define WHOLE_BINARY 0x82
 
-/* What stands before a frame that leaves; the numbers of relay/wire/speedups.py. */
+/* The prefix of an outgoing frame. The values match relay/wire/speedups.py. */
 enum framing { ON_STREAM, ALONE, IN_WEBSOCKET };
 
 static inline uint64_t read_number(const unsigned char *at, size_t bytes)
@@ -42,7 +42,7 @@ static inline unsigned char *write_number(unsigned char *at, uint64_t value, siz
     return at + bytes;
 }
 
-/* How many bytes stand before a frame of `size` bytes. */
+/* Return the size of the prefix for a frame of `size` bytes. */
 static inline size_t prefix_bytes(enum framing framing, size_t size)
 {
     if (framing != IN_WEBSOCKET)
@@ -50,7 +50,7 @@ static inline size_t prefix_bytes(enum framing framing, size_t size)
     return size < 126 ? 2 : size < 65536 ? 4 : PREFIX_BYTES_MAX;
 }
 
-/* Writes them; returns where the frame begins. */
+/* Write the prefix, and return the position of the frame. */
 static inline unsigned char *write_prefix(unsigned char *at, enum framing framing, size_t size)
 {
     if (framing != IN_WEBSOCKET)
@@ -60,7 +60,7 @@ static inline unsigned char *write_prefix(unsigned char *at, enum framing framin
     return size < 126 ? at + 2 : size < 65536 ? write_number(at + 2, size, 2) : write_number(at + 2, size, 8);
 }
 
-/* Returns where the name begins. */
+/* Write the header, and return the position of the name. */
 static inline unsigned char *write_header(unsigned char *at, unsigned kind, unsigned codec, unsigned flags,
                                           uint32_t seq, size_t name_bytes, size_t field_bytes)
 {
@@ -73,24 +73,24 @@ static inline unsigned char *write_header(unsigned char *at, unsigned kind, unsi
     return write_number(at + 10, field_bytes, 2);
 }
 
-/* Where the payload begins of the client's WebSocket frame at `at`, with its size in `size` and its mask before it; 0
- * unless the `left` bytes hold all of it, it is masked, and its size is in the shortest form and at most `size_max`. */
+/* Return the payload offset of the WebSocket frame at `at`, and set `size`. The mask precedes the payload. Return 0
+ * unless the frame is complete in `left` bytes, is masked, and has a minimally encoded size of at most `size_max`. */
 static inline size_t masked_payload(const unsigned char *at, size_t left, size_t size_max, size_t *size)
 {
     if (left < 2 + MASK_BYTES || at[1] < 0x80)
         return 0;
-    uint64_t said = at[1] & 0x7F;
-    const size_t more = said < 126 ? 0 : said == 126 ? 2 : 8, begin = 2 + more + MASK_BYTES;
+    uint64_t length = at[1] & 0x7F;
+    const size_t more = length < 126 ? 0 : length == 126 ? 2 : 8, begin = 2 + more + MASK_BYTES;
     if (left < begin)
         return 0;
     if (more) {
-        said = more == 2 ? read_number(at + 2, 2) : read_number(at + 2, 8);
-        if (said < (more == 2 ? 126u : 65536u))
+        length = more == 2 ? read_number(at + 2, 2) : read_number(at + 2, 8);
+        if (length < (more == 2 ? 126u : 65536u))
             return 0;
     }
-    if (said > left - begin || said > size_max)
+    if (length > left - begin || length > size_max)
         return 0;
-    *size = (size_t)said;
+    *size = (size_t)length;
     return begin;
 }
 

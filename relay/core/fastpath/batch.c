@@ -261,9 +261,9 @@ static int64_t deliver_to_others(struct run *run, PyObject *sender, struct made 
 {
     int64_t reached = make_messages(&run->batch, sender, made);
     for (size_t each = 0; each < made->count && reached >= 0; each++) {
-        PyObject *said = CALL(rest, run->lane, made->messages[each], others);
-        reached = said == NULL ? -1 : Py_MAX(0, count_of(said));
-        Py_XDECREF(said);
+        PyObject *result = CALL(rest, run->lane, made->messages[each], others);
+        reached = result == NULL ? -1 : Py_MAX(0, count_of(result));
+        Py_XDECREF(result);
     }
     return reached;
 }

@@ -192,7 +192,7 @@ enum outcome pull(struct run *run, const struct frame *frame);
 enum outcome reply(struct run *run, const struct frame *frame);
 
 /* publish.c */
-enum outcome tell(struct run *run, const struct frame *frame);
+enum outcome publish_or_push(struct run *run, const struct frame *frame);
 int store(struct run *run, PyObject *sender);
 
 /* links.c */

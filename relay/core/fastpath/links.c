@@ -8,7 +8,7 @@
 #include "lane.h"
 
 enum { TELL = 2 };
-enum { RECORD_LENGTH_BYTES = 4, RECORD_HEAD_BYTES = 6, TOLD_HEAD_BYTES = 14 };
+enum { RECORD_LENGTH_BYTES = 4, RECORD_HEAD_BYTES = 6, MESSAGE_HEAD_BYTES = 14 };
 
 /* --- to other nodes ---------------------------------------------------------------------------------------------- */
 
@@ -74,14 +74,14 @@ static size_t size_of(const unsigned char *at, size_t left)
 /* Parse the record at `at`. Return false unless it is a push without flags or fields that needs no reply. */
 static bool read_push(const unsigned char *at, size_t size, struct record *record)
 {
-    if (size < TOLD_HEAD_BYTES || size > INT32_MAX || at[4] != TELL || read_little(at + 6, 4))
+    if (size < MESSAGE_HEAD_BYTES || size > INT32_MAX || at[4] != TELL || read_little(at + 6, 4))
         return false;
     record->origin_bytes = read_little(at + 10, 2);
     record->target_bytes = read_little(at + 12, 2);
-    const size_t before = TOLD_HEAD_BYTES + record->origin_bytes + record->target_bytes;
+    const size_t before = MESSAGE_HEAD_BYTES + record->origin_bytes + record->target_bytes;
     if (before + HEADER_BYTES > size)
         return false;
-    record->origin = at + TOLD_HEAD_BYTES;
+    record->origin = at + MESSAGE_HEAD_BYTES;
     record->target = record->origin + record->origin_bytes;
     at += before;
     size -= before + HEADER_BYTES;

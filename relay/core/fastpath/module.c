@@ -42,14 +42,14 @@ static Py_ssize_t place_of(PyTypeObject *type, const char *name)
         ((PyMemberDescrObject *)found)->d_member->type == T_OBJECT_EX)
         place = ((PyMemberDescrObject *)found)->d_member->offset;
     else
-        PyErr_Format(PyExc_TypeError, "%s.%s is no slot", type->tp_name, name);
+        PyErr_Format(PyExc_TypeError, "%s.%s is not a slot", type->tp_name, name);
     Py_DECREF(found);
     return place;
 }
 
 PyDoc_STRVAR(prepare_doc,
              "prepare(classes)\n--\n\n"
-             "Find the slots of the core's classes, which are given by name. Until then no object is taken for one.");
+             "Look up the slots of the core's classes, given by name. Until then, no object uses the fast path.");
 
 static PyObject *prepare(PyObject *module, PyObject *classes)
 {
@@ -69,7 +69,7 @@ static PyObject *prepare(PyObject *module, PyObject *classes)
     SLOTS(X)
 #undef X
     if (shapes.FastPath != NULL) {
-        PyErr_SetString(PyExc_RuntimeError, "the lane is prepared already"); /* a run may be in progress */
+        PyErr_SetString(PyExc_RuntimeError, "the fast path is already prepared"); /* a run may be in progress */
         return NULL;
     }
 #define X(type) Py_INCREF(found.type);
@@ -81,25 +81,26 @@ static PyObject *prepare(PyObject *module, PyObject *classes)
 
 PyDoc_STRVAR(run_doc,
              "run(lane, connection, data, size_max, masked)\n--\n\n"
-             "Carry out the frames of data, or give them to connection.receive; masked: each is a message of a\n"
-             "WebSocket's client. Returns where the first begins that is not whole, broken, larger than size_max or\n"
-             "another frame of WebSocket, or that came behind the end of the peer.");
+             "Handle the frames in data, or pass them to connection.receive. If masked is true, each is a WebSocket\n"
+             "message from a client. Return the offset of the first frame that is incomplete, invalid, larger than\n"
+             "size_max or another type of WebSocket frame, or that follows the closing of the peer.");
 
 PyDoc_STRVAR(arrive_doc,
              "arrive(lane, batch, at, origins, users, failed)\n--\n\n"
-             "Deliver the plain pushes of another node's batch from at on; failed(error) hears of one that has raised.\n"
-             "origins gives realm and sender by their bytes, users the user of a target. Returns where the records\n"
-             "begin and end that have to go the long way before the next such push.");
+             "Deliver the plain pushes in another node's batch, from offset at. failed(error) is called if one raises.\n"
+             "origins maps encoded origins to realm and sender, and users maps encoded targets to users. Return the\n"
+             "start and end of the records that Python must handle before the next plain push.");
 
 PyDoc_STRVAR(spread_doc,
              "spread(message, receivers, skip, key, flags, cost, kept_bytes_max, frames, others)\n--\n\n"
-             "The loop of Hub.deliver over the dict receivers; who needs a closer look is appended to others. frames\n"
-             "gets the message by encoding. Returns how many it reached, and their bytes. cost: as in release.");
+             "Run the loop of Hub.deliver over the dict receivers, appending those that Python must handle to others.\n"
+             "frames maps encodings to the encoded message. Return the number of receivers reached and the bytes\n"
+             "sent. cost is used as in release.");
 
 PyDoc_STRVAR(release_doc,
              "release(kept, count, cost)\n--\n\n"
-             "Take count messages from the left of the deque kept; returns what they have cost, asking cost(message)\n"
-             "unless it is a session frame whose fields are numbers and texts.");
+             "Pop count messages from the left of the deque kept, and return their total cost. cost(message) is\n"
+             "called for all but session frames whose fields are only numbers and strings.");
 
 static PyMethodDef methods[] = {
     {"prepare", prepare, METH_O, prepare_doc},
@@ -113,7 +114,7 @@ static PyMethodDef methods[] = {
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.core.fastpath._lane",
-    .m_doc = "The lane, compiled; see relay.core.fastpath.route_cache.",
+    .m_doc = "The C fast path for routing messages. See relay.core.fastpath.route_cache.",
     .m_size = -1, /* `shapes` is global to the process */
     .m_methods = methods,
 };

@@ -97,7 +97,7 @@ int store(struct run *run, PyObject *sender)
     return failed ? -1 : 0;
 }
 
-static enum outcome tell_store(struct run *run, const struct frame *frame)
+static enum outcome publish_durable(struct run *run, const struct frame *frame)
 {
     enum outcome outcome = permitted(run, shapes.nothing);
     if (outcome == TAKEN)
@@ -124,7 +124,7 @@ static enum outcome answer(struct run *run, const struct frame *frame)
     return failed ? FAILED : TAKEN;
 }
 
-enum outcome tell(struct run *run, const struct frame *frame)
+enum outcome publish_or_push(struct run *run, const struct frame *frame)
 {
     if (frame->kind == PUSH ? !names_user(frame) : frame->field_bytes != 0)
         return LEFT;
@@ -132,7 +132,7 @@ enum outcome tell(struct run *run, const struct frame *frame)
     if (outcome != TAKEN)
         return outcome;
     if (AT(run->route, CachedRoute, durable) == Py_True)
-        return tell_store(run, frame);
+        return publish_durable(run, frame);
     if (run->storing)
         return LEFT;
     const struct batch *batch = &run->batch;

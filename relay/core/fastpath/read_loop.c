@@ -123,7 +123,7 @@ static enum outcome attempt(struct run *run, const struct frame *frame)
         return LEFT;
     if (run->batch.count && brings_report(run, frame))
         return AGAIN; /* start a new batch with it, so that the acknowledgement is sent first */
-    return kind == PULL ? pull(run, frame) : kind == REPLY ? reply(run, frame) : tell(run, frame);
+    return kind == PULL ? pull(run, frame) : kind == REPLY ? reply(run, frame) : publish_or_push(run, frame);
 }
 
 /* Decode the frame of `size` bytes at `at` into a Message. Return NULL on error. */

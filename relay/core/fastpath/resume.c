@@ -63,11 +63,11 @@ int64_t cost_of(PyObject *message, PyObject *cost)
         if (plain)
             return bytes;
     }
-    PyObject *said = PyObject_CallOneArg(cost, message);
-    const int64_t bytes = count_of(said);
-    if (said != NULL && (bytes < 0 || bytes > UINT32_MAX))
+    PyObject *result = PyObject_CallOneArg(cost, message);
+    const int64_t bytes = count_of(result);
+    if (result != NULL && (bytes < 0 || bytes > UINT32_MAX))
         PyErr_SetString(PyExc_ValueError, "the cost of a message is no number of bytes");
-    Py_XDECREF(said);
+    Py_XDECREF(result);
     return PyErr_Occurred() ? -1 : bytes;
 }
 
