@@ -98,7 +98,7 @@ async def _begun(server: Server) -> None:
                 left.pop()
             except Unavailable as error:
                 if time.monotonic() > until_s:
-                    raise LoadFailed(f"the cluster has not begun: {error}") from None
+                    raise LoadFailed(f"the cluster did not start: {error}") from None
                 await asyncio.sleep(0.05)
 
 

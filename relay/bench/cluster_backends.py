@@ -143,7 +143,7 @@ async def _linked(client: Client) -> None:
     end = time.monotonic() + START_S
     while (done := await client.publish("bench", b"")) is None or done.reached < NODES - 1:
         if time.monotonic() > end:
-            raise ConfigError("the nodes have not found each other")
+            raise ConfigError("the nodes did not discover each other")
         await asyncio.sleep(0.05)
 
 

@@ -178,11 +178,11 @@ def _expect(client: socket.socket, expected: bytes) -> None:
     while len(data) < len(expected):
         data += _read(client, len(expected) - len(data))
     if data != expected:
-        raise ConfigError(f"the node has answered otherwise than at first: {data[:100]!r}")
+        raise ConfigError(f"the node's response differs from its first one: {data[:100]!r}")
 
 
 def _read(client: socket.socket, bytes_max: int) -> bytes:
     data = client.recv(bytes_max)
     if not data:
-        raise ConfigError("the node has closed a connection of the load")
+        raise ConfigError("the node closed a benchmark connection")
     return data

@@ -46,7 +46,7 @@ class _Run:
             said: dict[str, Any] = json.loads(line)
             if said["event"] == event and said.get("done", 0) >= done:
                 return said
-        raise ConfigError(f"{self.process.args!r} has ended with {self.process.wait()}, without saying {event}")
+        raise ConfigError(f"{self.process.args!r} exited with {self.process.wait()} before reporting {event}")
 
     def kill(self) -> None:
         """Kill the process, to simulate a crash."""

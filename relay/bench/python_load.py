@@ -397,7 +397,7 @@ async def _main(asked: argparse.Namespace) -> None:
     }  # fmt: skip
     workload = workloads.get(asked.workload)
     if workload is None or asked.dialect != "relay":
-        raise RelayError("the generator in Python knows no such workload or form: install Go")
+        raise RelayError("the Python generator does not support this workload or protocol: install Go")
     await workload()
     await _measure(run)
 

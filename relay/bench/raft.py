@@ -123,7 +123,7 @@ class InProcessLoad(Target):
             if len(leaders) == 1 and leaders != {0}:
                 return self._processes[int(leaders.pop()) - 1]
             time.sleep(0.05)
-        raise ConfigError("the nodes found no leader")
+        raise ConfigError("the nodes did not elect a leader")
 
 
 def _ask(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
@@ -195,7 +195,7 @@ def _relay_leader(urls: Sequence[str]) -> int:
                     if leader:
                         return leader
                 await asyncio.sleep(POLL_S)
-        raise ConfigError("the nodes found no leader")
+        raise ConfigError("the nodes did not elect a leader")
 
     return asyncio.run(look())
 
@@ -268,7 +268,7 @@ def _etcd_leader(addresses: Sequence[str]) -> str:
                 if status.get("leader") and status["leader"] == status["header"]["member_id"]:
                     return str(each["Endpoint"])
         time.sleep(POLL_S)
-    raise ConfigError("etcd found no leader")
+    raise ConfigError("etcd did not elect a leader")
 
 
 TARGETS: Final = {"relay": relay_nodes, "relay (log)": log_nodes, "etcd": etcd_nodes}

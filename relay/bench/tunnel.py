@@ -69,7 +69,7 @@ def _turn(way: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[fl
     before = [cpu_s(pid) for pid in way.pids]
     load = counted(start_wrk(way.port, seconds, *arguments))
     if not load.requests:
-        raise ConfigError(f"no request ended within {seconds} s: the machine is too busy, or give more --seconds")
+        raise ConfigError(f"no request ended within {seconds} s: the machine is too busy; increase --seconds")
     if load.failed:
         raise ConfigError(f"{load.failed} of {load.requests} requests failed")
     spent = [max(cpu_s(pid) - began, 0.01) for pid, began in zip(way.pids, before, strict=True)]

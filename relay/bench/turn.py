@@ -71,7 +71,7 @@ class TurnClient:
         for method, wishes in ((stun.ALLOCATE, wanted), (stun.CHANNEL_BIND, channel)):
             answer = self._ask(method, wishes)
             if answer.kind != stun.SUCCESS:
-                raise Unavailable(f"the TURN server says {answer.attributes.get(stun.ERROR_CODE)}")
+                raise Unavailable(f"the TURN server returned error {answer.attributes.get(stun.ERROR_CODE)}")
 
     def _ask(self, method: int, wishes: dict[int, Any]) -> StunMessage:
         asked = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)

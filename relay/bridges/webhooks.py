@@ -244,7 +244,7 @@ class WebhookSender:
         self._sending.discard(sending)
         if isinstance(result, Failure):
             if not result.check(CancelledError):
-                log.failure("a request of webhook {name}", failure=result, name=self.config.name)
+                log.failure("unexpected error in a request for webhook {name}", failure=result, name=self.config.name)
                 self.outbox.failed(group, refused=False)
             elif self._running:
                 self.outbox.again(group)

@@ -142,7 +142,7 @@ class StoreFactory:
         ticker = self._ticker = LoopingCall(self._tick)
         ticker.clock = self._reactor
         ticker.start(self._options.trim_interval_s, now=False).addErrback(
-            lambda failure: log.failure("trimming the stores has failed", failure)
+            lambda failure: log.failure("failed to trim the stores", failure)
         )
 
     def stop(self) -> Deferred[None]:

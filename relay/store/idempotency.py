@@ -29,7 +29,7 @@ def is_known(item: HistoryAppend | QueuePut, found: tuple[int, int] | None) -> i
         return 0
     place, digest = found
     if digest and item.digest and digest != item.digest:
-        item.error = Conflict(f"the idempotency key was used before, for another message ({place})")
+        item.error = Conflict(f"the idempotency key was already used for a different message ({place})")
     else:
         item.repeated = True
     return place

@@ -116,14 +116,14 @@ class SnapshotWriter:
         metadata = encode_conf_state(conf_state)
         if len(metadata) > METADATA_BYTES_MAX:
             self.abort()
-            raise ValueError(f"a configuration of {len(metadata)} bytes")
+            raise ValueError(f"the Raft configuration is too large: {len(metadata)} bytes")
         fixed = _HEADER.pack(_MAGIC, VERSION, identity.group, identity.position, identity.term, len(metadata))
         self._put(fixed + _CRC.pack(crc32c(metadata, crc32c(fixed))) + metadata)
 
     def write(self, chunk: bytes) -> None:
         """Append a chunk of at most 1 MiB. If the disk is full, abort and raise SnapshotFull."""
         if not 0 < len(chunk) <= CHUNK_BYTES_MAX:
-            raise ValueError(f"a chunk of {len(chunk)} bytes")
+            raise ValueError(f"invalid chunk size: {len(chunk)} bytes")
         self._put(_CHUNK.pack(len(chunk), crc32c(chunk)) + chunk)
         self._chunks += 1
         self._bytes += len(chunk)
@@ -153,7 +153,7 @@ class SnapshotWriter:
 
     def _open_file(self) -> File:
         if self._file is None:
-            raise LogStopped("the snapshot was committed or given up")
+            raise LogStopped("the snapshot was already committed or aborted")
         return self._file
 
     def _put(self, data: bytes) -> None:
@@ -162,7 +162,7 @@ class SnapshotWriter:
         except OSError as error:
             self.abort()
             if error.errno in NO_ROOM:
-                raise SnapshotFull(f"no room for {self._path}: {error.strerror}") from error
+                raise SnapshotFull(f"not enough disk space for {self._path}: {error.strerror}") from error
             raise
         self._digest.update(data)
         self._offset += len(data)
@@ -192,7 +192,7 @@ class SnapshotReader:
             if not length:
                 break
             if length > CHUNK_BYTES_MAX:
-                raise self._damaged(f"a chunk of {length} bytes")
+                raise self._damaged(f"invalid chunk size: {length} bytes")
             chunk = self._take(length)
             if crc32c(chunk) != second:
                 raise self._damaged("a chunk fails its checksum")
@@ -205,9 +205,9 @@ class SnapshotReader:
         expected = self._digest.digest()
         digest = self._take(_DIGEST_BYTES)
         if digest != expected:
-            raise self._damaged("the digest is another one")
+            raise self._damaged("the digest does not match")
         if self._file.size() != self._offset:
-            raise self._damaged("something follows the digest")
+            raise self._damaged("there is extra data after the digest")
         self.info = SnapshotInfo(self._id, self.conf_state, chunks, total, digest)
 
     def close(self) -> None:
@@ -218,7 +218,7 @@ class SnapshotReader:
         head = self._take(_HEADER_BYTES)
         magic, version, group, index, term, length = _HEADER.unpack_from(head)
         if magic != _MAGIC or version != VERSION or length > METADATA_BYTES_MAX:
-            raise self._damaged("not a snapshot, or of another version")
+            raise self._damaged("not a snapshot, or an unsupported version")
         metadata = self._take(length)
         if _CRC.unpack_from(head, _HEADER.size)[0] != crc32c(metadata, crc32c(head[: _HEADER.size])):
             raise self._damaged("the header fails its checksum")
@@ -348,4 +348,4 @@ class _Fatal:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, OSError):
             self._on_fatal(error)
-            raise LogStopped(f"it failed: {error}") from error
+            raise LogStopped(f"the write-ahead log failed: {error}") from error

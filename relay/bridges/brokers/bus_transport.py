@@ -117,7 +117,7 @@ class BusTransport:
     def heard(self, packet: bytes) -> None:
         """Handle a packet received from the bus."""
         if len(packet) < _HEAD.size or not HERE <= packet[0] <= LAST:
-            self._warn("it has a message that no node sends")
+            self._warn("received a message that is not from a relay node")
             return
         kind, node, yours, mine, round_, again, sent, received = _HEAD.unpack_from(packet)
         if node == self.node:
@@ -175,7 +175,7 @@ class BusTransport:
         if link is not None and yours <= link.yours:
             return link
         if link is None and len(self._links) >= self._nodes_max:
-            self._warn(f"more than {self._nodes_max} other nodes are on it (bus.nodes_max); the others are ignored")
+            self._warn(f"more than {self._nodes_max} other nodes are on the bus (bus.nodes_max); ignoring the rest")
             return None
         if link is None:
             self._meetings += 1
@@ -205,7 +205,7 @@ class BusTransport:
         link.coming.append(piece)
         try:
             if not piece or (len(link.coming) - 1) * PIECE_BYTES_MAX > self._queue_bytes_max:
-                raise RemoteProtocolError("a frame that is empty, or larger than bus.messages allows")
+                raise RemoteProtocolError("a frame is empty, or larger than bus.messages allows")
             if kind == LAST:
                 frame, link.coming = b"".join(link.coming), []
                 self._receiver.received(link.node, frame)

@@ -34,7 +34,7 @@ def tls_options(site: ConnectionParams) -> Any:
             both = Path(tls.certificate).read_bytes() + b"\n" + Path(tls.key).read_bytes()
             own = ssl.PrivateCertificate.loadPEM(both)
     except (OSError, ValueError, crypto.Error) as error:
-        raise BrokerError(f"the files of `tls` cannot be used: {error}") from None
+        raise BrokerError(f"cannot load the files in the `tls` section: {error}") from None
     return ssl.optionsForClientTLS(site.server[0], trust, own)
 
 

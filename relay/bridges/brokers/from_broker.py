@@ -77,7 +77,7 @@ class RecordImporter:
 
     def _put(self, queue: str, message: Message, key: str) -> Deferred[object]:
         if not self._queues.opened:
-            raise errors.Unavailable("the node is still reading its queues")
+            raise errors.Unavailable("the node is still loading its queues")
         stored: Deferred[object] = Deferred()
 
         def done(put: QueuePut) -> None:
@@ -121,7 +121,7 @@ class RecordImporter:
             return kinds.JSON
         codec = text_or_raw(body)
         if wanted == "text" and codec == kinds.RAW:
-            raise errors.BadBody("the body is no text in UTF-8")
+            raise errors.BadBody("the body is not valid UTF-8 text")
         return codec
 
 

@@ -118,7 +118,7 @@ class _Line:
 
     def _connected(self, code: Any, said: Any) -> None:
         if code.is_failure:
-            self._end(f"it refuses the connection: {code}")
+            self._end(f"the broker refused the connection: {code}")
         else:
             self.welcome = said
             self._look()
@@ -163,7 +163,7 @@ class Reader:
         await line.until(lambda: bool(line.answers))
         _, code = line.answers.popitem()
         if code.is_failure:
-            raise BrokerError(f"it refuses the subscription to {self._topic}: {code}")
+            raise BrokerError(f"the broker refused the subscription to {self._topic}: {code}")
 
     async def read(self) -> list[BrokerRecord]:
         return await self._arrivals.read()

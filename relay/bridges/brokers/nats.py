@@ -54,7 +54,7 @@ def _answer(came: NatsMessage, nobody: str) -> _Answer:
     try:
         return msgspec.json.decode(came.body, type=_Answer)
     except ValueError:
-        return _Answer(_Trouble(0, "somebody answers who is not JetStream"))
+        return _Answer(_Trouble(0, "the response did not come from JetStream"))
 
 
 @implementer(IReader)
@@ -80,7 +80,7 @@ class Reader:
             return
         streams = (await self._api("STREAM.NAMES", {"subject": config.topic})).streams or []
         if len(streams) != 1:
-            raise BrokerError(f"{len(streams)} streams have {config.topic}; make one, or set jetstream: false")
+            raise BrokerError(f"{len(streams)} streams match {config.topic}; create one, or set jetstream: false")
         consumer = {
             "durable_name": name, "ack_policy": "explicit", "filter_subject": config.topic,
             "deliver_policy": "all" if config.start == "earliest" else "new",
@@ -99,7 +99,7 @@ class Reader:
         if not records:
             await self._nats.flush()
             if self._wanted and self._site.reactor.seconds() - self._asked_at > self._site.broker.timeout_s:
-                raise BrokerError("JetStream does not answer for the consumer")
+                raise BrokerError("JetStream did not answer the consumer's pull request")
         return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
@@ -132,7 +132,7 @@ class Reader:
             self._wanted = 0
             self._arrivals.wake()
         else:
-            self._arrivals.lost(f"JetStream says {came.status}")
+            self._arrivals.lost(f"JetStream returned status {came.status}")
 
 
 @implementer(IWriter)
@@ -165,7 +165,7 @@ class Writer:
 
     def _send(self, record: BrokerRecord) -> Deferred[NatsMessage] | RecordRejection | None:
         if any(each in ("", "*", ">") or " " in each for each in record.topic.split(".")):
-            return RecordRejection("it is no subject", final=True)
+            return RecordRejection("the topic is not a valid NATS subject", final=True)
         more = {"Nats-Msg-Id": record.id and f"{record.topic}/{record.id}", KEY: record.key}
         head = head_of(record.headers | {name: value for name, value in more.items() if value and value.isprintable()})
         if len(head) + len(record.value) > self._nats.info.max_payload:
@@ -184,9 +184,9 @@ class Writer:
             return RecordRejection("the user may not publish there")
         if not isinstance(sent, Deferred):
             return sent
-        answer = _answer(await sent, "no stream has the subject; make one, or set jetstream: false")
+        answer = _answer(await sent, "no stream has the subject; create one, or set jetstream: false")
         if answer.error is None:
-            return None if answer.stream else RecordRejection("somebody answers who is not JetStream")
+            return None if answer.stream else RecordRejection("the response did not come from JetStream")
         return RecordRejection(answer.error.description, answer.error.err_code in TOO_LARGE)
 
 

@@ -139,7 +139,7 @@ class NatsProtocol(Protocol):
         try:
             used = self._parse(data)
         except (ValueError, IndexError) as error:
-            self._give_up(f"it does not speak NATS: {error}")
+            self._give_up(f"invalid NATS protocol data: {error}")
         else:
             self._pieces = [data[used:]] if used < len(data) else []
 
@@ -155,7 +155,7 @@ class NatsProtocol(Protocol):
             end = data.find(b"\r\n", at)
             if end < 0:
                 if len(data) - at > LINE_BYTES_MAX:
-                    raise ValueError("a line without an end")
+                    raise ValueError("the control line is too long")
                 return at
             line = data[at:end].decode("utf-8", "replace")
             if not line.startswith(("MSG ", "HMSG ")):
@@ -166,7 +166,7 @@ class NatsProtocol(Protocol):
             size = int(words.pop())
             head = int(words.pop()) if words[0] == "HMSG" else 0
             if not 0 <= head <= size <= MESSAGE_BYTES_MAX:
-                raise ValueError(f"a message of {size} bytes")
+                raise ValueError(f"invalid message size: {size} bytes")
             begin = end + 2
             if begin + size + 2 > len(data):
                 self._missing = begin + size + 2 - len(data)
@@ -202,7 +202,7 @@ class NatsProtocol(Protocol):
                 self._give_up(str(error))
                 return
         elif self.info.tls_required:
-            self._give_up("the server wants TLS: add the section `tls`")
+            self._give_up("the server requires TLS: add the section `tls`")
             return
         hello = {"verbose": False, "headers": True, "no_responders": True, "name": self._site.own_name, "protocol": 1}
         if broker.username:

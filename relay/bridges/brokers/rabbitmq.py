@@ -223,7 +223,7 @@ class Writer:
         if not number:
             return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
         if record.topic in self._returned:
-            return RecordRejection("no queue takes it; declare or bind one")
+            return RecordRejection("no queue is bound for it; declare or bind one")
         return RecordRejection("its queue is full, or has failed") if number in self._rejected else None
 
 

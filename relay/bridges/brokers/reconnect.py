@@ -172,7 +172,7 @@ class ReceiveBuffer:
     def add(self, record: BrokerRecord) -> None:
         """Buffer a record. On overflow, fail the connection, so that the loss is counted and logged."""
         if len(self._records) >= self._batch_max * self.WAITING_BATCHES_MAX:
-            self.lost(f"more than {len(self._records)} messages wait (batch_max); some of them are lost")
+            self.lost(f"more than {len(self._records)} messages are waiting (batch_max); some were dropped")
         elif not self.error:
             self._records.append(record)
             self._bell.ring()

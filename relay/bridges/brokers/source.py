@@ -78,7 +78,7 @@ class Source(ReconnectingService):
                 if not isinstance(error, errors.RelayError):
                     failure.raiseException()
                 if error.temporary or error.outcome == "unknown":
-                    self.report("waits", f"relay does not take a message of {record.topic!r} now: {error}")
+                    self.report("waits", f"will retry a message from {record.topic!r}: {error}")
                     again.append(record)
                 else:
                     dead.append((record, str(error)))
@@ -113,7 +113,7 @@ class Source(ReconnectingService):
         config = self.config
         record, why = dead[0]
         fate = f"goes to {config.dead_topic}" if config.dead_topic else "is dropped (there is no dead_topic)"
-        self.report("dead", f"{record.id or 'a message'} of {record.topic!r} {fate}: {why}")
+        self.report("dead", f"{record.id or 'a message'} from {record.topic!r} {fate}: {why}")
         buried = 0
         if config.dead_topic:
             letters = [dead_letter(config.dead_topic, *each, self.site.broker.group) for each in dead]

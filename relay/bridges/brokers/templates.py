@@ -44,7 +44,7 @@ class TemplateContext:
             try:
                 self._parsed = msgspec.json.decode(self._body)
             except (ValueError, RecursionError) as error:
-                raise BadBody(f"the body is no JSON: {error}") from None
+                raise BadBody(f"the body is not valid JSON: {error}") from None
         found = self._parsed
         for step in path.split("."):
             found = found.get(step) if isinstance(found, dict) else None
@@ -66,11 +66,11 @@ class Template:
         self.text = text
         pieces = _PLACE.split(text)
         if any("{" in each or "}" in each for each in pieces[::2]):
-            raise BadName(f"a brace in {text!r} has no partner")
+            raise BadName(f"unmatched brace in {text!r}")
         for place in pieces[1::2]:
             if place not in words and not re.fullmatch(r"(header|json)\..+", place):
                 known = ", ".join(f"{{{each}}}" for each in (*words, "header.NAME", "json.FIELD"))
-                raise BadName(f"{{{place}}} is none of {known}")
+                raise BadName(f"{{{place}}} is not one of {known}")
         self._first = pieces[0]
         self._rest = [
             (place, whole if place in WHOLE else part, after)

@@ -105,7 +105,7 @@ class RecordExporter:
     def _checked(self, topic: str) -> str:
         """Validate a topic. Brokers reserve the prefixes ``$`` and ``_``, so message data may not supply them."""
         if topic.startswith(("$", "_")) and self._config.topic.startswith("{"):
-            raise errors.BadName(f"the topic {topic!r} is one of the broker's own")
+            raise errors.BadName(f"the topic {topic!r} is reserved by the broker")
         if not topic.isprintable() or len(topic.encode()) > TOPIC_BYTES_MAX:
             raise errors.BadName(f"the topic is not printable, or longer than {TOPIC_BYTES_MAX} bytes")
         return topic

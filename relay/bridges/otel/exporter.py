@@ -173,7 +173,7 @@ class OtlpPipeline:
         return closed
 
     def _full(self) -> None:
-        self._say("full", "more spans wait for the collector than may (tracing.spans_max): new ones are left out")
+        self._say("full", "too many spans are waiting for the collector (tracing.spans_max); dropping new ones")
 
     def _say(self, name: str, text: str) -> None:
         others = self._seldom.due(name)

@@ -344,5 +344,5 @@ def _event_of(item: QueueItem) -> bytes:
     try:
         return decode_frame(item.frame).body
     except RemoteProtocolError as error:
-        log.error("an event of an outbox in the store is damaged: {error}", error=str(error))
+        log.error("a stored outbox event is damaged: {error}", error=str(error))
         return b""

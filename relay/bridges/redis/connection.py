@@ -162,7 +162,7 @@ class RedisConnection:
 
 def _check_role(role: list[Any]) -> None:
     if role[0] != b"master":
-        raise NotConnected("a replica, not the primary")
+        raise NotConnected("the server is a replica, not the primary")
 
 
 class _Kept:

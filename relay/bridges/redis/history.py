@@ -34,7 +34,7 @@ RUN_LETTERS: Final = 8
 READ_BYTES_MAX: Final = 8_388_608
 """Approximate size limit for a page when the query sets none."""
 FORGOTTEN_BITS: Final = 24
-AWAY: Final = "the redis with the histories is not connected"
+AWAY: Final = "not connected to the Redis that stores the history"
 _TOLD: Final = Struct(">dddHHH")
 _LENGTH: Final = Struct(">I")
 _pack: Final = msgspec.msgpack.Encoder().encode

@@ -207,7 +207,7 @@ class RedisTransport:
     def _refused(self, size: int, failure: Failure) -> None:
         self.waiting -= size
         if not failure.check(NotConnected) and self._seldom.due("refused") is not None:
-            log.error("redis does not publish: {why}", why=failure.getErrorMessage())
+            log.error("cannot publish to redis: {why}", why=failure.getErrorMessage())
 
     # --- the publisher connection -----------------------------------------------------------------------------------
 
@@ -268,7 +268,7 @@ class RedisTransport:
         except msgspec.DecodeError as error:
             if self._seldom.due("here") is not None:
                 name = f"{self._names}:nodes"
-                log.error("{name} in redis has a message that no node sends: {error}", name=name, error=error)
+                log.error("{name} in redis has a message not sent by a node: {error}", name=name, error=error)
             return
         if here.node == self.node:
             self._heard_at = self._clock.seconds()

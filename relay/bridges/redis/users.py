@@ -188,4 +188,4 @@ class RedisUserDirectory:
 
     def _away(self, failure: Failure) -> None:
         if self._seldom.due("away") is not None:
-            log.warn("channels of users stay as they are: redis: {error}", error=failure.getErrorMessage())
+            log.warn("cannot refresh users' channels from redis: {error}", error=failure.getErrorMessage())

@@ -117,11 +117,11 @@ class Poller:
             except Unavailable as error:
                 if not self._stopped and self._seldom.due("") is not None:
                     said = True
-                    log.warn("{what} fails, and is tried again: {error}", what=self._what, error=str(error))
+                    log.warn("{what} failed and will be retried: {error}", what=self._what, error=str(error))
             except CancelledError:
                 raise
             except Exception:  # noqa: BLE001 - a bug in one step must not stop the polling
-                log.failure("{what} met an error", what=self._what)
+                log.failure("unexpected error while {what}", what=self._what)
             else:
                 if said:
                     said = False

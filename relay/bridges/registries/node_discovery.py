@@ -78,4 +78,4 @@ def own_host(server: str) -> str:
             probe.connect(address)
             return str(probe.getsockname()[0])
     except OSError as error:
-        raise Unavailable(f"this node's address towards {server} is not known ({error}): set registry.host") from None
+        raise Unavailable(f"cannot find this node's address towards {server} ({error}): set registry.host") from None

@@ -149,7 +149,9 @@ class _Connection(Protocol):
         elif isinstance(event, events.StreamReset):
             del self._calls[call.stream]
             begun = event.error_code != ErrorCodes.REFUSED_STREAM
-            call.done.errback(errors.ProviderLost("the service broke off") if begun else _NotBegun("it refuses calls"))
+            call.done.errback(
+                errors.ProviderLost("the service reset the call") if begun else _NotBegun("it refused the stream")
+            )
 
     def _go_away(self, last: int) -> None:
         """Handle a GOAWAY. Streams up to ``last`` are still answered; the others fail as retryable."""
@@ -199,7 +201,7 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
     """Return a finished call's response. Raises ``RelayError``; gRPC status N becomes application error 1000 + N."""
     said = call.said.get(b"grpc-status", b"")
     if not said.isdigit() or len(said) > 2:
-        raise errors.ProviderLost("the service has answered without a status of gRPC")
+        raise errors.ProviderLost("the service's response has no gRPC status")
     if code := int(said):
         text = unquote(call.said.get(b"grpc-message", b"")[: status.SENTENCE_BYTES_MAX].decode("latin-1"))
         number = errors.APPLICATION_CODE_MIN + code
@@ -207,7 +209,7 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
     try:
         (message,) = taken(call.held, bytes_max)
     except (errors.RemoteProtocolError, ValueError):
-        raise errors.ProviderLost("the service has not answered with one message, uncompressed") from None
+        raise errors.ProviderLost("the service did not return exactly one uncompressed message") from None
     return message
 
 
@@ -223,7 +225,7 @@ class GrpcServiceClient:
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
         """Call the gRPC method ``path``, and return the response body and its codec."""
         if message.body and message.codec not in (kinds.PROTOBUF, kinds.RAW):
-            raise errors.BadBody(f"{message.name} is a method of gRPC: the body must be protobuf, or its bytes")
+            raise errors.BadBody(f"{message.name} is a gRPC method: the body must be protobuf or raw bytes")
         return await self._ask(address, path, headers, bytes(message.body)), kinds.PROTOBUF
 
     async def well(self, address: str, path: str) -> bool:

@@ -40,7 +40,7 @@ class HttpServiceClient:
             if isinstance(error.__cause__, ConnectError | DNSLookupError):
                 raise InstanceUnreachable(str(error)) from None
             if isinstance(error.__cause__, ConnectingCancelledError):
-                raise errors.ProviderLost("the service has not taken the connection in time") from None
+                raise errors.ProviderLost("the service did not accept the connection in time") from None
             raise errors.ProviderLost("the service has not answered") from None
         if not 200 <= answer.status < 300:
             said = answer.body[:SAID_BYTES_MAX].decode("utf-8", "replace").strip()
@@ -49,7 +49,7 @@ class HttpServiceClient:
                 temporary=answer.status in TEMPORARY,
             )  # fmt: skip
         if answer.problem:
-            raise errors.ProviderLost(f"of the service: {answer.problem}")
+            raise errors.ProviderLost(f"bad response from the service: {answer.problem}")
         media = (answer.headers.getRawHeaders(b"content-type") or [b""])[0].partition(b";")[0].strip().lower()
         codec = kinds.JSON if media.endswith(b"+json") else _CODECS.get(media, kinds.RAW)
         return answer.body, codec if answer.body else kinds.RAW

@@ -110,11 +110,11 @@ class ServiceProvider:
     def _begin(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:
         if len(self._under_way) >= self._service.calls_max:
             self.outcomes["refused"] += 1
-            raise errors.Full(f"{len(self._under_way)} calls of the service {self.name} are under way (its calls_max)")
+            raise errors.Full(f"{len(self._under_way)} calls to the service {self.name} are in flight (its calls_max)")
         client = client_of(session.user, session.id)
         if self._shares.is_used_up(client, self._service.calls_max):
             self.outcomes["refused"] += 1
-            raise errors.Full(f"the caller has too many calls of {self.name} under way (its client_percent)")
+            raise errors.Full(f"the caller has too many calls to {self.name} in flight (its client_percent)")
         waiting = Deferred.fromCoroutine(self._call(_headers(session, message), message))
         self._under_way.add(waiting)
         self._shares.add(client, 1)
@@ -141,7 +141,7 @@ class ServiceProvider:
             self.outcomes["answered"] += 1
             return found
         self.outcomes["refused"] += 1
-        raise errors.NoProvider(f"no instance of the service {self.name} is there and well")
+        raise errors.NoProvider(f"the service {self.name} has no healthy instance")
 
     # --- discovery and health checks ----------------------------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class ServiceProvider:
                 return
             asked = Deferred.fromCoroutine(self._calls.well(known.instance.address, path))
             asked.addTimeout(self._registry.timeout_s, self._clock, lambda result, _: result is True)
-            self._mark(known, await asked, f"{path} does not say that it is well")
+            self._mark(known, await asked, f"{path} failed its health check")
 
         await DeferredList([Deferred.fromCoroutine(check(each)) for each in instances], consumeErrors=True)
 
@@ -191,6 +191,6 @@ def _error_of(failure: Failure) -> errors.RelayError:
     if isinstance(failure.value, errors.RelayError):
         return failure.value
     if failure.check(CancelledError):
-        return errors.ProviderLost("the call was given up")
+        return errors.ProviderLost("the call was cancelled")
     log.failure("calling a service", failure)
     return errors.InternalError()

@@ -361,7 +361,7 @@ class MemoryHistory:
     def _begin(self, append: HistoryAppend) -> ChannelLog | None:
         """Create the channel for its first publication. At a limit, set ``append.error`` and return None."""
         if self._channels >= self._options.channels_max:
-            append.error = Full(f"the store has {self._channels} channels, its limit (store.channels_max)")
+            append.error = Full(f"the store has {self._channels} channels, the maximum (store.channels_max)")
             return None
         refused = self._budget.refuses(append.realm, len(append.frame) + OVERHEAD_BYTES)
         if refused:

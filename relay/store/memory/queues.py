@@ -146,7 +146,7 @@ class MemoryQueues:
             if not refused and queue is None:
                 queue = self._begin(each.realm, each.queue)
                 refused = (
-                    "" if queue is not None else f"the store has {self._queues} queues, its limit (store.queues_max)"
+                    "" if queue is not None else f"the store has {self._queues} queues, the limit (store.queues_max)"
                 )
             if refused or queue is None:
                 each.error = Full(refused)
@@ -223,7 +223,7 @@ class MemoryQueues:
         if found is None and paused:
             found = self._begin(realm, queue)
             if found is None:
-                done(Full(f"the store has {self._queues} queues, its limit (store.queues_max)"))
+                done(Full(f"the store has {self._queues} queues, the limit (store.queues_max)"))
                 return
         if found is not None:
             found.paused = paused

@@ -199,14 +199,14 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
     elif application != APPLICATION_ID:
         raise ConfigError(f"{path} is not a relay store")
     elif version > VERSION:
-        raise ConfigError(f"{path} is of version {version}, made by a later relay; this one knows up to {VERSION}")
+        raise ConfigError(f"{path} has version {version}, from a newer relay; this one supports up to {VERSION}")
     else:
         for each in range(version, VERSION):
             _script(connection, f"{MIGRATIONS[each]} PRAGMA user_version = {each + 1};")
             tables = set(TABLES)
     missing = [each for each in TABLES if each not in tables]
     if missing:
-        raise ConfigError(damaged(path, f"without table {missing[0]}"))
+        raise ConfigError(damaged(path, f"table {missing[0]} is missing"))
     mode = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
     if mode != "wal":
         raise ConfigError(f"{path}: this file system has no shared memory for SQLite's write-ahead log")

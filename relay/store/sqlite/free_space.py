@@ -67,5 +67,5 @@ class FreeSpace:
         if self.refusing:
             return self.refusing
         if self.bytes < size:
-            return f"the store has no room: {self._path} is at its limit of {self._max} bytes"
+            return f"the store is full: {self._path} is at its limit of {self._max} bytes"
         return ""

@@ -161,7 +161,7 @@ class ChannelWriter:
             channel = names.channel(append.realm, append.channel, self._options.channels_max)
             if channel is not None:
                 return channel
-            refused = f"the store has {names.channels} channels, its limit"
+            refused = f"the store has {names.channels} channels, the maximum (store.channels_max)"
         append.error = Full(refused)
         return None
 

@@ -172,7 +172,7 @@ class QueueWriter:
         """Pause or resume a queue. Return ``Full`` if creating the queue would exceed ``queues_max``."""
         queue = self._names.queue(realm, name, self._options.queues_max if paused else 0)
         if queue is None:
-            return Full(f"the store has {self._names.queues} queues, its limit (store.queues_max)") if paused else None
+            return Full(f"the store has {self._names.queues} queues, the limit (store.queues_max)") if paused else None
         if not queue.changed:
             self._names.touch_queue(queue)
         queue.paused = int(paused)
@@ -202,7 +202,7 @@ class QueueWriter:
             queue = self._names.queue(put.realm, put.queue, self._options.queues_max)
             if queue is not None:
                 return queue
-            refused = f"the store has {self._names.queues} queues, its limit (store.queues_max)"
+            refused = f"the store has {self._names.queues} queues, the limit (store.queues_max)"
         put.error = Full(refused)
         return None
 

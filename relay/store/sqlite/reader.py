@@ -195,9 +195,9 @@ class ReadOp:
         except sqlite3.Error as error:
             if not is_busy(error):
                 raise
-            self.fail(Unavailable("another program locks the store's file"))
+            self.fail(Unavailable("the store's file is locked by another program"))
         except (OverflowError, UnicodeEncodeError) as error:  # such a value cannot have been stored
-            self.fail(NotFound(f"it cannot be looked for: {error}"))
+            self.fail(NotFound(f"invalid query value: {error}"))
 
     def fail(self, error: RelayError) -> None:
         """Record that the query failed."""

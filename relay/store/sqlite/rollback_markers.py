@@ -32,7 +32,7 @@ NUMBERS_SKIPPED: Final = 100_000_000_000
 second for 100 days), and allows 90,000 rollbacks below 2^53.
 """
 
-_CURE: Final = "`relay store backup` makes whole copies"
+_CURE: Final = "`relay store backup` makes complete copies"
 _PLACE: Final = "SELECT name, value FROM counters WHERE name IN ('lineage', 'moment')"
 _ANEW: Final = (
     "UPDATE channels SET epoch = lower(hex(randomblob(8)))",
@@ -60,8 +60,8 @@ def refuse_foreign_log(marks: RollbackMarkers) -> None:
         place = _place_without_log(marks.path) or FileGeneration()
         if place.lineage != last.place.lineage or place.moment < last.copied:
             raise ConfigError(
-                f"{marks.path} was put under a log that is not its own, {marks.path}-wal: put copies back with"
-                f" `relay store restore`. If both are of one copy, remove {marks.path}{MARK_SUFFIX}*"
+                f"{marks.path} does not match its write-ahead log, {marks.path}-wal: restore copies with"
+                f" `relay store restore`. If both come from the same copy, remove {marks.path}{MARK_SUFFIX}*"
             )
 
 
@@ -74,11 +74,11 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
     if row is None:  # earlier versions did not record this
         if connection.execute("SELECT count(*) FROM realms").fetchone()[0]:
             return ""
-        return f"nothing is in it, as in a copy that was made while a node had it open; {_CURE}"
+        return f"it is empty, probably because it was copied while a node had it open; {_CURE}"
     marks = RollbackMarkers(path)
     if not row[0] or (marks.are_here() and not marks.doubt(place_of(connection))):
         return ""
-    return f"it was copied while a node had it open, without what was in the log; {_CURE}"
+    return f"it was copied while a node had it open, and lacks the data in its write-ahead log; {_CURE}"
 
 
 def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, anew: bool = False) -> int:

@@ -119,8 +119,8 @@ class SqliteStore:
             raise self._file.refusal(error) from None
         if self._file.doubt:
             log.warn(
-                "{path} went back in time ({why}): what was stored since is lost; every channel begins another epoch,"
-                " and queues go on {skipped} numbers higher",
+                "{path} was rolled back ({why}): data stored since then is lost; every channel starts a new epoch,"
+                " and queue message numbers skip ahead by {skipped}",
                 path=self.path, why=self._file.doubt, skipped=NUMBERS_SKIPPED,
             )  # fmt: skip
         if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
@@ -210,7 +210,7 @@ class SqliteStore:
         limit = self.options.waiting_bytes_max
         if self.waiting_bytes + op.size > limit and self.waiting_bytes:
             op.refused = True
-            op.fail(Full(f"the store is slow: {self.waiting_bytes} bytes wait for the disk"))
+            op.fail(Full(f"the store is slow: {self.waiting_bytes} bytes are waiting for the disk; try again later"))
             if self._refused_bytes + op.size > limit:
                 op.complete()
                 return
@@ -242,11 +242,11 @@ class SqliteStore:
             try:
                 op.complete()
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
-                log.failure("completing what was stored")
+                log.failure("error in the callback of a store write")
         full = self.writer.full
         if full and not self._full_told:
             self._full_told = True
-            log.error("{full}; what is to be stored is refused until there is room", full=full)
+            log.error("{full}; new data is rejected until space is freed", full=full)
 
     def answered(self, questions: Sequence[ReadOp]) -> None:
         """Report the results of finished read operations to their callers."""
@@ -254,7 +254,7 @@ class SqliteStore:
             try:
                 each.complete()
             except Exception:  # noqa: BLE001 - as above
-                log.failure("completing what was read")
+                log.failure("error in the callback of a store read")
 
     def closed(self) -> None:
         """Close the file after the threads have exited, failing any operations left over from a fatal error."""
@@ -316,7 +316,7 @@ class SqliteStore:
         met = self._writer.counters.full
         if self._full_told and met == self._full_seen and not self._writer.full:
             self._full_told = False
-            log.info("the disk of {path} has room again", path=self.path)
+            log.info("the disk of {path} has free space again", path=self.path)
         self._full_seen = met
 
     def _tell_log(self) -> None:
@@ -325,8 +325,8 @@ class SqliteStore:
         much = size > self.options.wal_bytes * LOG_TOLD
         if much and not self._log_told:
             log.warn(
-                "{path}-wal has grown to {size} bytes: another program has been reading the store for long, and the log"
-                " cannot begin anew before it ends",
+                "{path}-wal has grown to {size} bytes: another program has been reading the store for a long time, and"
+                " the log cannot be reset until it finishes",
                 path=self.path, size=size,
             )  # fmt: skip
         self._log_told = much

@@ -111,7 +111,7 @@ class SqliteWriter:
             self.full = ""
         elif is_full(error, self._path):
             self.counters.full += 1
-            self.full = f"the store has no room: the disk of {self._path} is full"
+            self.full = f"the store is full: the disk of {self._path} is full"
             self.trimmer.give_up()
             for op in ops:
                 op.reset()
@@ -135,7 +135,7 @@ class SqliteWriter:
                 self.run([op])
             return
         for op in ops:
-            op.fail(InternalError(f"it cannot be stored: {what}", outcome="not_done"))
+            op.fail(InternalError(f"a value cannot be stored: {what}", outcome="not_done"))
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record last-seen times in the current transaction."""

@@ -150,7 +150,7 @@ def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
     if _CRC.unpack_from(data, size)[0] != crc32c(fixed):
         raise LogDamaged(path, 0, "the segment header fails its checksum")
     if version != VERSION or header_bytes != HEADER_BYTES:
-        raise LogDamaged(path, 8, f"segment format {version} is not known here, only {VERSION}")
+        raise LogDamaged(path, 8, f"segment format {version} is not supported (expected {VERSION})")
     return SegmentHeader(sequence, salt, segment_bytes)
 
 

@@ -43,9 +43,9 @@ class GroupTable:
         log = self._logs.get(group)
         if log is None:
             if len(self._logs) >= self._options.groups_max:
-                raise LimitExceeded(f"the log has its {self._options.groups_max} groups")
+                raise LimitExceeded(f"the log has reached its limit of {self._options.groups_max} groups")
             if not 0 <= group < 1 << 32:
-                raise ValueError(f"a group is a number of 32 bits, not {group}")
+                raise ValueError(f"a group number must fit in 32 bits, got {group}")
             log = self._logs[group] = GroupLog(group, self._cache, self._read)
         return log
 
@@ -84,7 +84,7 @@ class GroupTable:
             if snapshot is not None:
                 length = len(encode_conf_state(snapshot.conf_state))
                 if length > self._options.conf_state_bytes_max:
-                    raise ValueError(f"group {write.group}: a configuration of {length} bytes")
+                    raise ValueError(f"group {write.group}: the configuration is too large ({length} bytes)")
                 size += length
         if write.compact:
             write.compact_term = self._compact_term(log, write)

@@ -140,7 +140,7 @@ class WriteAheadLog:
             found = scan(self._files, self.directory, replay.visit, repair=True)
             self._begin(found, replay)
         except BaseException:
-            self.failed = self.failed or LogStopped("it was not opened")
+            self.failed = self.failed or LogStopped("it could not be opened")
             self.close()
             raise
         return found
@@ -207,7 +207,8 @@ class WriteAheadLog:
         Raises LogFull, LogStopped, LimitExceeded, or ValueError for an invalid write. Nothing is queued in that case.
         """
         if self.closed or self.failed is not None:
-            raise LogStopped("the write-ahead log is closed" if self.failed is None else f"it failed: {self.failed}")
+            state = "is closed" if self.failed is None else f"failed: {self.failed}"
+            raise LogStopped(f"the write-ahead log {state}")
         size = 0
         for write in writes:
             size += self.table.check(write)
@@ -328,12 +329,12 @@ class WriteAheadLog:
     def _guarded(self, step: Callable[..., T], *arguments: object) -> T:
         """Run a step that writes to disk. A disk error is fatal and is never retried."""
         if self.failed is not None:
-            raise LogStopped(f"it failed: {self.failed}")
+            raise LogStopped(f"the write-ahead log failed: {self.failed}")
         try:
             return step(*arguments)
         except OSError as error:
             self.fail(error)
-            raise LogStopped(f"it failed: {error}") from error
+            raise LogStopped(f"the write-ahead log failed: {error}") from error
 
     def fail(self, error: BaseException) -> None:
         """Stop all writes and acknowledgements, and call ``on_fatal``."""

@@ -36,7 +36,7 @@ class SubmissionQueue:
         if size > options.submission_bytes_max:
             raise ValueError(f"{size} bytes in one submission, the limit is {options.submission_bytes_max}")
         if self.pending_bytes + size > options.queue_bytes_max or self._length >= options.queue_length_max:
-            raise LogFull(f"{self._length} submissions of {self.pending_bytes} bytes wait for the disk")
+            raise LogFull(f"{self._length} submissions of {self.pending_bytes} bytes are waiting for the disk")
 
     def put(
         self, writes: Sequence[GroupWrite], done: Callable[[], object] | None, size: int, *, must_sync: bool

@@ -223,7 +223,7 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
 
 def _cut_short(last: SegmentScan, later: int) -> LogDamaged:
     return LogDamaged(
-        last.segment.path, last.end, f"{last.reason or 'the records end'}, but the log goes on in segment {later}"
+        last.segment.path, last.end, f"{last.reason or 'the records end'}, but the log continues in segment {later}"
     )
 
 
@@ -233,7 +233,7 @@ def _judge_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
     if hint is None or hint.sequence != segment.sequence:
         return
     if hint.salt != segment.salt:
-        raise LogDamaged(segment.path, 0, f"the file {SYNCED_NAME} beside it belongs to another log")
+        raise LogDamaged(segment.path, 0, f"the file {SYNCED_NAME} in its directory belongs to another log")
     if hint.offset > walk.end:
         why = walk.reason or "the records end"
         raise LogDamaged(segment.path, walk.end, f"{why}, but everything before offset {hint.offset} was synced")
@@ -243,7 +243,7 @@ def _judge_end(last: SegmentScan) -> None:
     """Check the log's last segment (rules 2 and 4)."""
     segment = last.segment
     if last.ended:
-        raise LogDamaged(segment.path, last.end, f"segment {segment.sequence + 1} is missing: the log goes on there")
+        raise LogDamaged(segment.path, last.end, f"segment {segment.sequence + 1} is missing: the log continues there")
     mark = find_mark(last.data, last.end, segment.salt)
     if mark is not None:
         why = last.reason or "the records end"

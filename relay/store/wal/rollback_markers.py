@@ -52,13 +52,13 @@ class LogRollbackMarkers:
         marks = [mark for _, mark in self._marks.read() if mark.place.lineage == self._lineage]
         if any(mark.place.moment > moment for mark in marks):
             raise ConfigError(
-                f"{self._log} is older than it was: a copy was put back. This member may have forgotten votes and"
-                " entries that it acknowledged, and cannot take part again: docs/cluster.md, backup, says what to do"
+                f"{self._log} was restored from an older copy. This node may have lost votes and"
+                " entries that it acknowledged, and cannot rejoin; see the backup section of docs/cluster.md"
             )
         if not all(mark.own for mark in marks):
             log.warn(
-                "{directory} was copied here: if this member ran on after the copy was made, stop it at once;"
-                " docs/cluster.md, backup, says what to do",
+                "{directory} was copied here: if the node kept running after the copy was made, stop it at once;"
+                " see the backup section of docs/cluster.md",
                 directory=self._marks.path,
             )
         try:
@@ -70,7 +70,7 @@ class LogRollbackMarkers:
     def start(self) -> None:
         """Start recording the log's synced position periodically."""
         self._noting.start(NOTED_S).addErrback(
-            lambda failure: log.failure("noting how far the cluster's log is has failed", failure)
+            lambda failure: log.failure("failed to update the rollback marker of the cluster's log", failure)
         )
 
     def close(self) -> None:

@@ -131,7 +131,7 @@ class SegmentPreallocator:
         if self.ready:
             return True
         if self.next_sequence - self.oldest_sequence >= self._count_max:
-            self.no_room = f"the log has its {self._count_max} segments, and none can be removed"
+            self.no_room = f"the log is at its limit of {self._count_max} segments, and none can be removed"
             return False
         header = SegmentHeader(self.next_sequence, self._salt(), self._size)
         try:
@@ -139,7 +139,7 @@ class SegmentPreallocator:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            self.no_room = f"no room for segment {header.sequence} of {self._size} bytes: {error.strerror}"
+            self.no_room = f"no disk space for segment {header.sequence} of {self._size} bytes: {error.strerror}"
             return False
         self.next_sequence += 1
         self.no_room = None

@@ -70,7 +70,7 @@ class ReplicaFile(StoreFile):
         except ConfigError as error:
             if not str(error).startswith(damaged(self.path, "").partition("(")[0]):
                 raise
-            log.warn("{error}; it is made anew from the cluster's log", error=str(error))
+            log.warn("{error}; rebuilding it from the cluster's log", error=str(error))
             remove(self.path)
             return super()._connect()
 
@@ -151,7 +151,7 @@ class SqliteReplica(SqliteStore):
         if writer.full or not size:  # a command that adds nothing may free space
             return writer.full
         if writer.room.bytes < size:
-            return f"the store has no room: {self.path} is at its limit of {limits.file_bytes_max} bytes"
+            return f"the store is full: {self.path} is at its limit of {limits.file_bytes_max} bytes"
         held = writer.budget.realms.get(realm, 0)
         if limits.realm_bytes_max and held + size > limits.realm_bytes_max:
             return f"the realm's limit is reached: {held} of {limits.realm_bytes_max} bytes (store.realm_bytes_max)"
@@ -237,11 +237,11 @@ class SqliteReplica(SqliteStore):
         rest = iter(chunks)
         head = b""
         while len(head) < _HEAD.size:
-            head += next(rest, b"") or _raise(InternalError("a snapshot ends in its head"))
+            head += next(rest, b"") or _raise(InternalError("the snapshot's header is truncated"))
         there: int
         known, there = _HEAD.unpack_from(head)
         if known != FORMAT:
-            raise InternalError(f"a snapshot of format {known}, made by a later relay; this one knows {FORMAT}")
+            raise InternalError(f"snapshot format {known} is from a newer relay; this one supports {FORMAT}")
         if there <= applied:
             done()
             return applied

@@ -128,7 +128,7 @@ class EntryOp(Op):
         try:
             self.command = decode(data)
         except (msgspec.DecodeError, RecursionError) as error:
-            self.error = BadBody(f"a command that cannot be read: {error}")
+            self.error = BadBody(f"cannot decode the command: {error}")
         keyed = False
         if self.command is not None:
             self.batch = batch_of(self.command.operation)
@@ -280,7 +280,7 @@ class ReplicaWriter(SqliteWriter):
                 return
             if is_full(error, self._path):
                 self.counters.full += 1
-                self.full = f"the disk of {self._path} is full: this node shows nothing new until it has room"
+                self.full = f"the disk of {self._path} is full: this node applies no new entries until space is freed"
             elif not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
             self.trimmer.give_up()

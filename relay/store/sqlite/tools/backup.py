@@ -79,10 +79,10 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
         ConfigError: The store is in use, the disk is full, or the copy is corrupt, incomplete or not a store.
     """
     if os.path.exists(path) and os.path.exists(source_path) and os.path.samefile(source_path, path):
-        raise ConfigError(f"{path} is the store itself, no copy")
+        raise ConfigError(f"{path} is the store itself, not a copy")
     report = examine(source_path)
     if report.problems and not even_if_damaged:
-        raise ConfigError(f"{source_path}: {report.problems[0]}; restore it with --force all the same")
+        raise ConfigError(f"{source_path}: {report.problems[0]}; use --force to restore it anyway")
     OsFileSystem().make_directory(os.path.dirname(path))
     held = StoreLock(path)
     try:
@@ -148,7 +148,7 @@ def _look_at_log(path: str, log_bytes_max: int) -> None:
     if size > log_bytes_max:
         raise ConfigError(
             f"{path}-wal has grown to {size} bytes while the store was copied, more than {log_bytes_max}"
-            " (--log-bytes-max): copy to a faster disk first, or allow more"
+            " (--log-bytes-max): copy to a faster disk first, or raise the limit"
         )
 
 
@@ -165,7 +165,7 @@ def _refuse_other(target: str) -> None:
     except (sqlite3.Error, ConfigError):
         place = None
     if place is None or place.lineage:
-        raise ConfigError(f"{target} is there already, and no backup: choose another name")
+        raise ConfigError(f"{target} already exists and is not a backup; choose a different name")
 
 
 def _take_name(part: str, target: str) -> None:

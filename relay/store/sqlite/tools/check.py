@@ -36,7 +36,7 @@ _HELD_MESSAGES: Final = _HELD_QUEUE.format(table="messages", overhead=OVERHEAD_B
 _HELD_DEAD: Final = _HELD_QUEUE.format(table="dead", overhead=OVERHEAD_BYTES)
 
 MISTAKES: Final = {
-    "channel {} counts other publications than it has": (
+    "channel {} has a wrong publication count or size": (
         "SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, count(*) AS n, sum(length(frame)) AS size,"
         " max(offset) AS highest FROM publications GROUP BY realm, channel) p USING (realm, channel)"
         " WHERE c.kept <> ifnull(p.n, 0) OR c.bytes <> ifnull(p.size, 0)"
@@ -45,7 +45,7 @@ MISTAKES: Final = {
         "SELECT channel FROM channels c WHERE last < (SELECT offset FROM publications p WHERE p.realm = c.realm"
         " AND p.channel = c.channel ORDER BY offset DESC LIMIT 1)"
     ),
-    "channel {} counts another last value than it has": (
+    "channel {} has a wrong size for its last value": (
         "SELECT c.channel FROM channels c LEFT JOIN retained USING (realm, channel)"
         f" WHERE c.retained_bytes <> ifnull(length(retained.frame) + {OVERHEAD_BYTES}, 0)"
     ),
@@ -57,16 +57,16 @@ MISTAKES: Final = {
         "SELECT channel FROM channel_names n WHERE NOT EXISTS (SELECT 1 FROM channels c WHERE c.realm = n.realm"
         " AND c.channel = n.channel)"
     ),
-    "publications of channel {}, which is not there": (
+    "there are publications for channel {}, which does not exist": (
         "SELECT DISTINCT channel FROM publications p WHERE NOT EXISTS (SELECT 1 FROM channels c"
         " WHERE c.realm = p.realm AND c.channel = p.channel) AND NOT EXISTS (SELECT 1 FROM garbage g"
         " WHERE g.realm = p.realm AND g.kind = 'publications' AND g.owner = p.channel)"
     ),
-    "queue {} counts other messages than it has": (
+    "queue {} has a wrong message count or size": (
         f"SELECT q.queue FROM queues q LEFT JOIN ({_HELD_MESSAGES}) m USING (realm, queue, generation)"
         " WHERE q.waiting <> ifnull(m.n, 0) OR q.waiting_bytes <> ifnull(m.size, 0) OR q.last < ifnull(m.highest, 0)"
     ),
-    "queue {} counts other dead messages than it has": (
+    "queue {} has a wrong dead letter count or size": (
         f"SELECT q.queue FROM queues q LEFT JOIN ({_HELD_DEAD}) d ON d.realm = q.realm AND d.queue = q.queue"
         " AND d.generation = q.dead_generation"
         " WHERE q.dead <> ifnull(d.n, 0) OR q.dead_bytes <> ifnull(d.size, 0) OR q.last < ifnull(d.highest, 0)"
@@ -79,17 +79,17 @@ MISTAKES: Final = {
         "SELECT queue FROM queues q WHERE NOT EXISTS (SELECT 1 FROM queue_names n WHERE n.realm = q.realm"
         " AND n.queue = q.queue)"
     ),
-    "number {} was given and may be given again": (
+    "number {} is in use but could be assigned again": (
         "SELECT max(number) FROM (SELECT max(channel) AS number FROM channel_names UNION ALL SELECT max(queue)"
         " FROM queue_names UNION ALL SELECT max(id) FROM realms)"
         " HAVING max(number) >= (SELECT value FROM counters WHERE name = 'number')"
     ),
-    "frame {} counts other sessions than want it": (
+    "frame {} has a wrong reference count": (
         "SELECT id FROM session_frames LEFT JOIN"
         " (SELECT frame AS id, count(*) AS wanted FROM session_messages GROUP BY frame) USING (id)"
         " WHERE refs <> ifnull(wanted, 0)"
     ),
-    "realm {} is not there": (
+    "realm {} does not exist": (
         "SELECT realm FROM channel_names WHERE realm NOT IN (SELECT id FROM realms)"
         " UNION SELECT realm FROM queue_names WHERE realm NOT IN (SELECT id FROM realms)"
     ),
@@ -121,7 +121,7 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
     With ``readonly``, queries fail with SQLITE_INTERRUPT once the WAL exceeds ``LOG_BYTES_MAX``.
     """
     if not os.path.isfile(path):
-        raise ConfigError(f"{path}: no store is here")
+        raise ConfigError(f"{path}: no store exists at this path")
     try:
         connection = connect(path, CACHE_BYTES, readonly=readonly)
     except sqlite3.OperationalError as error:
@@ -131,7 +131,7 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
             raise ConfigError(f"{path} is not a relay store")
         version = connection.execute("PRAGMA user_version").fetchone()[0]
         if version > VERSION:
-            raise ConfigError(f"{path} is of version {version}, made by a later relay")
+            raise ConfigError(f"{path} has version {version}, from a newer relay; upgrade relay to read it")
     except BaseException:
         connection.close()
         raise

@@ -99,7 +99,7 @@ def leave(path: str, directory: str) -> tuple[int, int]:
             return count
         if os.path.exists(target):
             raise ConfigError(
-                f"{target} waits to be taken over: start the node first, or remove it if {path} has all that is in it"
+                f"{target} has not been imported yet: start the node first, or remove it if {path} has all its data"
             )
         OsFileSystem().make_directory(directory)
         source = opened(path, readonly=True)

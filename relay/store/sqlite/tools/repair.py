@@ -129,7 +129,7 @@ class RepairReport:
 def repair(path: str) -> RepairReport:
     """Repair the store at ``path``. Raises ``ConfigError`` if it is not a store, is in use, or the disk is full."""
     if not os.path.isfile(path):
-        raise ConfigError(f"{path}: no store is here")
+        raise ConfigError(f"{path}: no store exists at this path")
     held = StoreLock(path)
     try:
         try:
@@ -155,7 +155,7 @@ def compact(path: str) -> tuple[int, int]:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     except sqlite3.Error as error:
         if is_full(error, path):
-            raise ConfigError(f"{path}: the disk is full; compacting needs as much room again as is in use") from None
+            raise ConfigError(f"{path}: the disk is full; compacting needs free space equal to the data size") from None
         raise
     finally:
         connection.close()
@@ -203,7 +203,7 @@ def _copy(path: str, problem: str) -> RepairReport:
         old = connect(path, CACHE_BYTES)
         old.execute("SELECT count(*) FROM sqlite_master WHERE type = 'table'").fetchone()
     except sqlite3.Error as error:
-        raise ConfigError(f"{path}: nothing can be read from it ({error}): restore a copy, or begin anew") from None
+        raise ConfigError(f"{path}: nothing can be read from it ({error}): restore a backup, or start afresh") from None
     new = connect(new_path, CACHE_BYTES, create=True)
     try:
         prepare(new, new_path)

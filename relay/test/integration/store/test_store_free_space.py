@@ -75,7 +75,7 @@ class RoomTests(SynchronousTestCase):
         """A quota that is reached refuses what is new, as a full disk does; the node goes on when there is room."""
         self.assertEqual(self.publish(10), "1 NoneType None")
         with self.failing("EDQUOT", "-wal", ".room"):
-            self.assertRegex(self.publish(10), "^0 Full the store has no room: the disk of .* is full$")
+            self.assertRegex(self.publish(10), "^0 Full the store is full: the disk of .* is full$")
         self.assertEqual(self.publish(10), "2 NoneType None")
         self.assertNotIn("relay.db.room", os.listdir(os.path.dirname(self.path)))
 

@@ -127,7 +127,7 @@ class Scene:
         self.case.assertEqual([(each.name, each.value["n"]) for each in got], [("orders.a%2Eb", 1), ("orders.7", 2)])
         self.case.assertEqual(got[0].metadata["colour"], "red")
         letter = (await self.taken("dead", b"poison"))[0]
-        self.case.assertIn("no JSON", letter.headers["relay-error"])
+        self.case.assertIn("not valid JSON", letter.headers["relay-error"])
         self.case.assertEqual(letter.headers["relay-topic"], "orders")
 
         await self.put("mail", Sent(b"hello", headers={"to": "bob"}))

@@ -231,4 +231,4 @@ class NatsBytesTests(SynchronousTestCase):
         for data in (b"MSG a 7 0\r\n\r\n", b"MSG a 0 -1\r\n", b"INFO [\r\n", b"PONG\r\n", b"x" * (LINE_BYTES_MAX + 1)):
             protocol, _ = nats()
             protocol.dataReceived(data)
-            self.assertIn("does not speak NATS", protocol.error)
+            self.assertIn("invalid NATS protocol data", protocol.error)

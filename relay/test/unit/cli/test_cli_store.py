@@ -96,7 +96,8 @@ class StoreCommandTests(TestCase):
         other = self.mktemp()
         sqlite3.connect(other).execute("CREATE TABLE t (x)").connection.close()
         for command in ("check", "dump", "repair", "compact"):
-            self.assertRegex(str(self.run_command(command, "nowhere").exception), "^nowhere: no store is here$")
+            error = self.run_command(command, "nowhere").exception
+            self.assertRegex(str(error), "^nowhere: no store exists at this path$")
             self.assertRegex(str(self.run_command(command, other).exception), "is not a relay store$")
         garbage = self.mktemp()
         Path(garbage).write_bytes(b"garbage" * 1000)
@@ -112,9 +113,9 @@ class StoreCommandTests(TestCase):
         result = self.run_command("check", self.path)
         self.assertEqual(result.return_value, 1)
         for problem in (
-            "channel 2 counts other publications than it has",
-            "queue 22 counts other messages than it has",
-            "number 22 was given and may be given again",
+            "channel 2 has a wrong publication count or size",
+            "queue 22 has a wrong message count or size",
+            "number 22 is in use but could be assigned again",
         ):
             self.assertIn(f"{self.path}: {problem}\n", result.output)
         result = self.run_command("repair", self.path)

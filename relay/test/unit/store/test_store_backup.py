@@ -122,7 +122,8 @@ class BackupTests(TestCase):
         for command in (["check", self.copy], ["restore", self.copy, self.path]):
             status, said = self.run_command(*command)
             self.assertNotEqual(status, 0)
-            self.assertIn(f"{self.copy}: it was copied while a node had it open, without what was in the log", said)
+            problem = "it was copied while a node had it open, and lacks the data in its write-ahead log"
+            self.assertIn(f"{self.copy}: {problem}", said)
         store.stop()
         shutil.copy(self.path, self.copy)
         self.assertEqual(self.run_command("check", self.copy)[0], 0)
@@ -135,7 +136,7 @@ class BackupTests(TestCase):
         connection.close()
         status, said = self.run_command("check", self.path)
         self.assertEqual(status, 1)
-        self.assertIn("nothing is in it, as in a copy that was made while a node had it open", said)
+        self.assertIn("it is empty, probably because it was copied while a node had it open", said)
 
     def test_refusals(self) -> None:
         """What is no backup is not replaced, an older backup is; what is damaged is not restored unless asked for."""
@@ -145,21 +146,22 @@ class BackupTests(TestCase):
         other.write_text("dear")
         for target in (self.path, str(other)):
             status, said = self.run_command("backup", self.path, target)
-            self.assertEqual((status, said), (2, f"{target} is there already, and no backup: choose another name"))
+            problem = "already exists and is not a backup; choose a different name"
+            self.assertEqual((status, said), (2, f"{target} {problem}"))
         self.assertEqual(self.run_command("backup", self.path, self.copy)[0], 0)
         self.assertEqual(self.run_command("backup", self.path, self.copy)[0], 0)
         status, said = self.run_command("backup", self.path, f"{self.copy}.2", "--log-bytes-max=1")
         self.assertEqual(status, 2)
         self.assertRegex(said, r"-wal has grown to \d+ bytes while .* more than 1 \(--log-bytes-max\)")
         status, said = self.run_command("restore", self.path, self.path)
-        self.assertEqual((status, said), (2, f"{self.path} is the store itself, no copy"))
+        self.assertEqual((status, said), (2, f"{self.path} is the store itself, not a copy"))
         store.stop()
         with sqlite3.connect(self.copy) as connection:
             connection.execute("UPDATE channels SET kept = 7")
         connection.close()
         status, said = self.run_command("restore", self.copy, self.path)
         self.assertEqual(status, 2)
-        self.assertIn("counts other publications than it has; restore it with --force", said)
+        self.assertIn("has a wrong publication count or size; use --force to restore", said)
         self.assertEqual(self.run_command("restore", self.copy, self.path, "--force")[0], 0)
         self.assertEqual(sorted(os.listdir(os.path.dirname(self.copy))), ["letter", "relay.db"])
 

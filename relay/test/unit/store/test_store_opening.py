@@ -116,11 +116,11 @@ class OpenTests(FileCase):
         store.stop()
         with sqlite3.connect(self.path) as connection:
             connection.execute(f"PRAGMA user_version = {VERSION + 1}")
-        self.refused(f"is of version {VERSION + 1}, made by a later relay; this one knows up to {VERSION}$")
+        self.refused(f"has version {VERSION + 1}, from a newer relay; this one supports up to {VERSION}$")
         with sqlite3.connect(self.path) as connection:
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute("DROP TABLE keys")
-        self.refused(r"is damaged \(without table keys\)")
+        self.refused(r"is damaged \(table keys is missing\)")
 
     async def test_migration(self) -> None:
         """A file of version 1 becomes one of this version, with everything in it."""

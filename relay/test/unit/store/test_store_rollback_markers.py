@@ -145,7 +145,7 @@ class MarkTests(FileCase):
         self.crash(store)
         current = self.content()
         self.write(copy)
-        with self.assertRaisesRegex(ConfigError, "was put under a log that is not its own, .*-wal: put copies back"):
+        with self.assertRaisesRegex(ConfigError, "does not match its write-ahead log, .*-wal: restore copies"):
             self.opened()
         self.write(current)
         self.assertEqual((await self.page(self.opened())).last, 3)

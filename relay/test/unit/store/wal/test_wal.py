@@ -308,7 +308,7 @@ class LimitTests(unittest.TestCase):
         """A log that nobody compacts stops growing."""
         with self.assertRaises(LogFull) as caught:
             fill(self.log, 1, 1000)
-        self.assertIn("has its 12 segments", str(caught.exception))
+        self.assertIn("at its limit of 12 segments", str(caught.exception))
         names = [name for name in self.disk.list(DIRECTORY) if segment_sequence(name)]
         self.assertEqual(len(names), SMALL.segments_max)
 

@@ -222,7 +222,7 @@ class MissingTests(unittest.TestCase):
     def test_the_last(self):
         """The segment in use and the spare: the one before says that the log goes on."""
         self.assertIn("segment 4 is missing", self.refuses(self.paths[3:], hint=True))
-        self.assertIn("segment 4 is missing: the log goes on there", self.refuses(self.paths[3:], hint=False))
+        self.assertIn("segment 4 is missing: the log continues there", self.refuses(self.paths[3:], hint=False))
 
     def test_the_first(self):
         """A segment that a group still needs, though the group is not named in any later one; the spare alone."""
@@ -244,7 +244,7 @@ class MissingTests(unittest.TestCase):
         with self.assertRaises(LogDamaged) as caught:
             opened(twin)
         self.assertEqual((caught.exception.path, caught.exception.offset), (self.paths[1], end))
-        self.assertIn("the records end, but the log goes on in segment 3", str(caught.exception))
+        self.assertIn("the records end, but the log continues in segment 3", str(caught.exception))
 
     def test_the_last_records_of_two_segments(self):
         """The end record and everything after it are zeros: the hint still knows of the next segment."""
@@ -256,7 +256,7 @@ class MissingTests(unittest.TestCase):
         twin.damage(self.paths[3], content[:HEADER_BYTES].ljust(len(content), b"\0"))
         with self.assertRaises(LogDamaged) as caught:
             opened(twin)
-        self.assertIn("but the log goes on in segment 4", str(caught.exception))
+        self.assertIn("but the log continues in segment 4", str(caught.exception))
 
     def test_a_hint_of_another_log(self):
         """The hint's salt is not that of its segment: somebody mixed the files of two logs."""

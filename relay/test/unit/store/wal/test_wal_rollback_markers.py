@@ -65,7 +65,7 @@ class LogMarkTests(TestCase):
             shutil.copytree(source, f"{self.data}.{over}")
             self.run_member(1)
             shutil.copytree(f"{self.data}.{over}", source, dirs_exist_ok=True)
-            with self.assertRaisesRegex(ConfigError, "/log is older than it was: a copy was put back"):
+            with self.assertRaisesRegex(ConfigError, "/log was restored from an older copy"):
                 self.run_member(1)
             shutil.rmtree(self.data)
 
