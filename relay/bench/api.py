@@ -33,7 +33,7 @@ RECEIVED: Final = 65_536
 HTTP_US_MOST: Final = 60.0
 BATCH_RATIO_MOST: Final = 3.0
 
-Way = Callable[[], int]
+Publisher = Callable[[], int]
 """Publishes some messages, waits for the responses, and returns the number published."""
 
 
@@ -66,7 +66,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     ]
 
 
-def _cost_us(server: Server, ways: dict[str, Way], turn_s: float) -> dict[str, float]:
+def _cost_us(server: Server, ways: dict[str, Publisher], turn_s: float) -> dict[str, float]:
     found: dict[str, list[float]] = {name: [] for name in ways}
     for way in ways.values():
         way()
@@ -90,7 +90,7 @@ def _batch() -> bytes:
     return msgspec.json.encode({"steps": steps})
 
 
-def _http(server: Server, path: bytes, body: bytes, count: int) -> Way:
+def _http(server: Server, path: bytes, body: bytes, count: int) -> Publisher:
     links = [_connect(server.addresses["ws"]) for _ in range(CONNECTIONS)]
     lines = b"Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(body)
     request = b"POST /api/v1/%b HTTP/1.1\r\n" % path + lines + body
@@ -110,7 +110,7 @@ def _http(server: Server, path: bytes, body: bytes, count: int) -> Way:
     return publish
 
 
-def _grpc(server: Server) -> Way:
+def _grpc(server: Server) -> Publisher:
     from relay.bench.api_grpc import Link
 
     links = [Link(_connect(server.addresses["grpc"]), BODY) for _ in range(CONNECTIONS)]
@@ -125,7 +125,7 @@ def _grpc(server: Server) -> Way:
     return publish
 
 
-def _relay(server: Server, count: int) -> Way:
+def _relay(server: Server, count: int) -> Publisher:
     links = [(_connect(server.addresses["tcp"]), BinaryStream()) for _ in range(CONNECTIONS)]
     for link, dialect in links:
         link.sendall(kinds.PREFACE + encode_stream(write(kinds.HELLO, Hello())))

@@ -122,13 +122,13 @@ def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
         yield server
 
 
-def cost_us(server: Server, speech: DialectScript, size: int, window: int, connections: int, seconds: float) -> float:
+def cost_us(server: Server, script: DialectScript, size: int, window: int, connections: int, seconds: float) -> float:
     """Return the node's CPU time per frame, including the response, in microseconds."""
     body, tag = b"x" * (size - 1) + b"!", os.urandom(3).hex()
     users = [f"{tag}{number:03}" for number in range(connections)]
-    sent = [b"".join([speech.frame(seq + 1, body, user) for seq in range(window)]) for user in reversed(users)]
+    sent = [b"".join([script.frame(seq + 1, body, user) for seq in range(window)]) for user in reversed(users)]
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(_greeted(server, speech, user)) for user in users]
+        clients = [stack.enter_context(_greeted(server, script, user)) for user in users]
         expected: list[bytes] = []
         began, before_s, count = 0.0, 0.0, 0
         while not count or time.monotonic() - began < seconds or cpu_s(server.pid) == before_s:
@@ -155,11 +155,11 @@ def _figures(name: str, rounds: list[list[float]], least: float) -> list[Measure
 
 
 @contextlib.contextmanager
-def _greeted(server: Server, speech: DialectScript, user: str) -> Iterator[socket.socket]:
-    port = int(server.addresses[speech.protocol].rpartition(":")[2])
+def _greeted(server: Server, script: DialectScript, user: str) -> Iterator[socket.socket]:
+    port = int(server.addresses[script.protocol].rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        greeting = speech.greeting(user)
+        greeting = script.greeting(user)
         if greeting:
             client.sendall(greeting)
             _read(client, READ_BYTES)

@@ -43,9 +43,9 @@ class _Run:
         """Wait for the next ``event`` that reports at least ``done`` bytes, and return it."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
-            said: dict[str, Any] = json.loads(line)
-            if said["event"] == event and said.get("done", 0) >= done:
-                return said
+            output: dict[str, Any] = json.loads(line)
+            if output["event"] == event and output.get("done", 0) >= done:
+                return output
         raise ConfigError(f"{self.process.args!r} exited with {self.process.wait()} before reporting {event}")
 
     def kill(self) -> None:

@@ -75,7 +75,7 @@ class Load:
         self._waiting = 0
         self._latencies: list[float] = []
         self._errors: dict[str, int] = {}
-        self._told = told
+        self._report = told
         for _ in range(outstanding):
             self._propose()
 
@@ -99,7 +99,7 @@ class Load:
 
     def _tell(self) -> None:
         found = sorted(self._latencies) or [0.0]
-        self._told(
+        self._report(
             {
                 "count": len(self._latencies),
                 "rate": len(self._latencies) / self._seconds,

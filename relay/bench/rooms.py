@@ -128,13 +128,13 @@ class LossyProxy:
     def __init__(self, port: int) -> None:
         self._loop = asyncio.get_running_loop()
         self._node = "127.0.0.1", port
-        self._far: dict[Place, socket.socket] = {}
-        self._near = self._open(self._from_client)
-        self.port: int = self._near.getsockname()[1]
+        self._upstreams: dict[Place, socket.socket] = {}
+        self._listener = self._open(self._from_client)
+        self.port: int = self._listener.getsockname()[1]
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in (self._near, *self._far.values()):
+        for each in (self._listener, *self._upstreams.values()):
             self._loop.remove_reader(each)
             each.close()
 
@@ -152,9 +152,9 @@ class LossyProxy:
         return made
 
     def _from_client(self, data: bytes, client: Place) -> None:
-        if client not in self._far:
-            self._far[client] = self._open(lambda answer, _: self._pass(self._near, answer, client))
-        self._pass(self._far[client], data, self._node)
+        if client not in self._upstreams:
+            self._upstreams[client] = self._open(lambda answer, _: self._pass(self._listener, answer, client))
+        self._pass(self._upstreams[client], data, self._node)
 
     def _pass(self, way: socket.socket, data: bytes, to: Place) -> None:
         if random.random() >= LOSS:

@@ -36,23 +36,23 @@ class Field(Room):
     pattern = "field.*"
 
     def created(self) -> None:
-        self._ways: dict[str, tuple[float, float]] = {}
+        self._directions: dict[str, tuple[float, float]] = {}
         self.state = {"players": {}, "things": {str(number): Thing(*_somewhere()) for number in range(THINGS)}}
 
     def joined(self, player: Member) -> None:
         self.state["players"][player.id] = Player(*_somewhere())
-        self._ways[player.id] = 1.0, 0.0
+        self._directions[player.id] = 1.0, 0.0
 
     def left(self, player: Member, reason: str) -> None:
-        del self.state["players"][player.id], self._ways[player.id]
+        del self.state["players"][player.id], self._directions[player.id]
 
     def input(self, player: Member, value: tuple[float, float, int]) -> None:
         dx, dy, self.state["players"][player.id].mark = value
-        self._ways[player.id] = dx, dy
+        self._directions[player.id] = dx, dy
 
     def step(self, tick: int, now: float) -> None:
         for member, each in self.state["players"].items():
-            dx, dy = self._ways[member]
+            dx, dy = self._directions[member]
             each.x, each.y = round((each.x + dx * SPEED) % SIZE, 1), round((each.y + dy * SPEED) % SIZE, 1)
         self.state["things"][str(tick % THINGS)] = Thing(*_somewhere())
 

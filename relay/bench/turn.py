@@ -58,14 +58,14 @@ class TurnClient:
         self.socket.connect(server)
         self.socket.settimeout(1.0)
         self._user = username, password
-        self._proof: dict[int, Any] = {}
+        self._credentials: dict[int, Any] = {}
         self._key = b""
 
     def join(self, peer: Place) -> None:
         """Create an allocation and bind the channel to ``peer``. Raises ``Unavailable``."""
         wanted = {stun.REQUESTED_TRANSPORT: 17}
         told = self._ask(stun.ALLOCATE, wanted).attributes
-        self._proof = {stun.USERNAME: self._user[0], stun.REALM: told[stun.REALM], stun.NONCE: told[stun.NONCE]}
+        self._credentials = {stun.USERNAME: self._user[0], stun.REALM: told[stun.REALM], stun.NONCE: told[stun.NONCE]}
         self._key = hashlib.md5(f"{self._user[0]}:{told[stun.REALM]}:{self._user[1]}".encode()).digest()
         channel = {stun.CHANNEL_NUMBER: NUMBER, stun.XOR_PEER_ADDRESS: [peer]}
         for method, wishes in ((stun.ALLOCATE, wanted), (stun.CHANNEL_BIND, channel)):
@@ -74,7 +74,7 @@ class TurnClient:
                 raise Unavailable(f"the TURN server returned error {answer.attributes.get(stun.ERROR_CODE)}")
 
     def _ask(self, method: int, wishes: dict[int, Any]) -> StunMessage:
-        asked = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)
+        asked = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._credentials)
         for _ in range(TRIES):
             try:
                 self.socket.send(stun.encode(asked, self._key))
@@ -114,22 +114,22 @@ def _server(name: str, reactor: str) -> Iterator[tuple[Server, Place]]:
             yield server, (HOST, port)
 
 
-def _echo(visitors: list[TurnClient], peer: socket.socket, payload: int, seconds: float, burst: int) -> int:
+def _echo(clients: list[TurnClient], peer: socket.socket, payload: int, seconds: float, burst: int) -> int:
     """Keep ``burst`` datagrams per client in flight, and return how many the server relayed."""
     datagram, relayed = CHANNEL.pack(NUMBER, payload) + bytes(payload), 0
     with selectors.DefaultSelector() as selector:
-        for each in (peer, *(visitor.socket for visitor in visitors)):
+        for each in (peer, *(client.socket for client in clients)):
             each.setblocking(False)
             selector.register(each, selectors.EVENT_READ, each)
-        for visitor in visitors * burst:
-            visitor.socket.send(datagram)
+        for client in clients * burst:
+            client.socket.send(datagram)
         end = time.monotonic() + seconds
         while (ready := selector.select(QUIET_S)) or time.monotonic() < end:
             going = time.monotonic() < end  # after the deadline, drain without resending
             for key, _ in ready:
                 made = key.data
                 try:
-                    for _ in range(burst * (len(visitors) if made is peer else 1)):
+                    for _ in range(burst * (len(clients) if made is peer else 1)):
                         got = made.recvfrom(2048)
                         if going:
                             made.sendto(*got)
@@ -147,16 +147,16 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         peer = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_194_304)
         peer.bind((HOST, 0))
-        visitors: list[TurnClient] = []
+        clients: list[TurnClient] = []
 
         def add(count: int) -> None:
             for _ in range(count):
-                visitor = TurnClient(
-                    place, *credentials(SECRET.encode(), "default", f"u{len(visitors)}", time.time() + 600)
+                client = TurnClient(
+                    place, *credentials(SECRET.encode(), "default", f"u{len(clients)}", time.time() + 600)
                 )
-                stack.callback(visitor.socket.close)
-                visitors.append(visitor)
-                visitor.join(peer.getsockname())
+                stack.callback(client.socket.close)
+                clients.append(client)
+                client.join(peer.getsockname())
 
         add(VISITORS)
         before = resident_bytes(server.pid)
@@ -164,7 +164,7 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         yield Measurement(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", most)
         for burst, how in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
             used = cpu_s(server.pid)
-            relayed = _echo(visitors[:VISITORS], peer, payload, seconds, burst) / 1000
+            relayed = _echo(clients[:VISITORS], peer, payload, seconds, burst) / 1000
             per_core = relayed / max(0.01, cpu_s(server.pid) - used)
             yield Measurement(f"{name}, {how}: relayed", relayed / seconds, "k packets/s")
             yield Measurement(f"{name}, {how}: for a second of its core", per_core, "k packets/s", least=least)

@@ -50,11 +50,11 @@ def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess
 
 def counted(wrk: subprocess.Popen[str]) -> WrkResult:
     """Wait for wrk to exit and parse its output. Raises ``ConfigError``."""
-    said = wrk.communicate()[0]
-    requests, rate = re.search(r"(\d+) requests in", said), re.search(r"Requests/sec: +([\d.]+)", said)
+    output = wrk.communicate()[0]
+    requests, rate = re.search(r"(\d+) requests in", output), re.search(r"Requests/sec: +([\d.]+)", output)
     if requests is None or rate is None:
-        raise ConfigError(f"wrk has failed: {said}")
-    failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", said)
+        raise ConfigError(f"wrk has failed: {output}")
+    failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", output)
     return WrkResult(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
 
 

@@ -88,7 +88,7 @@ class WebhookSender:
         self._shared = shared
         self._counts = counts
         self._secret = secret_text(config.secret, f"webhook {config.name}").encode()
-        self._seldom = LogThrottle(shared.clock)
+        self._log_throttle = LogThrottle(shared.clock)
         self._sending: set[Deferred[None]] = set()
         self._running = False
         self._refusals = 0
@@ -215,10 +215,10 @@ class WebhookSender:
         self.error, self.error_at = why, self._shared.unix_time()
         if self._pause is None and (not refused or self._refusals >= REFUSALS_MAX):
             self._pauses += 1
-            self._rest(max(self.outbox.wait_s(self._pauses), asked_s))
+            self._pause_for(max(self.outbox.wait_s(self._pauses), asked_s))
         elif asked_s:
-            self._rest(asked_s)
-        others = self._seldom.due("failed")
+            self._pause_for(asked_s)
+        others = self._log_throttle.due("failed")
         if others is not None:
             log.warn(
                 "webhook {name}: {count} events were not accepted: {why} ({others} more since the last report)",
@@ -226,7 +226,7 @@ class WebhookSender:
             )  # fmt: skip
         self.outbox.failed(group, refused)
 
-    def _rest(self, seconds: float) -> None:
+    def _pause_for(self, seconds: float) -> None:
         """Pause sending for ``seconds``, unless a longer pause is already active."""
         until = self._shared.clock.seconds() + seconds
         if self._pause is not None:

@@ -57,7 +57,7 @@ class StoreFactory:
         self._reactor = reactor
         self._now_s = now_s
         self._random_bytes = random_bytes
-        self._past = AgeClock(self._now_ms, self._now_ms if steady_s is None else lambda: int(steady_s() * 1000))
+        self._age_clock = AgeClock(self._now_ms, self._now_ms if steady_s is None else lambda: int(steady_s() * 1000))
         self._memory: MemoryStore | None = None
         self._sqlite: SqliteStore | None = None
         self._ticker: LoopingCall | None = None
@@ -101,11 +101,11 @@ class StoreFactory:
         from relay.store.memory.history_transfer import TransferableHistory
 
         budget = self._in_memory().budget
-        return TransferableHistory(self._options, budget, self._now_ms, self._random_bytes, self._past).begin()
+        return TransferableHistory(self._options, budget, self._now_ms, self._random_bytes, self._age_clock).begin()
 
     def _in_memory(self) -> MemoryStore:
         if self._memory is None:
-            self._memory = MemoryStore(self._options, self._now_ms, self._random_bytes, self._past)
+            self._memory = MemoryStore(self._options, self._now_ms, self._random_bytes, self._age_clock)
         return self._memory
 
     def _durable(self) -> MemoryStore | SqliteStore:
@@ -115,7 +115,7 @@ class StoreFactory:
             from relay.store.sqlite.store import SqliteStore
 
             path = os.path.join(self._data, self._options.file)
-            store = SqliteStore(path, self._options, self._now_ms, self._random_bytes, past=self._past)
+            store = SqliteStore(path, self._options, self._now_ms, self._random_bytes, past=self._age_clock)
             if self._ticker is not None:
                 self._open(store)
             self._sqlite = store

@@ -72,7 +72,7 @@ class RollbackMarkers:
             return "it is older than the file that was here"
         return "" if all(mark.own for mark in marks) else "it was copied here with its directory"
 
-    def are_here(self) -> bool:
+    def exist(self) -> bool:
         """Return whether any marker exists."""
         return bool(self.read())
 

@@ -199,9 +199,9 @@ class SnapshotReader:
             chunks += 1
             total += length
             yield chunk
-        (total_said,) = Struct("<Q").unpack(self._take(8))
-        if (second, total_said) != (chunks, total):
-            raise self._damaged(f"{chunks} chunks of {total} bytes, not {second} of {total_said}")
+        (stated_total,) = Struct("<Q").unpack(self._take(8))
+        if (second, stated_total) != (chunks, total):
+            raise self._damaged(f"{chunks} chunks of {total} bytes, not {second} of {stated_total}")
         expected = self._digest.digest()
         digest = self._take(_DIGEST_BYTES)
         if digest != expected:

@@ -13,7 +13,7 @@ from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, IBus
 from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.config.bridges import Bus as BusConfig
 
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 CHECK_S: Final = 0.1
 ACKNOWLEDGE_S: Final = 0.01
 """Delay before acknowledging received data, unless an outgoing frame has acknowledged it by then."""
@@ -38,17 +38,17 @@ class BusConnection(ReconnectingService):
             config.nodes_max,
         )  # fmt: skip
         self._module = module
-        self._look_s = min(LOOK_S, config.silent_s / 4, config.timeout_s / 4)
+        self._poll_interval_s = min(POLL_INTERVAL_S, config.silent_s / 4, config.timeout_s / 4)
         self._bus: IBus | None = None
         self._acknowledging: Any = None
-        self._looks = LoopingCall(self.links.look)
-        self._looks.clock = site.reactor
+        self._poll_loop = LoopingCall(self.links.look)
+        self._poll_loop.clock = site.reactor
 
     async def serve(self) -> None:
         """Connect and carry packets. The connection has failed if this node's own heartbeats stop coming back."""
         clock, timeout_s = self.site.reactor, self.site.broker.timeout_s
         bus: IBus
-        async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._heard)) as bus:
+        async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._on_packet)) as bus:
             self._bus, since = bus, clock.seconds()
             try:
                 self.links.look()
@@ -66,7 +66,7 @@ class BusConnection(ReconnectingService):
         if self._bus is not None:
             self._bus.say(to, packet)
 
-    def _heard(self, packet: bytes) -> None:
+    def _on_packet(self, packet: bytes) -> None:
         if self.running:
             self.links.heard(packet)
             if self._acknowledging is None:
@@ -80,11 +80,11 @@ class BusConnection(ReconnectingService):
 
     def startService(self) -> None:
         super().startService()
-        self._looks.start(self._look_s, now=False)
+        self._poll_loop.start(self._poll_interval_s, now=False)
 
     def stopService(self) -> Deferred[None]:
-        if self._looks.running:
-            self._looks.stop()
+        if self._poll_loop.running:
+            self._poll_loop.stop()
         if self._acknowledging is not None:
             self._acknowledging.cancel()
         self.links.leave()

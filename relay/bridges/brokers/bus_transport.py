@@ -89,7 +89,7 @@ class BusTransport:
         self._nodes_max = nodes_max
         self._receiver: IRaftReceiver
         self._links: dict[int, BusPeer] = {}
-        self._meetings = 0
+        self._link_count = 0
 
     def use(self, receiver: IRaftReceiver) -> None:
         """Set the receiver of link events and frames. Call this first."""
@@ -102,13 +102,13 @@ class BusTransport:
             if self._now() - link.heard_at > self._silent_s:
                 self.drop(link.node)
             else:
-                self._tell(link, STATE, link.sent)
+                self._transmit(link, STATE, link.sent)
 
     def acknowledge(self) -> None:
         """Send an acknowledgement to every peer that is owed one."""
         for link in self._links.values():
             if link.owes:
-                self._tell(link, STATE, link.sent)
+                self._transmit(link, STATE, link.sent)
 
     def leave(self) -> None:
         """Announce that this node is shutting down."""
@@ -126,20 +126,20 @@ class BusTransport:
         if kind == BYE:
             self.drop(node)
             return
-        link = self._meet(node, yours, mine)
+        link = self._link_for(node, yours, mine)
         if link is None or kind == HERE or (yours, mine) != (link.yours, link.mine):
             return
         link.heard_at = self._now()
         if not link.up:
             link.up = True
-            self._tell(link, STATE, 0)
+            self._transmit(link, STATE, 0)
             self._receiver.linked(node)
         self._taken(link, received, again)
         if kind != STATE and sent == link.received + 1:
             self._piece(link, kind, packet[_HEAD.size :])
         elif sent > link.received and link.again < round_:
             link.again = round_
-            self._tell(link, STATE, link.sent)
+            self._transmit(link, STATE, link.sent)
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class BusTransport:
             kind, piece = PART if end < len(frame) else LAST, frame[at:end]
             link.kept.append((kind, piece))
             link.sent += 1
-            self._tell(link, kind, link.sent, piece)
+            self._transmit(link, kind, link.sent, piece)
         return True
 
     def waiting_bytes(self, node: int, lane: int) -> int:
@@ -169,7 +169,7 @@ class BusTransport:
 
     # ---
 
-    def _meet(self, node: int, yours: int, mine: int) -> BusPeer | None:
+    def _link_for(self, node: int, yours: int, mine: int) -> BusPeer | None:
         """Find or create the link for a packet with these link numbers. Return None if there are too many peers."""
         link = self._links.get(node)
         if link is not None and yours <= link.yours:
@@ -178,15 +178,15 @@ class BusTransport:
             self._warn(f"more than {self._nodes_max} other nodes are on the bus (bus.nodes_max); ignoring the rest")
             return None
         if link is None:
-            self._meetings += 1
+            self._link_count += 1
         self.drop(node)
         # Keep our number when only the peer's has changed, or the two ends would renumber each other forever.
-        link = self._links[node] = BusPeer(node, self._meetings if link is None else link.mine, yours, self._now())
+        link = self._links[node] = BusPeer(node, self._link_count if link is None else link.mine, yours, self._now())
         if mine != link.mine:
-            self._tell(link, STATE, 0)
+            self._transmit(link, STATE, 0)
         return link
 
-    def _tell(self, link: BusPeer, kind: int, sent: int, piece: bytes = b"") -> None:
+    def _transmit(self, link: BusPeer, kind: int, sent: int, piece: bytes = b"") -> None:
         link.owes = False
         head = _HEAD.pack(kind, self.node, link.mine, link.yours, link.round, link.again, sent, link.received)
         self._say(link.node, head + piece)
@@ -197,7 +197,7 @@ class BusTransport:
         if again == link.round:
             link.round += 1
             for number, (kind, piece) in enumerate(link.kept, link.sent - len(link.kept) + 1):
-                self._tell(link, kind, number, piece)
+                self._transmit(link, kind, number, piece)
 
     def _piece(self, link: BusPeer, kind: int, piece: bytes) -> None:
         link.received += 1

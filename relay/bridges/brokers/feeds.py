@@ -91,18 +91,18 @@ class QueueFeed:
         self._counts = counts
         self._ring = ring
         self._consumer: LocalConsumer | None = None
-        self._came: list[Delivery] = []
+        self._received: list[Delivery] = []
         self._out: list[Delivery] = []
 
     def next(self) -> list[BrokerRecord]:
         """Return the messages received since the last call, starting a consumer if needed."""
         config = self._config
         if self._present() is None and self._queues.leads(config.realm, config.queue):
-            self._came = []
+            self._received = []
             self._consumer = self._queues.consume(
                 config.realm, config.queue, self._take, config.batch_max, self._lease_s
             )
-        self._out, self._came = self._came, []
+        self._out, self._received = self._received, []
         return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
@@ -128,7 +128,7 @@ class QueueFeed:
     def interrupt(self) -> None:
         """Stop consuming and release all unsettled messages."""
         consumer, self._consumer = self._present(), None
-        held, self._out, self._came = [*self._out, *self._came], [], []
+        held, self._out, self._received = [*self._out, *self._received], [], []
         if consumer is not None:
             consumer.queue.stop(consumer)
             for delivery in reversed(held):
@@ -136,12 +136,12 @@ class QueueFeed:
                     consumer.release(delivery.number)
 
     def _take(self, delivery: Delivery) -> None:
-        self._came.append(delivery)
+        self._received.append(delivery)
         self._ring()
 
     def _present(self) -> LocalConsumer | None:
         """Return the consumer, or None if there is none or the queue's leader has changed."""
         consumer, config = self._consumer, self._config
         if consumer is not None and self._queues.desk.find(config.realm, config.queue) is not consumer.queue:
-            self._consumer, self._came = None, []
+            self._consumer, self._received = None, []
         return self._consumer

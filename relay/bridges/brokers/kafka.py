@@ -34,8 +34,10 @@ POLL_S: Final = 0.2
 SESSION_MS_MIN: Final = 6000
 """The shortest session timeout that brokers accept."""
 BUS_RETENTION_MS: Final = 600_000
-NEVER: Final = frozenset((KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD))
-NOT_NOW: Final = frozenset(
+PERMANENT_ERRORS: Final = frozenset(
+    (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD)
+)
+TEMPORARY_ERRORS: Final = frozenset(
     (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 )
 """Errors that affect a single topic. Errors in neither set are treated as connection failures."""
@@ -52,8 +54,8 @@ class _Client:
     """Base class for the reader, writer and bus. Methods ending in ``_there`` run in the worker thread."""
 
     def __init__(self, site: ConnectionParams) -> None:
-        self._site = site
-        self._aside = WorkerThread(site.reactor, f"kafka {site.name}")
+        self._params = site
+        self._thread = WorkerThread(site.reactor, f"kafka {site.name}")
         self._error = ""
         self._cause = ""
         self._closed = threading.Event()
@@ -64,10 +66,10 @@ class _Client:
             raise BrokerError(self._error)
 
     def _settings(self, own: dict[str, Any]) -> dict[str, Any]:
-        broker, tls = self._site.broker, self._site.broker.tls
+        broker, tls = self._params.broker, self._params.broker.tls
         protocol = ("sasl_" if broker.username else "") + ("plaintext" if tls is None else "ssl")
         found: dict[str, Any] = {
-            "bootstrap.servers": ",".join(broker.servers), "client.id": self._site.own_name, "log_level": 0,
+            "bootstrap.servers": ",".join(broker.servers), "client.id": self._params.own_name, "log_level": 0,
             "security.protocol": protocol, "reconnect.backoff.max.ms": 1000, "socket.nagle.disable": True,
             "topic.metadata.propagation.max.ms": 0, "error_cb": self._failed_there,
         }  # fmt: skip
@@ -86,7 +88,7 @@ class _Client:
 
     def _reach_there(self, client: Any) -> None:
         """Block until a broker responds or the connection is closed."""
-        backoff = Backoff(POLL_S, self._site.broker.timeout_s)
+        backoff = Backoff(POLL_S, self._params.broker.timeout_s)
         while not self._closed.is_set():
             try:
                 client.list_topics("__consumer_offsets", backoff.delay_s)
@@ -99,7 +101,7 @@ class _Client:
 
     async def _call(self, function: Callable[[], T]) -> T:
         try:
-            return await self._aside.call(function)
+            return await self._thread.call(function)
         except KafkaException as error:
             raise BrokerError(error.args[0].str()) from None
 
@@ -107,7 +109,7 @@ class _Client:
         """Close the client and stop its thread."""
         self._closed.set()
         with suppress(KafkaException):
-            await self._aside.call(self._close_there, last=True)
+            await self._thread.call(self._close_there, last=True)
 
     def _close_there(self) -> None:
         raise NotImplementedError
@@ -169,9 +171,9 @@ class Reader(_Client):
         await self._call(partial(self._commit_there, [TopicPartition(*where, end) for where, end in ends.items()]))
 
     def _open_there(self) -> None:
-        session_ms = max(SESSION_MS_MIN, int(self._site.broker.timeout_s * 1000))
+        session_ms = max(SESSION_MS_MIN, int(self._params.broker.timeout_s * 1000))
         own = {
-            "group.id": self._site.shared_name, "enable.auto.commit": False, "auto.offset.reset": self._config.start,
+            "group.id": self._params.shared_name, "enable.auto.commit": False, "auto.offset.reset": self._config.start,
             "session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000, "queued.max.messages.kbytes": 16_384,
             "fetch.queue.backoff.ms": 10,
         }  # fmt: skip
@@ -227,14 +229,14 @@ class Writer(_Client):
             "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random", "linger.ms": 5,
         }  # fmt: skip
         if self._transactions:
-            own["transactional.id"] = self._site.own_name
+            own["transactional.id"] = self._params.own_name
         self._producer = Producer(self._settings(own))
         self._reach_there(self._producer)
         if self._transactions:
-            self._producer.init_transactions(self._site.broker.timeout_s)
+            self._producer.init_transactions(self._params.broker.timeout_s)
 
     def _write_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        producer, timeout_s = self._producer, self._site.broker.timeout_s
+        producer, timeout_s = self._producer, self._params.broker.timeout_s
         producer.poll(0)
         self.check()
         if not (records and self._transactions):
@@ -268,10 +270,10 @@ class Writer(_Client):
             if self._closed.is_set():
                 raise BrokerError("closed")
         for why in failed.values():
-            if why.code() not in NEVER | NOT_NOW:
+            if why.code() not in PERMANENT_ERRORS | TEMPORARY_ERRORS:
                 raise KafkaException(why)
         return [
-            RecordRejection(failed[at].str(), failed[at].code() in NEVER) if at in failed else None
+            RecordRejection(failed[at].str(), failed[at].code() in PERMANENT_ERRORS) if at in failed else None
             for at in range(len(records))
         ]
 
@@ -287,7 +289,7 @@ class Bus(_Client):
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         super().__init__(site)
         self._keys = (b"%d" % number, b"%d" % ALL)
-        self._heard = heard
+        self._on_packet = heard
         self._producer: Any = None
         self._consumer: Any = None
 
@@ -297,7 +299,7 @@ class Bus(_Client):
 
     def say(self, to: int, packet: bytes) -> None:
         try:
-            self._producer.produce(self._site.shared_name, packet, b"%d" % to, 0)
+            self._producer.produce(self._params.shared_name, packet, b"%d" % to, 0)
         except KafkaException as error:
             self._error = self._error or error.args[0].str()
         except BufferError as error:
@@ -308,15 +310,15 @@ class Bus(_Client):
             if not self._closed.is_set():
                 self._listen()
                 for each in packets:
-                    self._heard(each)
+                    self._on_packet(each)
 
         def failed(failure: Any) -> None:
             self._error = self._error or failure.getErrorMessage()
 
-        self._aside.call(self._hear_there).addCallbacks(heard, failed)
+        self._thread.call(self._hear_there).addCallbacks(heard, failed)
 
     def _open_there(self) -> None:
-        topic, timeout_s = self._site.shared_name, self._site.broker.timeout_s
+        topic, timeout_s = self._params.shared_name, self._params.broker.timeout_s
         # BusTransport retransmits lost packets, so one replica is enough.
         self._producer = Producer(self._settings({"acks": 1, "linger.ms": 0}))
         self._reach_there(self._producer)

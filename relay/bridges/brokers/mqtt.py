@@ -34,7 +34,7 @@ SESSION_S: Final = 7 * 24 * 3600
 PACKET_BYTES_MAX: Final = 1 << 28
 FRAMING_BYTES: Final = 16
 """An upper bound on a packet's size, excluding its topic, properties and payload."""
-NEVER: Final = (0x90, 0x99)
+PERMANENT_ERRORS: Final = (0x90, 0x99)
 """The reason codes for an invalid topic and an invalid payload."""
 
 
@@ -55,7 +55,7 @@ class _Client(Client):
         self.on_message = lambda _, __, message: tell(came, message)
 
 
-class _Line:
+class _Connection:
     """One MQTT connection. ``came`` receives messages, and ``answers`` maps packet IDs to their reason codes."""
 
     def __init__(
@@ -65,20 +65,20 @@ class _Line:
         self.error = ""
         self.welcome: Any = None
         self.answers: dict[int, Any] = {}
-        self._site = site
+        self._params = site
         self._lost = lost
-        self._aside = WorkerThread(site.reactor, f"mqtt {site.name}")
+        self._thread = WorkerThread(site.reactor, f"mqtt {site.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
         self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
 
-    async def open(self, wishes: Any) -> None:
-        """Connect. With CONNECT properties in ``wishes``, resume the previous session; with None, start clean."""
-        client, broker = self.client, self._site.broker
+    async def open(self, session: Any) -> None:
+        """Connect. With CONNECT properties in ``session``, resume the previous session; with None, start clean."""
+        client, broker = self.client, self._params.broker
         if broker.username:
             client.username_pw_set(broker.username, str(broker.password))
         client.connect_timeout = broker.timeout_s
         try:
-            await self._aside.call(partial(self._connect_there, wishes, wishes is None))
+            await self._thread.call(partial(self._connect_there, session, session is None))
         except (OSError, ValueError) as error:
             raise BrokerError(str(error)) from None
         await self.until(lambda: self.welcome is not None)
@@ -100,16 +100,16 @@ class _Line:
     async def close(self) -> None:
         self._waiting = None
         self._end("closed")
-        await self._aside.call(self._close_there, last=True)
+        await self._thread.call(self._close_there, last=True)
 
-    def _connect_there(self, wishes: Any, clean: bool) -> None:
-        broker = self._site.broker
+    def _connect_there(self, session: Any, clean: bool) -> None:
+        broker = self._params.broker
         if broker.tls is not None:
             context = ssl.create_default_context(cafile=broker.tls.ca or None)
             if broker.tls.certificate:
                 context.load_cert_chain(broker.tls.certificate, broker.tls.key)
             self.client.tls_set_context(context)
-        self.client.connect(*self._site.server, round(broker.timeout_s), clean_start=clean, properties=wishes)
+        self.client.connect(*self._params.server, round(broker.timeout_s), clean_start=clean, properties=session)
         self.client.loop_start()
 
     def _close_there(self) -> None:
@@ -147,14 +147,14 @@ class Reader:
         self._topic = f"$share/{site.shared_name}/{config.topic}" if site.several else config.topic
         self._batch_max = config.batch_max
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
-        self._line = _Line(site, site.own_name, self._arrivals.lost, self._came)
+        self._line = _Connection(site, site.own_name, self._arrivals.lost, self._on_message)
 
     async def open(self) -> None:
         line = self._line
-        wishes = Properties(PacketTypes.CONNECT)
-        wishes.SessionExpiryInterval = SESSION_S
-        wishes.ReceiveMaximum = 2 * self._batch_max
-        await line.open(wishes)
+        session = Properties(PacketTypes.CONNECT)
+        session.SessionExpiryInterval = SESSION_S
+        session.ReceiveMaximum = 2 * self._batch_max
+        await line.open(session)
         options = SubscribeOptions(1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
         try:
             line.client.subscribe(self._topic, options=options)
@@ -176,7 +176,7 @@ class Reader:
     async def close(self) -> None:
         await self._line.close()
 
-    def _came(self, message: Any) -> None:
+    def _on_message(self, message: Any) -> None:
         headers = dict(getattr(message.properties, "UserProperty", ()))
         if hasattr(message.properties, "ContentType"):
             headers[CONTENT_TYPE] = message.properties.ContentType
@@ -189,7 +189,7 @@ class Writer:
     """Publishes records with QoS 1."""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
-        self._line = _Line(site, f"{site.own_name}-out")
+        self._line = _Connection(site, f"{site.own_name}-out")
 
     async def open(self) -> None:
         await self._line.open(None)
@@ -223,4 +223,4 @@ class Writer:
 
 
 def _outcome(code: Any) -> RecordRejection | None:
-    return RecordRejection(str(code), code.value in NEVER) if code.is_failure else None
+    return RecordRejection(str(code), code.value in PERMANENT_ERRORS) if code.is_failure else None

@@ -34,7 +34,7 @@ EMPTY: Final = ("404", "408")
 NS: Final = 1_000_000_000
 
 
-class _Trouble(msgspec.Struct):
+class _ApiError(msgspec.Struct):
     err_code: int = 0
     description: str = ""
 
@@ -42,7 +42,7 @@ class _Trouble(msgspec.Struct):
 class _Answer(msgspec.Struct):
     """The fields of a JetStream response that relay uses."""
 
-    error: _Trouble | None = None
+    error: _ApiError | None = None
     stream: str = ""
     streams: list[str] | None = None
 
@@ -50,11 +50,11 @@ class _Answer(msgspec.Struct):
 def _answer(came: NatsMessage, nobody: str) -> _Answer:
     """Parse a JetStream response. ``nobody`` is the error description to use if there are no responders."""
     if came.status:
-        return _Answer(_Trouble(0, nobody if came.status.startswith("503") else came.status))
+        return _Answer(_ApiError(0, nobody if came.status.startswith("503") else came.status))
     try:
         return msgspec.json.decode(came.body, type=_Answer)
     except ValueError:
-        return _Answer(_Trouble(0, "the response did not come from JetStream"))
+        return _Answer(_ApiError(0, "the response did not come from JetStream"))
 
 
 @implementer(IReader)
@@ -62,7 +62,7 @@ class Reader:
     """Reads through the durable JetStream pull consumer ``GROUP-SOURCE``, or a core queue group of that name."""
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
-        self._site = site
+        self._params = site
         self._config = config
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
         self._nats = NatsProtocol(site, self._arrivals.lost)
@@ -72,10 +72,10 @@ class Reader:
         self._asked_at = 0.0
 
     async def open(self) -> None:
-        config, name = self._config, self._site.shared_name
+        config, name = self._config, self._params.shared_name
         await self._nats.open()
         if not config.jetstream:
-            self._nats.subscribe(config.topic, self._came, name)
+            self._nats.subscribe(config.topic, self._on_message, name)
             await self._nats.flush()
             return
         streams = (await self._api("STREAM.NAMES", {"subject": config.topic})).streams or []
@@ -84,7 +84,7 @@ class Reader:
         consumer = {
             "durable_name": name, "ack_policy": "explicit", "filter_subject": config.topic,
             "deliver_policy": "all" if config.start == "earliest" else "new",
-            "ack_wait": int(self._site.broker.timeout_s * NS),
+            "ack_wait": int(self._params.broker.timeout_s * NS),
         }  # fmt: skip
         await self._api(f"CONSUMER.DURABLE.CREATE.{streams[0]}.{name}", {"stream_name": streams[0], "config": consumer})
         self._next = f"$JS.API.CONSUMER.MSG.NEXT.{streams[0]}.{name}"
@@ -92,13 +92,13 @@ class Reader:
 
     async def read(self) -> list[BrokerRecord]:
         if self._next and not self._wanted:
-            self._wanted, self._asked_at = self._config.batch_max, self._site.reactor.seconds()
+            self._wanted, self._asked_at = self._config.batch_max, self._params.reactor.seconds()
             request = msgspec.json.encode({"batch": self._wanted, "expires": int(IDLE_S * NS / 2)})
             self._nats.publish(self._next, request, reply=self._nats.inbox)
         records = await self._arrivals.read()
         if not records:
             await self._nats.flush()
-            if self._wanted and self._site.reactor.seconds() - self._asked_at > self._site.broker.timeout_s:
+            if self._wanted and self._params.reactor.seconds() - self._asked_at > self._params.broker.timeout_s:
                 raise BrokerError("JetStream did not answer the consumer's pull request")
         return records
 
@@ -117,7 +117,7 @@ class Reader:
             raise BrokerError(f"{what}: {answer.error.description}")
         return answer
 
-    def _came(self, came: NatsMessage, id_: str = "") -> None:
+    def _on_message(self, came: NatsMessage, id_: str = "") -> None:
         key = came.headers.pop(KEY, "")
         self._arrivals.add(BrokerRecord(came.subject, came.body, key, came.headers, id_, place=came.reply))
 
@@ -127,7 +127,7 @@ class Reader:
             words = came.reply.split(".")
             stream, _, _, sequence = words[2:6] if len(words) == 9 else words[4:8]
             self._wanted = max(0, self._wanted - 1)
-            self._came(came, f"{stream}/{sequence}")
+            self._on_message(came, f"{stream}/{sequence}")
         elif came.status.startswith(EMPTY):
             self._wanted = 0
             self._arrivals.wake()
@@ -197,13 +197,13 @@ class Bus:
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name
         self._number = number
-        self._heard = heard
+        self._on_packet = heard
         self._nats = NatsProtocol(site)
 
     async def open(self) -> None:
         await self._nats.open()
         for each in (self._number, ALL):
-            self._nats.subscribe(f"{self._name}.{each}", lambda came: self._heard(came.body))
+            self._nats.subscribe(f"{self._name}.{each}", lambda came: self._on_packet(came.body))
         await self._nats.flush()
 
     def say(self, to: int, packet: bytes) -> None:

@@ -59,13 +59,13 @@ class NatsProtocol(Protocol):
         self.error = ""
         self.denied: set[str] = set()
         self.inbox = f"_INBOX.{os.urandom(12).hex()}"
-        self._site = site
+        self._params = site
         self._lost = lost
         self._pieces: list[bytes] = []
         self._missing = 0
         self._greeted = False
         self._pongs: deque[Deferred[None]] = deque()
-        self._takers: list[Callable[[NatsMessage], None]] = []
+        self._handlers: list[Callable[[NatsMessage], None]] = []
         self._asked: dict[str, Deferred[NatsMessage]] = {}
         self._count = 0
         self._line: Any = None
@@ -75,7 +75,7 @@ class NatsProtocol(Protocol):
         ready: Deferred[None] = Deferred()
         self._pongs.append(ready)
         ready.addErrback(lambda failure: failure.trap(BrokerError) and None)  # ``check`` raises it below
-        await connect(self._site, self, tls=False)
+        await connect(self._params, self, tls=False)
         await ready
         self.check()
         self.subscribe(f"{self.inbox}.*", self._answered)
@@ -84,7 +84,7 @@ class NatsProtocol(Protocol):
         """Flush pending writes and close the connection."""
         if self._line is not None and not self.error:
             self._line.loseConnection()
-            self._site.reactor.callLater(0.1, self._line.abortConnection)  # in case the server has stopped reading
+            self._params.reactor.callLater(0.1, self._line.abortConnection)  # in case the server has stopped reading
         self._end("closed")
 
     def check(self) -> None:
@@ -94,8 +94,8 @@ class NatsProtocol(Protocol):
 
     def subscribe(self, subject: str, take: Callable[[NatsMessage], None], group: str = "") -> None:
         """Pass messages on ``subject`` to ``take``. In a queue ``group``, only one member receives each."""
-        self._line.write(f"SUB {subject} {group} {len(self._takers)}\r\n".encode())
-        self._takers.append(take)
+        self._line.write(f"SUB {subject} {group} {len(self._handlers)}\r\n".encode())
+        self._handlers.append(take)
 
     def publish(self, subject: str, body: bytes, head: bytes = b"", reply: str = "") -> None:
         """Publish a message. ``head`` holds headers encoded by ``head_of``."""
@@ -174,7 +174,7 @@ class NatsProtocol(Protocol):
             at = begin + size + 2
             status, headers = _read_head(data[begin : begin + head]) if head else ("", {})
             reply = words[3] if len(words) > 3 else ""
-            self._takers[int(words[2])](NatsMessage(words[1], reply, data[begin + head : at - 2], headers, status))
+            self._handlers[int(words[2])](NatsMessage(words[1], reply, data[begin + head : at - 2], headers, status))
         return len(data)
 
     def _command(self, line: str) -> None:
@@ -194,17 +194,17 @@ class NatsProtocol(Protocol):
                 self.denied.add(denied[1])
 
     def _log_in(self) -> None:
-        broker = self._site.broker
+        broker = self._params.broker
         if broker.tls is not None:
             try:
-                self._line.startTLS(tls_options(self._site))
+                self._line.startTLS(tls_options(self._params))
             except BrokerError as error:
                 self._give_up(str(error))
                 return
         elif self.info.tls_required:
             self._give_up("the server requires TLS: add the section `tls`")
             return
-        hello = {"verbose": False, "headers": True, "no_responders": True, "name": self._site.own_name, "protocol": 1}
+        hello = {"verbose": False, "headers": True, "no_responders": True, "name": self._params.own_name, "protocol": 1}
         if broker.username:
             hello |= {"user": broker.username, "pass": str(broker.password)}
         elif broker.password:

@@ -40,13 +40,13 @@ BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
 """Caps the queue so that a stalled node cannot fill the broker. ``BusTransport`` retransmits what is dropped."""
 
 
-class _Line(Protocol):
+class _Connection(Protocol):
     """One AMQP connection with one channel. ``lost(why)`` is called when either closes."""
 
     def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
         self.channel: Any = None
         self.error = ""
-        self._site = site
+        self._params = site
         self._lost = lost
         self._waiting: Deferred[Any] | None = None
         broker = site.broker
@@ -58,7 +58,7 @@ class _Line(Protocol):
         self._connection = _TwistedConnectionAdapter(parameters, self._opened, self._ended, self._ended, site.reactor)
 
     async def open(self) -> None:
-        await connect(self._site, self)
+        await connect(self._params, self)
         self.channel = await self.wait(lambda callback: None)
 
     async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:
@@ -82,7 +82,7 @@ class _Line(Protocol):
         if self.transport is not None:
             with suppress(AMQPError):  # it is closed already
                 self._connection.close()
-            self._site.reactor.callLater(0.1, self._abort)
+            self._params.reactor.callLater(0.1, self._abort)
 
     def _abort(self) -> None:
         """Abort if still open, in case the server has stopped reading. Twisted cannot abort a closed TLS transport."""
@@ -124,7 +124,7 @@ class Reader:
         self._name = site.shared_name
         self._config = config
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
-        self._line = _Line(site, self._arrivals.lost)
+        self._line = _Connection(site, self._arrivals.lost)
 
     async def open(self) -> None:
         config, line = self._config, self._line
@@ -135,7 +135,7 @@ class Reader:
             await line.wait(channel.queue_bind, queue, config.exchange, config.topic)
         await line.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
         channel.add_on_cancel_callback(lambda frame: self._arrivals.lost(f"the queue {queue} is gone"))
-        await line.wait(channel.basic_consume, queue, self._came)
+        await line.wait(channel.basic_consume, queue, self._on_message)
 
     async def read(self) -> list[BrokerRecord]:
         return await self._arrivals.read()
@@ -147,7 +147,7 @@ class Reader:
     async def close(self) -> None:
         self._line.close()
 
-    def _came(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
+    def _on_message(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
         found = (properties.headers or {}).items()
         headers = {_text(name): _text(value) for name, value in found if isinstance(value, str | bytes | int)}
         if properties.content_type:
@@ -167,7 +167,7 @@ class Writer:
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._config = config
-        self._line = _Line(site)
+        self._line = _Connection(site)
         self._count = 0
         self._open: set[int] = set()
         """Delivery tags awaiting confirmation."""
@@ -234,8 +234,8 @@ class Bus:
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name
         self._number = number
-        self._heard = heard
-        self._line = _Line(site)
+        self._on_packet = heard
+        self._line = _Connection(site)
 
     async def open(self) -> None:
         line = self._line
@@ -246,7 +246,7 @@ class Bus:
         await line.wait(channel.queue_declare, queue, exclusive=True, arguments=BUS_QUEUE)
         for each in (self._number, ALL):
             await line.wait(channel.queue_bind, queue, self._name, str(each))
-        await line.wait(channel.basic_consume, queue, lambda *came: self._heard(came[-1]), auto_ack=True)
+        await line.wait(channel.basic_consume, queue, lambda *came: self._on_packet(came[-1]), auto_ack=True)
 
     def say(self, to: int, packet: bytes) -> None:
         if not self._line.error and self._line.channel.is_open:

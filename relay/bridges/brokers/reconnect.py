@@ -46,8 +46,8 @@ class ReconnectingService(Service):
         self.error = ""
         self._retry_s = retry_s_min, retry_s_max
         self._failures = 0
-        self._seldom = LogThrottle(site.reactor, REPORT_S)
-        self._staying: Deferred[None] | None = None
+        self._log_throttle = LogThrottle(site.reactor, REPORT_S)
+        self._task: Deferred[None] | None = None
 
     async def serve(self) -> None:
         """Connect and process messages until a ``BrokerError`` is raised."""
@@ -88,11 +88,11 @@ class ReconnectingService(Service):
 
     def report(self, about: str, text: str) -> None:
         """Log a warning, rate-limited separately for each value of ``about``."""
-        others = self._seldom.due(about)
+        others = self._log_throttle.due(about)
         if others is not None:
             log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(others))
 
-    async def _stay(self) -> None:
+    async def _reconnect_loop(self) -> None:
         while self.running:
             try:
                 await self.serve()
@@ -119,12 +119,12 @@ class ReconnectingService(Service):
     def startService(self) -> None:
         """Start connecting, and reconnect after every failure."""
         Service.startService(self)
-        self._staying = Deferred.fromCoroutine(self._stay())
+        self._task = Deferred.fromCoroutine(self._reconnect_loop())
 
     def stopService(self) -> Deferred[None]:
         """Cancel work in flight. The Deferred fires when the connection is closed."""
         Service.stopService(self)
-        staying, self._staying = self._staying, None
+        staying, self._task = self._task, None
         if staying is None:
             return succeed(None)
         staying.cancel()
@@ -167,7 +167,7 @@ class ReceiveBuffer:
         self.error = ""
         self._batch_max = batch_max
         self._records: list[BrokerRecord] = []
-        self._bell = Wakeup(clock)
+        self._wakeup = Wakeup(clock)
 
     def add(self, record: BrokerRecord) -> None:
         """Buffer a record. On overflow, fail the connection, so that the loss is counted and logged."""
@@ -175,16 +175,16 @@ class ReceiveBuffer:
             self.lost(f"more than {len(self._records)} messages are waiting (batch_max); some were dropped")
         elif not self.error:
             self._records.append(record)
-            self._bell.ring()
+            self._wakeup.ring()
 
     def lost(self, why: str) -> None:
         """Mark the connection as lost. Only the first reason is kept."""
         self.error = self.error or why
-        self._bell.ring()
+        self._wakeup.ring()
 
     def wake(self) -> None:
         """Make ``read`` return, even if there are no records."""
-        self._bell.ring()
+        self._wakeup.ring()
 
     def check(self) -> None:
         """Raise ``BrokerError`` if the connection is lost."""
@@ -194,8 +194,8 @@ class ReceiveBuffer:
     async def read(self) -> list[BrokerRecord]:
         """Return up to ``batch_max`` records, waiting up to ``IDLE_S`` if there are none."""
         if not self._records and not self.error:
-            await self._bell.wait()
+            await self._wakeup.wait()
         self.check()
-        self._bell.clear()
+        self._wakeup.clear()
         records, self._records = self._records[: self._batch_max], self._records[self._batch_max :]
         return records

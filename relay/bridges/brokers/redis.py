@@ -13,7 +13,7 @@ from relay.bridges.brokers.interfaces import ALL, BrokerError, ConnectionParams,
 from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
 
 
-class _Once(OutageLog):
+class _FirstFailure(OutageLog):
     """Records the first failure instead of logging it, because ``ReconnectingService`` handles reconnection."""
 
     def __init__(self) -> None:
@@ -35,19 +35,19 @@ class Bus:
     """A bus that uses one Redis connection to publish and another to subscribe."""
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
-        self._site = site
+        self._params = site
         self._number = number
-        self._heard = heard
-        self._once = _Once()
+        self._on_packet = heard
+        self._once = _FirstFailure()
         self._connections: list[RedisConnection] = []
 
     async def open(self) -> None:
-        self._connect(lambda _: self._connect(self._subscribe, lambda channel, packet: self._heard(packet)), None)
+        self._connect(lambda _: self._connect(self._subscribe, lambda channel, packet: self._on_packet(packet)), None)
         await self._once.ready
         self.check()
 
     def say(self, to: int, packet: bytes) -> None:
-        self._connections[0].ask("PUBLISH", f"{self._site.shared_name}:{to}", packet).addErrback(self._failed)
+        self._connections[0].ask("PUBLISH", f"{self._params.shared_name}:{to}", packet).addErrback(self._failed)
 
     def check(self) -> None:
         if self._once.error:
@@ -55,18 +55,18 @@ class Bus:
 
     async def close(self) -> None:
         for each in self._connections:
-            self._site.reactor.callLater(0.1, each.abort)  # in case the server has stopped reading
+            self._params.reactor.callLater(0.1, each.abort)  # in case the server has stopped reading
             each.stop().addErrback(self._failed)
 
     def _connect(self, up: Any, message: Any) -> None:
-        site, broker = self._site, self._site.broker
+        site, broker = self._params, self._params.broker
         login = RedisCredentials(username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s)
         connection = RedisConnection(endpoint_of(site), login, self._once, site.reactor, up, lambda: None, message)
         self._connections.append(connection)
         connection.start()
 
     def _subscribe(self, protocol: Any) -> None:
-        channels = [f"{self._site.shared_name}:{each}" for each in (self._number, ALL)]
+        channels = [f"{self._params.shared_name}:{each}" for each in (self._number, ALL)]
         protocol.subscribe(channels).addCallbacks(lambda _: self._once.go_on(), self._failed)
 
     def _failed(self, failure: Failure) -> None:

@@ -50,7 +50,7 @@ class Sink(ReconnectingService):
         self.config = config
         self.counts = counts
         self._module = module
-        self._bell = bell
+        self._wakeup = bell
         self._feed = feed
 
     async def serve(self) -> None:
@@ -59,14 +59,14 @@ class Sink(ReconnectingService):
             self.up = True
             try:
                 while True:
-                    self._bell.clear()
+                    self._wakeup.clear()
                     records = self._feed.next()
                     refusals = await self._write(writer, records)
                     if records:
-                        self._feed.settle(refusals, await self._bury(writer, records, refusals))
+                        self._feed.settle(refusals, await self._dead_letter(writer, records, refusals))
                     self.works()
                     if not records:
-                        await self._bell.wait()
+                        await self._wakeup.wait()
             finally:
                 self._feed.interrupt()
 
@@ -82,7 +82,7 @@ class Sink(ReconnectingService):
         self.counts.failed += any(refusals)
         return refusals
 
-    async def _bury(
+    async def _dead_letter(
         self, writer: IWriter, records: Sequence[BrokerRecord], refusals: list[RecordRejection | None]
     ) -> list[bool]:
         """Write unsendable records to the dead-letter topic. If that fails temporarily, they are retried later."""

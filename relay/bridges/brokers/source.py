@@ -51,16 +51,16 @@ class Source(ReconnectingService):
             while True:
                 records = await self.in_time(reader.read(), self.site.broker.timeout_s + IDLE_S)
                 if records:
-                    await self._pass_on([each for each in records if self._is_news(each)])
+                    await self._deliver([each for each in records if self._is_new(each)])
                     await self.in_time(reader.done(records))
                 self.works()
 
-    def _is_news(self, record: BrokerRecord) -> bool:
+    def _is_new(self, record: BrokerRecord) -> bool:
         if not self.config.own and record.headers.get(ORIGIN) == self.site.broker.group:
             return False
         return not record.id or _mark(record) not in self._recent
 
-    async def _pass_on(self, records: list[BrokerRecord]) -> None:
+    async def _deliver(self, records: list[BrokerRecord]) -> None:
         """Deliver the records, retrying until each is stored or dead-lettered."""
         dead: list[tuple[BrokerRecord, str]] = []
         failures = 0
@@ -88,7 +88,7 @@ class Source(ReconnectingService):
                 await self.pause(failures)
         self.counts.waiting = 0
         if dead:
-            await self._bury(dead)
+            await self._dead_letter(dead)
 
     def _one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
         try:
@@ -109,7 +109,7 @@ class Source(ReconnectingService):
             if len(self._recent) > RECENT_BATCHES * self.config.batch_max:
                 del self._recent[next(iter(self._recent))]
 
-    async def _bury(self, dead: Sequence[tuple[BrokerRecord, str]]) -> None:
+    async def _dead_letter(self, dead: Sequence[tuple[BrokerRecord, str]]) -> None:
         config = self.config
         record, why = dead[0]
         fate = f"goes to {config.dead_topic}" if config.dead_topic else "is dropped (there is no dead_topic)"

@@ -40,7 +40,7 @@ SWITCH_INTERVAL_S: Final = 0.0005
 the reactor sooner than Python's default of 5 ms.
 """
 DELAY_MS: Final = 1000
-SAID_S: Final = 60.0
+LOG_INTERVAL_S: Final = 60.0
 """Minimum interval between log messages about a collector outage."""
 END_S: Final = 2.0
 """How long shutdown waits for the remaining spans to be sent."""
@@ -127,7 +127,7 @@ class OtlpPipeline:
         self.exporter = Exporter(config)
         self._clock = clock
         self._reactor = reactor
-        self._seldom = LogThrottle(clock, SAID_S)
+        self._log_throttle = LogThrottle(clock, LOG_INTERVAL_S)
         self._said = SdkLogHandler(reactor, self._say)
         self._logger = logging.getLogger(LIBRARY)
         self._logger.addHandler(self._said)
@@ -176,6 +176,6 @@ class OtlpPipeline:
         self._say("full", "too many spans are waiting for the collector (tracing.spans_max); dropping new ones")
 
     def _say(self, name: str, text: str) -> None:
-        others = self._seldom.due(name)
+        others = self._log_throttle.due(name)
         if others is not None:
             log.warn("traces: {text}{others}", text=text, others=and_others(others))

@@ -101,7 +101,7 @@ class SpanRecorder(MessageObserver):
         """Open spans by the ``traceparent`` that their message carries, oldest first."""
         self._asked: dict[tuple[Session, int], str] = {}
         """The ``traceparent`` of each span that awaits a response, by session and ``seq``."""
-        self._untold: deque[str] = deque()
+        self._unanswered: deque[str] = deque()
         """The ``traceparent`` of each span that expects no response."""
 
     def begin(self) -> None:
@@ -123,19 +123,19 @@ class SpanRecorder(MessageObserver):
         if isinstance(hub.local_unknown, TracedProvider):
             hub.local_unknown = hub.local_unknown.provider
         for each in list(self._open):
-            self._over(each)
+            self._end_span(each)
 
     def tick(self) -> None:
         """Reset the sampling budget and end spans that will get no response. Called once a second."""
         self._left = self._config.traced_per_s_max
-        while self._untold:
-            self._over(self._untold.popleft())
+        while self._unanswered:
+            self._end_span(self._unanswered.popleft())
         self._second += 1
         while self._open:
             first = next(iter(self._open))
             if self._open[first].began > self._second - PATIENCE_S:
                 return
-            self._over(first)
+            self._end_span(first)
 
     # --- MessageObserver ------------------------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class SpanRecorder(MessageObserver):
             self._gap = self._next_gap()
         elif not parent.sampled:
             return
-        if not self._may():
+        if not self._take_budget():
             return
         now = self._now()
         label = LABELS.get(message.kind, "message")
@@ -184,7 +184,7 @@ class SpanRecorder(MessageObserver):
         if message.seq:
             self._asked[session, message.seq] = text
         else:
-            self._untold.append(text)
+            self._unanswered.append(text)
 
     def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
         for each in args:
@@ -236,7 +236,7 @@ class SpanRecorder(MessageObserver):
         """Start a span for a webhook request, as a child of the first sampled event with links to the others."""
         found = dict.fromkeys(msgspec.json.decode(each, type=WebhookTraceContext).traceparent for each in events)
         parents = [each for each in map(read_parent, found) if each is not None and each.sampled]
-        if not parents or not self._may():
+        if not parents or not self._take_budget():
             return None
         links = [Link(_place(each, {})) for each in parents[1:]]
         attributes: Attributes = {"relay.webhook": webhook, "relay.events": len(events)}
@@ -259,7 +259,7 @@ class SpanRecorder(MessageObserver):
         one_in = self._config.one_in
         return 1 + int(self._random() * (2 * one_in - 1)) if one_in else math.inf
 
-    def _may(self) -> bool:
+    def _take_budget(self) -> bool:
         """Spend one unit of this second's sampling budget. Return False if it is used up or export is paused."""
         if self._left <= 0 or self._collector.resting:
             return False
@@ -273,7 +273,7 @@ class SpanRecorder(MessageObserver):
         if passage is not None:
             return passage.context
         parent = read_parent(text)
-        return _context(parent, fields) if parent is not None and parent.sampled and self._may() else None
+        return _context(parent, fields) if parent is not None and parent.sampled and self._take_budget() else None
 
     def _step(self, fields: Fields, name: str, attributes: Attributes, began: int = 0) -> None:
         """Record a span that ends now. It starts at ``began``, or by default at the end of the previous step."""
@@ -297,9 +297,9 @@ class SpanRecorder(MessageObserver):
             # An offset without an epoch comes from a queue. A history would have called ``stored``.
             self._step({kinds.TRACEPARENT: text}, "store", {"relay.offset": answer.fields[kinds.OFFSET]})
         self._open[text].last = self._now()
-        self._over(text)
+        self._end_span(text)
 
-    def _over(self, text: str) -> None:
+    def _end_span(self, text: str) -> None:
         passage = self._open.pop(text, None)
         if passage is not None:
             if passage.asked is not None and self._asked.get(passage.asked) == text:

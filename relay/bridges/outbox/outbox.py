@@ -242,7 +242,7 @@ class DurableOutbox:
             return None
         while self._due or self._lanes.ready:
             if self._lanes.ready and (new or not self._due):
-                group = OutboxBatch(self._lanes.gather(self.config.batch_max), self._over)
+                group = OutboxBatch(self._lanes.gather(self.config.batch_max), self._retry_due)
             else:
                 group = self._due.popleft()
             if self._drop_old(group):
@@ -276,7 +276,8 @@ class DurableOutbox:
             group.mark = delivered
         alone = group.failures >= FAILURES_MAX and delivered > group.mark
         if (refused or alone) and len(group.entries) > 1:
-            self._due.extendleft(OutboxBatch(part, self._over) for part in reversed(self._lanes.cut(group.entries)))
+            parts = self._lanes.cut(group.entries)
+            self._due.extendleft(OutboxBatch(part, self._retry_due) for part in reversed(parts))
             return
         for entry in group.entries:
             entry.attempts += 1
@@ -304,7 +305,7 @@ class DurableOutbox:
         """Return the retry delay in seconds after ``failures`` consecutive failures."""
         return equal_jitter(backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures - 1), self._random())
 
-    def _over(self, group: OutboxBatch) -> None:
+    def _retry_due(self, group: OutboxBatch) -> None:
         self.refused.discard(group)
         self._due.append(group)
         self._changed()

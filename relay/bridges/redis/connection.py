@@ -98,7 +98,7 @@ class RedisConnection:
 
     def start(self) -> None:
         """Connect, and reconnect after every failure."""
-        self._factory.startConnecting(_Noting(self._endpoint, self))
+        self._factory.startConnecting(_LoggingEndpoint(self._endpoint, self))
 
     def stop(self) -> Deferred[None]:
         """Disconnect and stop reconnecting. The Deferred fires when the connection is closed."""
@@ -165,7 +165,7 @@ def _check_role(role: list[Any]) -> None:
         raise NotConnected("the server is a replica, not the primary")
 
 
-class _Kept:
+class _ReportingMixin:
     """A mixin for txredisapi protocols that reports connection events to their ``RedisConnection``."""
 
     factory: Any
@@ -184,11 +184,11 @@ class _Kept:
         self.factory.keeper.lost(self)
 
 
-class _Commands(_Kept, RedisProtocol):  # type: ignore[misc]  # txredisapi has no types
+class _Commands(_ReportingMixin, RedisProtocol):  # type: ignore[misc]  # txredisapi has no types
     pass
 
 
-class _Subscriber(_Kept, SubscriberProtocol):  # type: ignore[misc]  # as above
+class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  # as above
     def messageReceived(self, pattern: object, channel: bytes, message: bytes) -> None:  # noqa: N802 - txredisapi's
         self.factory.keeper.message(channel, message)
 
@@ -204,7 +204,7 @@ class _SubscriberFactory(SubscriberFactory):  # type: ignore[misc]  # as above
 
 
 @implementer(IStreamClientEndpoint)
-class _Noting:
+class _LoggingEndpoint:
     """Wraps an endpoint to log connection failures, which txredisapi retries silently."""
 
     def __init__(self, endpoint: IStreamClientEndpoint, keeper: RedisConnection) -> None:

@@ -34,8 +34,8 @@ RUN_LETTERS: Final = 8
 READ_BYTES_MAX: Final = 8_388_608
 """Approximate size limit for a page when the query sets none."""
 FORGOTTEN_BITS: Final = 24
-AWAY: Final = "not connected to the Redis that stores the history"
-_TOLD: Final = Struct(">dddHHH")
+NOT_CONNECTED: Final = "not connected to the Redis that stores the history"
+_BROADCAST: Final = Struct(">dddHHH")
 _LENGTH: Final = Struct(">I")
 _pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -92,7 +92,7 @@ class RedisHistory:
         """Store and publish a batch with one script call."""
         if not self.run:
             for each in batch:
-                each.error = Unavailable(AWAY)
+                each.error = Unavailable(NOT_CONNECTED)
             done(batch)
             return
         fresh = self._random_bytes(EPOCH_BYTES).hex()
@@ -126,7 +126,7 @@ class RedisHistory:
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of history with one script call."""
         if not self.run:
-            done(HistoryResult("", 1, 0, error=Unavailable(AWAY)))
+            done(HistoryResult("", 1, 0, error=Unavailable(NOT_CONNECTED)))
             return
         now_ms = self._now_ms()
         # Redis also expires channels without counting them, but never within one such period.
@@ -163,8 +163,8 @@ def told(content: bytes) -> list[tuple[str, str, str, Publication]]:
     while at < len(content):
         (length,) = _LENGTH.unpack_from(content, at)
         at += _LENGTH.size
-        offset, at_ms, expires_ms, realm, channel, epoch = _TOLD.unpack_from(content, at)
-        texts, end = at + _TOLD.size, at + length
+        offset, at_ms, expires_ms, realm, channel, epoch = _BROADCAST.unpack_from(content, at)
+        texts, end = at + _BROADCAST.size, at + length
         ends = tuple(accumulate((realm, channel, epoch), initial=texts))
         names = [content[one:other].decode() for one, other in pairwise(ends)]
         publication = Publication(int(offset), int(at_ms), int(expires_ms), content[ends[-1] : end])

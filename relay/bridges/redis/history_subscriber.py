@@ -67,21 +67,21 @@ class RedisHistorySubscriber:
         self._behind: dict[Place, ChannelCatchUp] = {}
         self._waiting: deque[ChannelCatchUp] = deque()
         self._reads = 0
-        self._hears = False
-        self._deaf_ms = now_ms()
+        self._subscribed = False
+        self._disconnected_at_ms = now_ms()
 
     def heard(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Handle a live publication. Redis sends them in offset order."""
         place = realm, channel
         reading = self._behind.get(place) if self._behind else None
         if reading is None:
-            self._give(place, epoch, publication)
+            self._deliver(place, epoch, publication)
         elif len(reading.held) < HELD_MAX:
             reading.held.append((epoch, publication))
         else:
             reading.more = True  # the catch-up will read it instead
 
-    def _give(self, place: Place, epoch: str, publication: Publication) -> None:
+    def _deliver(self, place: Place, epoch: str, publication: Publication) -> None:
         newest = self._newest
         if place not in newest and len(newest) >= CHANNELS_MAX:
             del newest[next(iter(newest))]
@@ -92,21 +92,21 @@ class RedisHistorySubscriber:
 
     def hears(self, so: bool) -> None:
         """Record whether the connection is subscribed. On resubscribing, fetch what each channel missed."""
-        self._hears = so
+        self._subscribed = so
         if not so:
-            self._deaf_ms = self._now_ms()
+            self._disconnected_at_ms = self._now_ms()
             return
         for reading in self._behind.values():
             reading.more = True  # its last page may predate this outage
         for place in set(self._followed(self._newest)):
             if place not in self._behind:
                 epoch, after = self._newest.get(place, ("", 0))
-                reading = ChannelCatchUp(place, epoch, after, 0 if epoch else self._deaf_ms - SLACK_MS)
+                reading = ChannelCatchUp(place, epoch, after, 0 if epoch else self._disconnected_at_ms - SLACK_MS)
                 self._behind[place] = reading
                 self._waiting.append(reading)
-        self._go_on()
+        self._start_reads()
 
-    def _go_on(self) -> None:
+    def _start_reads(self) -> None:
         while self._waiting and self._reads < READS_MAX:
             self._reads += 1
             self._read(self._waiting.popleft())
@@ -117,7 +117,7 @@ class RedisHistorySubscriber:
 
     def _found(self, reading: ChannelCatchUp, page: HistoryResult) -> None:
         if page.error is not None:
-            if self._hears:
+            if self._subscribed:
                 self._clock.callLater(AGAIN_S, self._read, reading)
             else:  # retry after the next resubscribe, if there is one
                 self._reads -= 1
@@ -129,7 +129,7 @@ class RedisHistorySubscriber:
             self._read(reading)
             return
         for each in page.publications:
-            self._give(reading.place, page.epoch, each)
+            self._deliver(reading.place, page.epoch, each)
             reading.after, reading.epoch = each.offset, page.epoch
         if reading.more or (page.publications and reading.after < page.last):
             reading.more = False
@@ -139,9 +139,9 @@ class RedisHistorySubscriber:
         del self._behind[reading.place]
         for epoch, publication in reading.held:
             if _log(epoch) != _log(page.epoch) or publication.offset > reading.after:
-                self._give(reading.place, epoch, publication)
+                self._deliver(reading.place, epoch, publication)
         self._reads -= 1
-        self._go_on()
+        self._start_reads()
 
 
 def _log(epoch: str) -> str:

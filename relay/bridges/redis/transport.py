@@ -36,7 +36,7 @@ from relay.util.log_throttle import LogThrottle
 
 log = Logger(namespace="relay.bridges.redis_links")
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 VERSION: Final = 1
 EAR_BYTES: Final = 9
 _HEAD: Final = Struct(">QI")
@@ -77,7 +77,7 @@ class RedisSubscription:
         self.connection = connect(self._subscribe, self._lost, message)
         self._names = names
         self._random_bytes = random_bytes
-        self._hears = hears
+        self._on_subscribed = hears
         self._others = others
 
     def _subscribe(self, protocol: Any) -> None:
@@ -85,7 +85,7 @@ class RedisSubscription:
 
         def hears(_: object) -> None:
             self.name = name
-            self._hears(True)
+            self._on_subscribed(True)
 
         def refused(failure: Failure) -> None:
             if self.connection.protocol is protocol:
@@ -97,7 +97,7 @@ class RedisSubscription:
 
     def _lost(self) -> None:
         self.name = ""
-        self._hears(False)
+        self._on_subscribed(False)
 
 
 @implementer(IRaftTransport)
@@ -129,7 +129,7 @@ class RedisTransport:
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
         self.strays = 0  # ignored frames: malformed, or from stale links or unknown nodes
-        self._mouth = connect(self._can_speak, self._cannot_speak)
+        self._mouth = connect(self._publisher_up, self._publisher_down)
         self._names = names
         self._others = others
 
@@ -144,12 +144,12 @@ class RedisTransport:
         self._silent_s = silent_s
         self._nodes_max = nodes_max
         self._peers: dict[int, RedisPeer] = {}
-        self._mouths = 0
-        self._heard_at = clock.seconds()
+        self._publisher_generation = 0
+        self._echo_at = clock.seconds()
         self._stopped = False
-        self._seldom = LogThrottle(clock, 60.0)
-        self._looks = LoopingCall(self._look)
-        self._looks.clock = clock
+        self._log_throttle = LogThrottle(clock, 60.0)
+        self._poll_loop = LoopingCall(self._look)
+        self._poll_loop.clock = clock
 
     def use(self, receiver: IRaftReceiver) -> None:
         """Set the receiver of link events and frames. Call this before ``start``."""
@@ -162,12 +162,12 @@ class RedisTransport:
         self._mouth.start()
         self._ear.connection.start()
         # Send several heartbeats per timeout, so that one late heartbeat does not drop the link.
-        self._looks.start(min(LOOK_S, self._silent_s / 4), now=False)
+        self._poll_loop.start(min(POLL_INTERVAL_S, self._silent_s / 4), now=False)
 
     def stop(self) -> None:
         """Announce the shutdown and disconnect."""
-        if self._looks.running:
-            self._looks.stop()
+        if self._poll_loop.running:
+            self._poll_loop.stop()
         self._stopped = True
         self._say()
         for each in (self._mouth, self._ear.connection):
@@ -182,7 +182,7 @@ class RedisTransport:
             return False
         size = len(frame)
         self.waiting += size
-        self._publish(f"to:{peer.ear}", _HEAD.pack(self.node, self._mouths) + frame).addCallbacks(
+        self._publish(f"to:{peer.ear}", _HEAD.pack(self.node, self._publisher_generation) + frame).addCallbacks(
             partial(self._taken, node, peer.ear, size), partial(self._refused, size)
         )
         return True
@@ -206,23 +206,23 @@ class RedisTransport:
 
     def _refused(self, size: int, failure: Failure) -> None:
         self.waiting -= size
-        if not failure.check(NotConnected) and self._seldom.due("refused") is not None:
+        if not failure.check(NotConnected) and self._log_throttle.due("refused") is not None:
             log.error("cannot publish to redis: {why}", why=failure.getErrorMessage())
 
     # --- the publisher connection -----------------------------------------------------------------------------------
 
-    def _can_speak(self, protocol: object) -> None:
-        self._mouths += 1
+    def _publisher_up(self, protocol: object) -> None:
+        self._publisher_generation += 1
         self._begin()
 
     def _begin(self) -> None:
         """Announce this node and bring up the links, provided that both connections are ready."""
-        self._heard_at = self._clock.seconds()
+        self._echo_at = self._clock.seconds()
         self._say()
         for node in list(self._peers):
             self._link(node)
 
-    def _cannot_speak(self) -> None:
+    def _publisher_down(self) -> None:
         for node, peer in list(self._peers.items()):
             self._unlink(node, peer.ear)
 
@@ -242,7 +242,7 @@ class RedisTransport:
             take(content)
             return
         if channel.endswith(b":nodes"):
-            self._met(content)
+            self._on_announcement(content)
             return
         if len(content) <= _HEAD.size:
             self.strays += 1
@@ -256,22 +256,22 @@ class RedisTransport:
         try:
             self._receiver.received(node, content[_HEAD.size :])
         except RemoteProtocolError as error:
-            if self._seldom.due("frame") is not None:
+            if self._log_throttle.due("frame") is not None:
                 log.error("a node that shares the redis sent an unreadable message: {error}", error=error)
             self._ear.connection.abort()  # a new inbox resets all links
 
     # --- the other nodes --------------------------------------------------------------------------------------------
 
-    def _met(self, content: bytes) -> None:
+    def _on_announcement(self, content: bytes) -> None:
         try:
             here = msgspec.msgpack.decode(content, type=NodeAnnouncement)
         except msgspec.DecodeError as error:
-            if self._seldom.due("here") is not None:
+            if self._log_throttle.due("here") is not None:
                 name = f"{self._names}:nodes"
                 log.error("{name} in redis has a message not sent by a node: {error}", name=name, error=error)
             return
         if here.node == self.node:
-            self._heard_at = self._clock.seconds()
+            self._echo_at = self._clock.seconds()
             return
         peer = self._peer(here.node)
         if peer is None:
@@ -290,7 +290,7 @@ class RedisTransport:
         peer = self._peers.get(node)
         if peer is None:
             if len(self._peers) >= self._nodes_max:
-                if self._seldom.due("many") is not None:
+                if self._log_throttle.due("many") is not None:
                     log.error(
                         "more than {most} other nodes share the redis (redis.nodes_max); this node ignores the others",
                         most=self._nodes_max,
@@ -319,7 +319,7 @@ class RedisTransport:
     def _look(self) -> None:
         """Send a heartbeat, reconnect if our own have stopped arriving, and drop silent peers."""
         now = self._clock.seconds()
-        if now - self._heard_at > self._silent_s:
+        if now - self._echo_at > self._silent_s:
             for connection in (self._mouth, self._ear.connection):
                 if connection.protocol is not None:
                     connection.failed(f"no answer for {self._silent_s:g} s")

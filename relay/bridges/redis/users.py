@@ -35,7 +35,7 @@ from relay.wire.handshake import Hello
 
 log = Logger(namespace="relay.bridges.redis_users")
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 STEP: Final = 200
 """Users read by one command."""
 READ: Final = """local found = {}
@@ -73,24 +73,24 @@ class RedisUserDirectory:
         self._memberships = memberships
         self._online = online
         self._clock = clock
-        self._seldom = LogThrottle(clock, 60.0)
+        self._log_throttle = LogThrottle(clock, 60.0)
         self._known: dict[str, CachedUser] = {}
         self._next: list[str] = []
         """Users still to be polled in this round."""
-        self._looks = LoopingCall(self._look)
-        self._looks.clock = clock
+        self._poll_loop = LoopingCall(self._look)
+        self._poll_loop.clock = clock
 
     def __len__(self) -> int:
         return len(self._known)
 
     def start(self) -> None:
         """Start polling for membership changes."""
-        self._looks.start(LOOK_S, now=False)
+        self._poll_loop.start(POLL_INTERVAL_S, now=False)
 
     def stop(self) -> None:
         """Stop polling."""
-        if self._looks.running:
-            self._looks.stop()
+        if self._poll_loop.running:
+            self._poll_loop.stop()
 
     # --- passwords --------------------------------------------------------------------------------------------------
 
@@ -139,7 +139,7 @@ class RedisUserDirectory:
     def _look(self) -> None:
         """Poll the next batch of users, sized so that all are polled within ``follow_s``."""
         now = self._clock.seconds()
-        part = len(self._known) * LOOK_S / self._config.follow_s + 1
+        part = len(self._known) * POLL_INTERVAL_S / self._config.follow_s + 1
         if not self._next:
             self._next = list(self._known)
         there = []
@@ -182,10 +182,10 @@ class RedisUserDirectory:
                     self._wrong(user, error)
 
     def _wrong(self, user: str, error: object) -> None:
-        if self._seldom.due("wrong") is not None:
+        if self._log_throttle.due("wrong") is not None:
             key = f"{self._config.join_prefix}:{user}"
             log.error("redis, {key}: {error}", key=key, error=error)
 
     def _away(self, failure: Failure) -> None:
-        if self._seldom.due("away") is not None:
+        if self._log_throttle.due("away") is not None:
             log.warn("cannot refresh users' channels from redis: {error}", error=failure.getErrorMessage())

@@ -94,7 +94,7 @@ class Poller:
         self._step = step
         self._every_s = every_s
         self._clock = clock
-        self._seldom = LogThrottle(clock, REPEAT_S)
+        self._log_throttle = LogThrottle(clock, REPEAT_S)
         self._running: Deferred[None] | None = None
         self._stopped = False
 
@@ -115,7 +115,7 @@ class Poller:
             try:
                 await self._step()
             except Unavailable as error:
-                if not self._stopped and self._seldom.due("") is not None:
+                if not self._stopped and self._log_throttle.due("") is not None:
                     said = True
                     log.warn("{what} failed and will be retried: {error}", what=self._what, error=str(error))
             except CancelledError:

@@ -36,7 +36,7 @@ class _Lease(msgspec.Struct):
     ttl: str = msgspec.field(name="TTL", default="")
 
 
-class _Kept(msgspec.Struct):
+class _KeepAlive(msgspec.Struct):
     result: _Lease
 
 
@@ -75,7 +75,7 @@ class Etcd:
     async def keep(self, service: str, id_: str, value: bytes) -> None:
         """Register a raw ``value`` under ``service`` and ``id_``, or renew its lease."""
         lease = self._lease
-        if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _Kept)).result.ttl):
+        if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _KeepAlive)).result.ttl):
             self._lease = ""
             lease = (await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)).id
         elif value == self._kept:

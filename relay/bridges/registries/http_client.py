@@ -25,8 +25,8 @@ T = TypeVar("T")
 Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchResponse]]
 """Sends a request, given its method, URL, headers and body. Raises ``FetchFailed``."""
 
-SAID_LETTERS_MAX: Final = 200
-KEPT_S: Final = 1.0
+ERROR_BODY_BYTES_MAX: Final = 200
+IDLE_TIMEOUT_S: Final = 1.0
 """Idle timeout. It is shorter than any typical server's, so a server does not close a connection as we reuse it."""
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
@@ -57,7 +57,7 @@ class RegistryHttpClient:
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
         self._pool = HTTPConnectionPool(reactor)
-        self._pool.cachedConnectionTimeout = KEPT_S  # type: ignore[assignment]  # twisted's default is whole
+        self._pool.cachedConnectionTimeout = IDLE_TIMEOUT_S  # type: ignore[assignment]  # twisted's default is whole
         self._pool.maxPersistentPerHost = 64
         self._agent = Agent(reactor, BrowserLikePolicyForHTTPS(trust), pool=self._pool)
 
@@ -113,7 +113,7 @@ class RegistryServers:
         else:
             if not answer.problem and answer.status in (200, *also):
                 return answer
-            said = answer.body[:SAID_LETTERS_MAX].decode("utf-8", "replace").strip()
+            said = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
             why = answer.problem or f"status {answer.status}, {said!r}"
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))

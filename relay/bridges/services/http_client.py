@@ -21,7 +21,7 @@ TYPES: Final = {
 }  # fmt: skip
 _CODECS: Final = {media.partition(b";")[0]: codec for codec, media in TYPES.items()}
 TEMPORARY: Final = (429, 502, 503, 504)
-SAID_BYTES_MAX: Final = 500
+ERROR_BODY_BYTES_MAX: Final = 500
 
 
 class HttpServiceClient:
@@ -43,7 +43,7 @@ class HttpServiceClient:
                 raise errors.ProviderLost("the service did not accept the connection in time") from None
             raise errors.ProviderLost("the service has not answered") from None
         if not 200 <= answer.status < 300:
-            said = answer.body[:SAID_BYTES_MAX].decode("utf-8", "replace").strip()
+            said = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
             raise errors.ApplicationError(
                 said or f"status {answer.status}", app_code=errors.APPLICATION_CODE_MIN + answer.status,
                 temporary=answer.status in TEMPORARY,

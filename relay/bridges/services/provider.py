@@ -71,7 +71,7 @@ class ServiceProvider:
         self._calls = calls
         self._clock = clock
         self._paths = {each.name: each.path for each in service.procedures}
-        self._under_way: set[Deferred[Any]] = set()
+        self._in_flight: set[Deferred[Any]] = set()
         self._shares = FairShare(service.client_percent)
         self._loops = (
             Poller(f"looking for the service {self.name}", self._look, registry.look_s, clock),
@@ -87,7 +87,7 @@ class ServiceProvider:
         """Stop polling, cancel the calls in flight and close all connections."""
         for each in self._loops:
             each.stop()
-        for waiting in list(self._under_way):
+        for waiting in list(self._in_flight):
             waiting.cancel()
         await self._calls.close()
 
@@ -108,19 +108,19 @@ class ServiceProvider:
         self._begin(session, message).addErrback(_error_of)
 
     def _begin(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:
-        if len(self._under_way) >= self._service.calls_max:
+        if len(self._in_flight) >= self._service.calls_max:
             self.outcomes["refused"] += 1
-            raise errors.Full(f"{len(self._under_way)} calls to the service {self.name} are in flight (its calls_max)")
+            raise errors.Full(f"{len(self._in_flight)} calls to the service {self.name} are in flight (its calls_max)")
         client = client_of(session.user, session.id)
         if self._shares.is_used_up(client, self._service.calls_max):
             self.outcomes["refused"] += 1
             raise errors.Full(f"the caller has too many calls to {self.name} in flight (its client_percent)")
         waiting = Deferred.fromCoroutine(self._call(_headers(session, message), message))
-        self._under_way.add(waiting)
+        self._in_flight.add(waiting)
         self._shares.add(client, 1)
 
         def ended(result: Any) -> Any:
-            self._under_way.discard(waiting)
+            self._in_flight.discard(waiting)
             self._shares.add(client, -1)
             return result
 

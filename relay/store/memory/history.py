@@ -193,7 +193,7 @@ class MemoryHistory:
     Appends fail with ``Full`` when the store, the realm or the number of channels is at its limit.
     """
 
-    tells_era = False
+    always_reports_purges = False
     """Whether every result includes the purge counter, which is all that distinguishes this store from others."""
 
     def __init__(
@@ -201,11 +201,11 @@ class MemoryHistory:
         past: AgeClock,
     ) -> None:  # fmt: skip
         self._options = options
-        self._budget = budget
+        self._quota = budget
         # While usage plus the body stays below this, any frame fits. Realm limits force a check of every one.
         self._bytes_near = -1 if budget.realm_bytes_max else budget.bytes_max - FRAME_BYTES_BUT_BODY - OVERHEAD_BYTES
         self._now_ms = now_ms
-        self._past = past
+        self._age_clock = past
         self._random_bytes = random_bytes
         self._realms: dict[str, dict[str, ChannelLog]] = {}
         self._channels = 0
@@ -218,7 +218,7 @@ class MemoryHistory:
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         realms = self._realms
-        budget = self._budget
+        budget = self._quota
         for each in batch:
             channels = realms.get(each.realm)
             channel = channels.get(each.channel) if channels is not None else None
@@ -245,7 +245,7 @@ class MemoryHistory:
             each.offset = offset
             each.epoch = channel.epoch
             if each.expires_ms or each.key or each.retained:
-                self._seldom(channel, each, publication)
+                self._record_extras(channel, each, publication)
             if retention is not channel.retention:
                 channel.limit(retention)
             if retention.messages_max and len(publications) - channel.start > retention.messages_max:
@@ -255,7 +255,7 @@ class MemoryHistory:
                 or (retention.age_ms_max and publications[channel.start].at_ms < each.at_ms - retention.age_ms_max)
                 or (retention.messages_max and len(publications) - channel.start > retention.messages_max)
             ):
-                size -= channel.trim(retention, 0, 0, self._past)
+                size -= channel.trim(retention, 0, 0, self._age_clock)
             if size:
                 budget.add(each.realm, size)
         done(batch)
@@ -264,11 +264,11 @@ class MemoryHistory:
         """Store one event and set its offset and epoch fields. This is the fast path of ``append``."""
         channels = self._realms.get(realm)
         channel = channels.get(event.name) if channels is not None else None
-        budget = self._budget
+        budget = self._quota
         body = event.body
         # Most publications fit, and go to an existing channel whose retention is unchanged.
         if channel is None or channel.retention is not retention or budget.bytes + len(body) > self._bytes_near:
-            self._keep_with_care(realm, event, at_ms, retention)
+            self._keep_slow_path(realm, event, at_ms, retention)
             return
         sender = event.sender
         section = b"" if sender is None else sender.binary
@@ -291,7 +291,7 @@ class MemoryHistory:
             channel.room = room - 1
         else:
             channel.room = channel.slack
-            budget.add(realm, -channel.trim(retention, 0, 0, self._past))
+            budget.add(realm, -channel.trim(retention, 0, 0, self._age_clock))
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         channel = self._realms.get(wanted.realm, {}).get(wanted.channel)
@@ -299,7 +299,7 @@ class MemoryHistory:
             done(HistoryResult("", 1, 0, forgotten=self._forgotten[slot(wanted.realm, wanted.channel)]))
             return
         now_ms = self._now_ms()
-        self._budget.add(wanted.realm, -channel.trim(channel.retention, 0, 0, self._past))
+        self._quota.add(wanted.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
         publications = channel.publications
         first = next((each.offset for each in self._live(channel, channel.start, now_ms)), channel.last + 1)
         retained = channel.retained
@@ -322,7 +322,8 @@ class MemoryHistory:
             if not 0 < each.expires_ms <= now_ms:
                 room -= each.size
                 found.append(each if type(each) is Publication else each.whole(name))
-        forgotten = 0 if wanted.after and not self.tells_era else self._forgotten[slot(wanted.realm, wanted.channel)]
+        report_purges = self.always_reports_purges or not wanted.after
+        forgotten = self._forgotten[slot(wanted.realm, wanted.channel)] if report_purges else 0
         done(HistoryResult(channel.epoch, first, channel.last, tuple(found), retained, None, forgotten))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
@@ -338,7 +339,7 @@ class MemoryHistory:
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
         left = SWEEP_MESSAGES
-        idle_ms = self._past.before_ms(int(self._options.channel_idle_s * 1000))
+        idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
         for _ in range(SWEEP_CHANNELS):
             channel = next(self._sweeping, None)
             if channel is None:
@@ -346,8 +347,8 @@ class MemoryHistory:
                 return
             if channel.expires_next_ms and channel.expires_next_ms <= now_ms:
                 left -= channel.kept
-                self._budget.add(channel.realm, -channel.drop_expired(now_ms))
-            self._budget.add(channel.realm, -channel.trim(channel.retention, 0, 0, self._past))
+                self._quota.add(channel.realm, -channel.drop_expired(now_ms))
+            self._quota.add(channel.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
             retained = channel.retained
             if retained is not None and 0 < retained.expires_ms <= now_ms:
                 self._retain(channel, None)
@@ -363,7 +364,7 @@ class MemoryHistory:
         if self._channels >= self._options.channels_max:
             append.error = Full(f"the store has {self._channels} channels, the maximum (store.channels_max)")
             return None
-        refused = self._budget.refuses(append.realm, len(append.frame) + OVERHEAD_BYTES)
+        refused = self._quota.refuses(append.realm, len(append.frame) + OVERHEAD_BYTES)
         if refused:
             append.error = Full(refused)
             return None
@@ -373,7 +374,7 @@ class MemoryHistory:
         self._realms.setdefault(append.realm, {})[append.channel] = channel
         return channel
 
-    def _keep_with_care(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
+    def _keep_slow_path(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
         """Handle the slow cases of ``keep``: a new channel, changed retention, or a nearly full store."""
         append = HistoryAppend(realm, event.name, encode_frame(event), at_ms, retention)
         self.append((append,), _nothing)
@@ -391,7 +392,7 @@ class MemoryHistory:
         self._channels -= 1
         self._forgotten[slot(channel.realm, channel.name)] += 1
         self._retain(channel, None)
-        self._budget.add(channel.realm, -channel.size)
+        self._quota.add(channel.realm, -channel.size)
         channel.publications, channel.start, channel.bytes = [], 0, 0  # a sweep in progress may still visit it
 
     def _repeated(self, channel: ChannelLog, append: HistoryAppend) -> bool:
@@ -406,16 +407,16 @@ class MemoryHistory:
             size *= 2  # once in the history, once as the last value
             if channel.retained is not None:
                 size -= len(channel.retained.frame) + OVERHEAD_BYTES
-        refused = self._budget.refuses(append.realm, size)
+        refused = self._quota.refuses(append.realm, size)
         if refused:
-            freed = channel.trim(append.retention, 1, len(append.frame), self._past)
-            self._budget.add(append.realm, -freed)
-            refused = self._budget.refuses(append.realm, size)
+            freed = channel.trim(append.retention, 1, len(append.frame), self._age_clock)
+            self._quota.add(append.realm, -freed)
+            refused = self._quota.refuses(append.realm, size)
         if refused:
             append.error = Full(refused)
         return not refused
 
-    def _seldom(self, channel: ChannelLog, append: HistoryAppend, publication: Publication) -> None:
+    def _record_extras(self, channel: ChannelLog, append: HistoryAppend, publication: Publication) -> None:
         """Record the publication's expiry, idempotency key and last value, if it has any."""
         expires_ms = append.expires_ms
         if expires_ms and (not channel.expires_next_ms or expires_ms < channel.expires_next_ms):
@@ -427,9 +428,9 @@ class MemoryHistory:
 
     def _retain(self, channel: ChannelLog, publication: Publication | None) -> None:
         if channel.retained is not None:
-            self._budget.add(channel.realm, -len(channel.retained.frame) - OVERHEAD_BYTES)
+            self._quota.add(channel.realm, -len(channel.retained.frame) - OVERHEAD_BYTES)
         if publication is not None:
-            self._budget.add(channel.realm, len(publication.frame) + OVERHEAD_BYTES)
+            self._quota.add(channel.realm, len(publication.frame) + OVERHEAD_BYTES)
         channel.retained = publication
 
     @staticmethod

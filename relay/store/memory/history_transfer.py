@@ -70,8 +70,8 @@ class TransferableHistory(MemoryHistory):
     not told that it missed nothing, unless this history imported that one.
     """
 
-    tells_era = True
-    _taking: ChannelLog | None = None
+    always_reports_purges = True
+    _importing: ChannelLog | None = None
 
     def begin(self) -> TransferableHistory:
         """Randomize the purge counters and return self. Call this before first use."""
@@ -113,10 +113,10 @@ class TransferableHistory(MemoryHistory):
     def take(self, piece: bytes) -> None:
         """Import the next chunk from another history's ``pieces``, ignoring limits. Raises ``msgspec.DecodeError``."""
         for each in _decode(piece):
-            if type(each) is PublicationRecord and self._taking is not None:
-                self._put(self._taking, each)
+            if type(each) is PublicationRecord and self._importing is not None:
+                self._put(self._importing, each)
             elif type(each) is ChannelRecord:
-                channel = self._taking = ChannelLog(each.realm, each.name, each.number, each.epoch)
+                channel = self._importing = ChannelLog(each.realm, each.name, each.number, each.epoch)
                 channel.last, channel.used_ms = each.last, each.used_ms
                 channel.limit(each.retention)
                 self._realms.setdefault(each.realm, {})[each.name] = channel
@@ -133,7 +133,7 @@ class TransferableHistory(MemoryHistory):
             return
         channel.publications.append(publication)
         channel.bytes += len(kept.frame)
-        self._budget.add(channel.realm, len(kept.frame) + OVERHEAD_BYTES)
+        self._quota.add(channel.realm, len(kept.frame) + OVERHEAD_BYTES)
         if kept.expires_ms:
             channel.expires_next_ms = min(channel.expires_next_ms or kept.expires_ms, kept.expires_ms)
 

@@ -14,11 +14,11 @@ class IdempotencyCache:
     Keys are scoped by ``owner``, the number of the channel or queue.
     """
 
-    __slots__ = ("_found", "_keys_max", "_order", "_past")
+    __slots__ = ("_age_clock", "_found", "_keys_max", "_order")
 
     def __init__(self, keys_max: int, past: AgeClock) -> None:
         self._keys_max = keys_max
-        self._past = past
+        self._age_clock = past
         self._found: dict[tuple[int, str], tuple[int, int, int]] = {}
         # In insertion order. An entry whose deadline differs from the one in the dict has been replaced.
         self._order: deque[tuple[int, str, int]] = deque()
@@ -40,7 +40,7 @@ class IdempotencyCache:
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         # Fast path: a new key.
-        return (place, digest) if until_ms and until_ms > self._past.end_ms(window_ms) else None
+        return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
 
     def add(self, owner: int, key: str, place: int, until_ms: int, digest: int) -> None:
         """Store the position ``place`` under ``key``, evicting the oldest key if the cache is full."""
@@ -55,7 +55,7 @@ class IdempotencyCache:
         A key with a longer window blocks those after it until it expires or the cache fills up.
         """
         order = self._order
-        now_ms = self._past.end_ms(KEYS_MS)
+        now_ms = self._age_clock.end_ms(KEYS_MS)
         for _ in range(keys_max):
             if not order or order[0][2] > now_ms:
                 return

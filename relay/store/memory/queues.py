@@ -120,7 +120,7 @@ class MemoryQueues:
 
     def __init__(self, options: Store, budget: StorageQuota, now_ms: Callable[[], int], past: AgeClock) -> None:
         self._options = options
-        self._budget = budget
+        self._quota = budget
         self._now_ms = now_ms
         self._realms: dict[str, dict[str, MemoryQueue]] = {}
         self._queues = 0
@@ -132,7 +132,7 @@ class MemoryQueues:
     # --- IQueueStore ----------------------------------------------------------------------------------------------
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        budget = self._budget
+        budget = self._quota
         for each in batch:
             size = len(each.frame) + OVERHEAD_BYTES
             queue = self._get(each.realm, each.queue)
@@ -210,7 +210,7 @@ class MemoryQueues:
             done(0)
             return
         items = found.dead if dead else found.waiting
-        self._budget.add(realm, -items.bytes)
+        self._quota.add(realm, -items.bytes)
         if dead:
             found.dead = MessagesByNumber()
         else:
@@ -252,7 +252,7 @@ class MemoryQueues:
             for item in expiring:
                 if item.expires_ms + EXPIRED_GRACE_MS <= now_ms:
                     queue.waiting.take(item.number)
-                    self._budget.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
+                    self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
             if left <= 0:
                 return
 
@@ -283,7 +283,7 @@ class MemoryQueues:
         action = settle.action
         if action in (ACKED, REMOVED):
             item = (queue.waiting if action == ACKED else queue.dead).take(number)
-            self._budget.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
+            self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
         elif action == RETRY:
             item = queue.waiting.get(number)
             queue.waiting.replace(

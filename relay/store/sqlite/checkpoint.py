@@ -23,19 +23,19 @@ from typing import Final
 
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full
 
-SELF_COPIED: Final = 4
+WRITER_CHECKPOINT_FACTOR: Final = 4
 """When the log reaches this multiple of ``store.wal_bytes``, the writer thread checkpoints it. SQLite truncates a
 longer log to this size when it resets it.
 """
-MENDED: Final = (3, 51, 3)
-MENDED_BRANCHES: Final = {(3, 50): 7, (3, 44): 6}
+WAL_RESET_FIXED: Final = (3, 51, 3)
+WAL_RESET_FIXED_BRANCHES: Final = {(3, 50): 7, (3, 44): 6}
 """For each older release branch, the first patch level with the fix."""
 
 
 def loses_pages(version: tuple[int, ...]) -> bool:
     """Return whether this version of SQLite has the WAL-reset bug."""
-    mended = MENDED_BRANCHES.get((version[0], version[1]))
-    return version < MENDED and (mended is None or version[2] < mended)
+    fixed_in = WAL_RESET_FIXED_BRANCHES.get((version[0], version[1]))
+    return version < WAL_RESET_FIXED and (fixed_in is None or version[2] < fixed_in)
 
 
 def log_bytes(path: str) -> int:

@@ -92,7 +92,7 @@ class StoreFile:
         try:
             self.marks.begin(place)
             moment = next_moment(connection, place.lineage, in_use=True, anew=bool(self.doubt))
-            copied = moment if _settle_log(connection, self.path) else 0
+            copied = moment if _checkpoint_wal(connection, self.path) else 0
         except (sqlite3.Error, OSError) as error:
             if self.doubt or not is_full(error, self.path):
                 raise
@@ -137,7 +137,7 @@ class StoreFile:
             connection.close()  # SQLite refuses to checkpoint on a connection that has just changed the schema
             connection = connect(self.path, self._cache_bytes)
             connection.execute(NO_TEMPORARY_FILES)
-            _settle_log(connection, self.path)
+            _checkpoint_wal(connection, self.path)
             if os.path.getsize(self.path) <= CHECK_BYTES_MAX:
                 found = quick_check(connection)
                 if found:
@@ -161,7 +161,7 @@ class StoreFile:
         return ConfigError(f"{self.path}: {error}")
 
 
-def _settle_log(connection: sqlite3.Connection, path: str) -> bool:
+def _checkpoint_wal(connection: sqlite3.Connection, path: str) -> bool:
     """Checkpoint and sync the previous run's WAL before serving any data. Return whether that completed.
 
     A killed process leaves commits that exist only in the page cache, and after a failed sync a second sync may report

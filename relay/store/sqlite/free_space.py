@@ -14,7 +14,7 @@ from typing import Final
 RESERVE_BYTES: Final = 4_194_304
 RESERVE_SHARE: Final = 20
 """SQLite may exceed the limit by ``RESERVE_BYTES`` plus this fraction (1/n), for operations that free space."""
-ASKED_AGAIN: Final = 64
+MEASURE_EVERY: Final = 64
 """Number of transactions between measurements."""
 NEAR_BYTES: Final = 16_777_216
 """With less free space than this, every transaction measures it."""
@@ -59,7 +59,7 @@ class FreeSpace:
             self.bytes = 0
             return
         self._transactions += 1
-        if self._transactions >= ASKED_AGAIN or self.bytes < NEAR_BYTES:
+        if self._transactions >= MEASURE_EVERY or self.bytes < NEAR_BYTES:
             self.ask()
 
     def refuses(self, size: int) -> str:

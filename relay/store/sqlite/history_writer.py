@@ -41,7 +41,7 @@ class ChannelWriter:
         self._keys = keys
         self._room = room
         self._options = options
-        self._past = past
+        self._age_clock = past
         self._rows: list[tuple[Any, ...]] = []
         self._retained: dict[int, tuple[Any, ...]] = {}
         self.over: dict[ChannelRow, None] = {}
@@ -174,7 +174,7 @@ class ChannelWriter:
             refused = self._names.budget.refuses(append.realm, size)
             if refused:
                 self.flush()
-                now_ms = self._past.end_ms(append.retention.age_ms_max)
+                now_ms = self._age_clock.end_ms(append.retention.age_ms_max)
                 coming = PruneTarget(append.retention, 1, len(append.frame), now_ms)
                 prune(self._connection, self._names, channel, coming, ROWS_MAX)
                 refused = self._names.budget.refuses(append.realm, size)

@@ -35,7 +35,7 @@ class IdempotencyKeys:
 
     def __init__(self, connection: sqlite3.Connection, keys_max: int, past: AgeClock) -> None:
         self._connection = connection
-        self._past = past
+        self._age_clock = past
         self._keys_max = keys_max
         self._found: dict[tuple[int, str], tuple[int, int, int]] = {}
         self._added: list[tuple[int, int, str, int, int, int]] = []
@@ -60,7 +60,7 @@ class IdempotencyKeys:
         The key's window is assumed to have been ``window_ms``, the current one.
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
-        return (place, digest) if until_ms and until_ms > self._past.end_ms(window_ms) else None
+        return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
 
     def add(self, realm: int, owner: int, key: str, place: int, until_ms: int, digest: int) -> None:
         """Store the position ``place`` (an offset or message number) under ``key``."""
@@ -87,7 +87,7 @@ class IdempotencyKeys:
 
     def trim(self, rows_max: int) -> int:
         """Delete up to ``rows_max`` keys, first expired ones and then the oldest surplus ones. Return the count."""
-        removed = self._remove(self._past.end_ms(KEYS_MS), rows_max)
+        removed = self._remove(self._age_clock.end_ms(KEYS_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
         return removed + (self._remove(_FOR_EVER_MS, surplus) if surplus > 0 else 0)
 

@@ -43,7 +43,7 @@ _POSTPONE: Final = BulkStatement(
     " SET deliveries = w.deliveries, due_ms = w.due_ms FROM w WHERE messages.id = w.id",
     3,
 )
-_BURY: Final = BulkStatement(
+_DEAD_LETTER: Final = BulkStatement(
     f"WITH w (id, deliveries, generation, reason) AS (VALUES {{rows}}) INSERT INTO dead ({_COLUMNS}, reason)"
     " SELECT m.realm, m.queue, w.generation, m.number, m.at_ms, m.due_ms, m.expires_ms, m.priority,"
     " w.deliveries, m.ordering_key, m.frame, w.reason FROM w CROSS JOIN messages m ON m.id = w.id",
@@ -265,7 +265,7 @@ class QueueWriter:
             return
         if self._action == DEAD:
             rows = [(row, each.deliveries, queue.dead_generation, each.reason) for row, queue, each in found]
-            _BURY.run(connection, rows)
+            _DEAD_LETTER.run(connection, rows)
         elif self._action == REVIVED:
             _REVIVE.run(connection, [(row, each.due_ms, queue.generation) for row, queue, each in found])
         _REMOVE[table].run(connection, [(row,) for row, _, _ in found])

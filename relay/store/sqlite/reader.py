@@ -146,7 +146,7 @@ class SqliteReader:
         """Run ``query`` and return its rows as last values."""
         return [LastValue(*row) for row in self._connection.execute(query)]
 
-    def at_one_moment(self, ask: Callable[[sqlite3.Connection], object]) -> object:
+    def in_snapshot(self, ask: Callable[[sqlite3.Connection], object]) -> object:
         """Call ``ask`` in a read transaction, so that all its queries see the same snapshot."""
         self._connection.execute("BEGIN")
         try:

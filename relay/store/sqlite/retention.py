@@ -114,7 +114,7 @@ class Trimmer:
         self._channels = channels
         self._keys = keys
         self._options = options
-        self._past = past
+        self._age_clock = past
         self._work: deque[Callable[[int, int], int]] = deque()
         self._exact: dict[ChannelRow, None] = {}
         self._swept = (0, 0)
@@ -163,7 +163,7 @@ class Trimmer:
     # --- channels -------------------------------------------------------------------------------------------------
 
     def _prune(self, channel: ChannelRow, rows_max: int) -> int:
-        nothing = PruneTarget(channel.retention, 0, 0, self._past.end_ms(channel.retention.age_ms_max))
+        nothing = PruneTarget(channel.retention, 0, 0, self._age_clock.end_ms(channel.retention.age_ms_max))
         return prune(self._connection, self._names, channel, nothing, rows_max)
 
     def _over(self, over: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
@@ -205,7 +205,7 @@ class Trimmer:
         if not self._sweep_due:
             return 0
         self._sweep_due = False
-        idle_ms = self._past.before_ms(int(self._options.channel_idle_s * 1000))
+        idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
         place, text = self._connection.execute(_SWEEP, (*self._swept, SWEEP_CHANNELS, now_ms, idle_ms)).fetchone()
         if place is None:
             self._swept = (0, 0)

@@ -10,7 +10,7 @@ detects these cases::
     an older file was put under a newer WAL             its moment precedes the last complete checkpoint
     a disk snapshot was restored                        not detected: it looks like a crash
 
-After a rollback, :func:`begin_anew` resets epochs and skips message numbers. Data stored since the copy is lost, and
+After a rollback, :func:`reset_epochs` resets epochs and skips message numbers. Data stored since the copy is lost, and
 clients must not mistake reused offsets and numbers for the ones they have seen.
 """
 
@@ -32,9 +32,9 @@ NUMBERS_SKIPPED: Final = 100_000_000_000
 second for 100 days), and allows 90,000 rollbacks below 2^53.
 """
 
-_CURE: Final = "`relay store backup` makes complete copies"
+_REMEDY: Final = "`relay store backup` makes complete copies"
 _PLACE: Final = "SELECT name, value FROM counters WHERE name IN ('lineage', 'moment')"
-_ANEW: Final = (
+_RESET_EPOCHS: Final = (
     "UPDATE channels SET epoch = lower(hex(randomblob(8)))",
     f"UPDATE queues SET last = last + {NUMBERS_SKIPPED}",
     # Queues missing from the copy start above this number when they are created again.
@@ -74,23 +74,23 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
     if row is None:  # earlier versions did not record this
         if connection.execute("SELECT count(*) FROM realms").fetchone()[0]:
             return ""
-        return f"it is empty, probably because it was copied while a node had it open; {_CURE}"
+        return f"it is empty, probably because it was copied while a node had it open; {_REMEDY}"
     marks = RollbackMarkers(path)
-    if not row[0] or (marks.are_here() and not marks.doubt(place_of(connection))):
+    if not row[0] or (marks.exist() and not marks.doubt(place_of(connection))):
         return ""
-    return f"it was copied while a node had it open, and lacks the data in its write-ahead log; {_CURE}"
+    return f"it was copied while a node had it open, and lacks the data in its write-ahead log; {_REMEDY}"
 
 
 def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, anew: bool = False) -> int:
     """Record the lineage and in-use flag, then advance the file's moment and return it.
 
-    If ``anew`` is true, also call ``begin_anew``. Raises ``sqlite3.Error``.
+    If ``anew`` is true, also call ``reset_epochs``. Raises ``sqlite3.Error``.
     """
     execute = connection.execute
     execute("BEGIN IMMEDIATE")
     try:
         if anew:
-            begin_anew(connection)
+            reset_epochs(connection)
         execute("REPLACE INTO counters VALUES ('lineage', ?), ('in use', ?)", (lineage, int(in_use)))
         moment: int = execute(ADVANCE).fetchone()[0]
         execute("COMMIT")
@@ -101,9 +101,9 @@ def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, a
     return moment
 
 
-def begin_anew(connection: sqlite3.Connection) -> None:
+def reset_epochs(connection: sqlite3.Connection) -> None:
     """Give every channel a new epoch and skip message numbers ahead, in the caller's transaction."""
-    for sql in _ANEW:
+    for sql in _RESET_EPOCHS:
         connection.execute(sql)
 
 

@@ -45,7 +45,7 @@ from relay.store.sqlite.sessions import SqliteSessions
 from relay.store.sqlite.threads import SqliteThreads
 from relay.store.sqlite.writer import SqliteWriter
 
-LOG_TOLD: Final = 16
+WAL_WARNING_FACTOR: Final = 16
 """Log a warning when the WAL exceeds this multiple of ``store.wal_bytes``."""
 
 log = Logger(namespace="relay.store.sqlite")
@@ -84,7 +84,7 @@ class SqliteStore:
         self.questions: deque[ReadOp] = deque()
         self.failed: BaseException | None = None
         self._now_ms = now_ms
-        self._past = past or AgeClock(now_ms, now_ms)
+        self._age_clock = past or AgeClock(now_ms, now_ms)
         self._random_bytes = random_bytes
         self._on_fatal = on_fatal
         self._file = self.file_class(path, options.cache_bytes)
@@ -95,8 +95,8 @@ class SqliteStore:
         self.waiting_bytes = 0
         self._refused_bytes = 0
         self._stopped: Deferred[None] | None = None
-        self._full_told = False
-        self._log_told = False
+        self._full_logged = False
+        self._wal_warned = False
         self._full_seen = 0
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class SqliteStore:
         try:
             self._connections.append(connection)
             self._writer = self.writer_class(
-                connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.marks, self._past
+                connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.marks, self._age_clock
             )
             self.last_values.open(connection)
             self.sessions.open(connection)
@@ -180,8 +180,8 @@ class SqliteStore:
     def tick(self) -> None:
         """Schedule trimming and write last-seen times. Called every ``store.trim_interval_s``."""
         self.presence.flush()
-        self._tell_room()
-        self._tell_log()
+        self._log_space_available()
+        self._warn_if_wal_large()
         self.submit(CallOp(lambda writer: writer.tick(), None))
 
     def run_once(self) -> None:
@@ -244,8 +244,8 @@ class SqliteStore:
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("error in the callback of a store write")
         full = self.writer.full
-        if full and not self._full_told:
-            self._full_told = True
+        if full and not self._full_logged:
+            self._full_logged = True
             log.error("{full}; new data is rejected until space is freed", full=full)
 
     def answered(self, questions: Sequence[ReadOp]) -> None:
@@ -306,7 +306,7 @@ class SqliteStore:
         self._connections.clear()
         self._file.close()
 
-    def _tell_room(self) -> None:
+    def _log_space_available(self) -> None:
         """Log that disk space is available again.
 
         This waits for a whole tick without a full-disk error, because small writes can succeed while large ones fail.
@@ -314,22 +314,22 @@ class SqliteStore:
         if self._writer is None:
             return
         met = self._writer.counters.full
-        if self._full_told and met == self._full_seen and not self._writer.full:
-            self._full_told = False
+        if self._full_logged and met == self._full_seen and not self._writer.full:
+            self._full_logged = False
             log.info("the disk of {path} has free space again", path=self.path)
         self._full_seen = met
 
-    def _tell_log(self) -> None:
+    def _warn_if_wal_large(self) -> None:
         """Warn that the WAL is not being reset, once each time it grows too large."""
         size = log_bytes(self.path)
-        much = size > self.options.wal_bytes * LOG_TOLD
-        if much and not self._log_told:
+        much = size > self.options.wal_bytes * WAL_WARNING_FACTOR
+        if much and not self._wal_warned:
             log.warn(
                 "{path}-wal has grown to {size} bytes: another program has been reading the store for a long time, and"
                 " the log cannot be reset until it finishes",
                 path=self.path, size=size,
             )  # fmt: skip
-        self._log_told = much
+        self._wal_warned = much
 
 
 @implementer(IHistory)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from relay.errors import Unavailable
-from relay.store.sqlite.checkpoint import SELF_COPIED
+from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR
 from relay.store.sqlite.errors import StoreFailed
 from relay.store.sqlite.ops import Op
 from relay.store.sqlite.reader import ReadOp
@@ -47,9 +47,9 @@ class SqliteThreads:
         self._wal_bytes = wal_bytes
         self._call_in_loop = call_in_loop
         self._stopping = False
-        self._written = threading.Condition()
+        self._write_submitted = threading.Condition()
         self._writer_waits = False
-        self._asked = threading.Condition()
+        self._read_submitted = threading.Condition()
         self._reader_waits = False
         self._copy = threading.Event()
         self._uncopied = 0  # estimated bytes logged since the last checkpoint started
@@ -57,32 +57,32 @@ class SqliteThreads:
         self._ended = False  # whether the writer has exited
         self._writer = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._reader = threading.Thread(target=self._run_reader, name="store-reader", daemon=True)
-        self._keeper = threading.Thread(target=self._run_keeper, name="store-keeper", daemon=True)
+        self._checkpointer = threading.Thread(target=self._run_checkpointer, name="store-keeper", daemon=True)
 
     def start(self) -> None:
         """Start the threads."""
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        for each in (self._writer, self._reader, self._keeper):
+        for each in (self._writer, self._reader, self._checkpointer):
             each.start()
 
     def stop(self) -> None:
         """Finish pending work and exit. ``store.closed`` is called in the reactor after the last thread ends."""
         self._stopping = True
-        with self._written:
-            self._written.notify()
+        with self._write_submitted:
+            self._write_submitted.notify()
 
     def wake_writer(self) -> None:
         """Wake the writer thread if it is waiting for work."""
         # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
         if self._writer_waits:
-            with self._written:
-                self._written.notify()
+            with self._write_submitted:
+                self._write_submitted.notify()
 
     def wake_reader(self) -> None:
         """Wake the reader thread if it is waiting for work."""
         if self._reader_waits:
-            with self._asked:
-                self._asked.notify()
+            with self._read_submitted:
+                self._read_submitted.notify()
 
     # --- the writer -----------------------------------------------------------------------------------------------
 
@@ -105,11 +105,11 @@ class SqliteThreads:
                     op.fail(Unavailable("the store has failed", outcome="unknown"))
             self._call_in_loop(store.complete, ops)
         self._ended = True
-        with self._asked:
-            self._asked.notify()
+        with self._read_submitted:
+            self._read_submitted.notify()
         self._copy.set()
         self._reader.join()
-        self._keeper.join()
+        self._checkpointer.join()
         self._call_in_loop(store.closed)
 
     def _work(self) -> bool:
@@ -117,10 +117,10 @@ class SqliteThreads:
         store = self._store
         if store.has_work():
             return True
-        with self._written:
+        with self._write_submitted:
             self._writer_waits = True
             while not store.has_work() and not self._stopping:
-                self._written.wait()
+                self._write_submitted.wait()
             self._writer_waits = False
         return store.has_work()
 
@@ -130,7 +130,7 @@ class SqliteThreads:
             self._uncopied += writer.logged_bytes
             writer.logged_bytes = 0
             self._copy.set()
-        if self._behind or self._uncopied >= self._wal_bytes * SELF_COPIED:
+        if self._behind or self._uncopied >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
             self._behind = False
             self._uncopied = 0
             writer.checkpoint()  # blocks commits until the checkpoint ends, which bounds the WAL
@@ -143,10 +143,10 @@ class SqliteThreads:
         try:
             while True:
                 if not questions:
-                    with self._asked:
+                    with self._read_submitted:
                         self._reader_waits = True
                         while not questions and not self._ended:
-                            self._asked.wait()
+                            self._read_submitted.wait()
                         self._reader_waits = False
                 if not questions:
                     return  # the writer has exited; until then, its last writes could still be read
@@ -159,14 +159,14 @@ class SqliteThreads:
         except Exception as error:  # noqa: BLE001 - as above
             store.fail(error)
 
-    def _run_keeper(self) -> None:
+    def _run_checkpointer(self) -> None:
         try:
             while not self._ended:
                 self._copy.wait()
                 self._copy.clear()
                 self._uncopied = 0  # count again from the start of this checkpoint
                 size = self._store.writer.copier.copy(self._connection, by_writer=False)
-                if size >= self._wal_bytes * SELF_COPIED:
+                if size >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
                     self._behind = True
         except StoreFailed as error:
             self._store.fail(error)

@@ -25,7 +25,7 @@ from relay.store.age_clock import AgeClock
 from relay.store.quota import StorageQuota
 from relay.store.rollback_markers import RollbackMarkers
 from relay.store.sqlite.bulk_statements import BulkStatement
-from relay.store.sqlite.checkpoint import SELF_COPIED, Checkpointer
+from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR, Checkpointer
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full, left_in_log
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.history_writer import ChannelWriter
@@ -93,7 +93,7 @@ class SqliteWriter:
         """Estimated bytes written to the WAL. Reset when a checkpoint is requested."""
         self.full = ""
         """An error message while the disk is full, otherwise ""."""
-        connection.execute(f"PRAGMA journal_size_limit = {options.wal_bytes * SELF_COPIED}")
+        connection.execute(f"PRAGMA journal_size_limit = {options.wal_bytes * WRITER_CHECKPOINT_FACTOR}")
 
     def run(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` and some trimming in one transaction. Afterwards, each is stored or has an error.
@@ -179,7 +179,7 @@ class SqliteWriter:
         except sqlite3.Error as error:
             self._roll_back()
             if left_in_log(error):
-                self._write_over()
+                self._overwrite_failed()
             return error
         self.names.committed()
         self.keys.ended(committed=True)
@@ -194,7 +194,7 @@ class SqliteWriter:
     def _note(self) -> None:
         """Write additional state just before COMMIT. This is a hook for subclasses."""
 
-    def _write_over(self) -> None:
+    def _overwrite_failed(self) -> None:
         """Overwrite a failed transaction that is complete in the WAL, so that crash recovery cannot revive it.
 
         The replacement is a dummy transaction, so it does not matter if it fails in the same way.

@@ -11,7 +11,7 @@ from relay.store.wal.format import RECORD_HEAD_BYTES, SEQUENCE_SHIFT, Record
 from relay.store.wal.raft_storage import EntryCache, GroupLog, encode_conf_state
 from relay.store.wal.writer import GroupWrite, LogOptions
 
-RECORDS_BESIDE_ENTRIES_BYTES = 4 * RECORD_HEAD_BYTES + 8  # restore, hard state with its vote, snapshot, compact
+NON_ENTRY_RECORDS_BYTES = 4 * RECORD_HEAD_BYTES + 8  # restore, hard state with its vote, snapshot, compact
 
 
 class GroupTable:
@@ -77,7 +77,7 @@ class GroupTable:
     def check(self, write: GroupWrite) -> int:
         """Validate ``write`` and return its maximum encoded size. Raises ValueError if it could not be replayed."""
         log = self.get(write.group)
-        size = RECORDS_BESIDE_ENTRIES_BYTES
+        size = NON_ENTRY_RECORDS_BYTES
         if write.entries:
             size += self._check_entries(log, write)
         for snapshot in (write.restore, write.snapshot):

@@ -260,15 +260,15 @@ class WriteAheadLog:
         if begun:
             self._copy_out()
         self._find_oldest(segment.sequence)
-        mistake: Exception | None = None
+        first_error: Exception | None = None
         for submission in batch.submissions:
             if submission.done is not None:
                 try:
                     submission.done()
                 except Exception as error:  # noqa: BLE001 - raised again below
-                    mistake = mistake or error
-        if mistake is not None:
-            raise mistake
+                    first_error = first_error or error
+        if first_error is not None:
+            raise first_error
 
     def holding_oldest(self) -> list[int]:
         """Return the groups whose entries pin the oldest segment. Compact these first."""

@@ -197,14 +197,14 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
             segment.end = walk.end
             found.records += walk.records
             last_writes.append(walk.last_write)
-            _judge_hint(walk, hint)
+            _check_hint(walk, hint)
             if last is not None:
                 last.data = b""  # one segment in memory is enough
             last = walk
         if last is not None:
             if hint is not None and hint.sequence > last.segment.sequence:
                 raise _cut_short(last, hint.sequence)
-            _judge_end(last)
+            _check_end(last)
             spoiled.append((last.segment, last.used_to()))
             _cut(found, spoiled, repair)
             if repair:
@@ -227,7 +227,7 @@ def _cut_short(last: SegmentScan, later: int) -> LogDamaged:
     )
 
 
-def _judge_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
+def _check_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
     """Check a segment against the hint file (rules 1 and 4)."""
     segment = walk.segment
     if hint is None or hint.sequence != segment.sequence:
@@ -239,7 +239,7 @@ def _judge_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
         raise LogDamaged(segment.path, walk.end, f"{why}, but everything before offset {hint.offset} was synced")
 
 
-def _judge_end(last: SegmentScan) -> None:
+def _check_end(last: SegmentScan) -> None:
     """Check the log's last segment (rules 2 and 4)."""
     segment = last.segment
     if last.ended:

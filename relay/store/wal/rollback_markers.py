@@ -38,8 +38,8 @@ class LogRollbackMarkers:
         clock: Any,
     ) -> None:
         self._log = log_directory
-        self._noting = LoopingCall(self._note)
-        self._noting.clock = clock
+        self._updates = LoopingCall(self._note)
+        self._updates.clock = clock
         self._lineage = int.from_bytes(incarnation[:LINEAGE_BYTES], "big") + 1
         self._marks = RollbackMarkers(directory)
 
@@ -69,14 +69,14 @@ class LogRollbackMarkers:
 
     def start(self) -> None:
         """Start recording the log's synced position periodically."""
-        self._noting.start(NOTED_S).addErrback(
+        self._updates.start(NOTED_S).addErrback(
             lambda failure: log.failure("failed to update the rollback marker of the cluster's log", failure)
         )
 
     def close(self) -> None:
         """Record the final position after the log has been closed."""
-        if self._noting.running:
-            self._noting.stop()
+        if self._updates.running:
+            self._updates.stop()
         self._note()
         self._marks.close()
 

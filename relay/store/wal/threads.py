@@ -41,14 +41,14 @@ class LogThreads:
         self._maintenance = threading.Event()
         self._segment_made = threading.Event()
         self._writer = threading.Thread(target=self._run_writer, name="wal-writer", daemon=True)
-        self._keeper = threading.Thread(target=self._run_maintenance, name="wal-segments", daemon=True)
+        self._maintenance_thread = threading.Thread(target=self._run_maintenance, name="wal-segments", daemon=True)
 
     def start(self) -> None:
         """Start both threads."""
         self._log.on_work = self._wake_writer
         self._log.on_maintenance = self._maintenance.set
         self._maintenance.set()
-        self._keeper.start()
+        self._maintenance_thread.start()
         self._writer.start()
 
     def stop(self, stopped: Callable[[], object]) -> None:
@@ -85,7 +85,7 @@ class LogThreads:
         with self._wake:
             self._ended = True
             self._maintenance.set()
-        self._keeper.join()
+        self._maintenance_thread.join()
         with self._wake:
             if self._stopped is not None:
                 self._call_in_loop(self._stopped)

@@ -122,7 +122,7 @@ class ReplicaSessions:
         self._store.submit(CallOp(lambda writer: None, lambda _: self._read(ask, done)))
 
     def _read(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
-        self._store.ask(ReadOp(lambda reader: reader.at_one_moment(ask), done, lambda error: error))
+        self._store.ask(ReadOp(lambda reader: reader.in_snapshot(ask), done, lambda error: error))
 
 
 def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredSession]:

@@ -46,7 +46,7 @@ VIEWS: Final = 4
 """Each replica gets this fraction (1/n) of the configured page cache and pending-write limit."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
-_ENDLESS: Final = 1 << 60
+_UNLIMITED: Final = 1 << 60
 _HEAD: Final = Struct("<IQ")
 """The snapshot header: format version and index of the last included entry. The database file follows it."""
 
@@ -56,8 +56,8 @@ log = Logger(namespace="relay.store.sqlite_view")
 def options_for(options: Store) -> Store:
     """Return the options for a replica, disabling the local limits that could make replicas diverge."""
     return msgspec.structs.replace(
-        options, realm_bytes_max=0, waiting_bytes_max=_ENDLESS, channels_max=NAMES_MAX, queues_max=NAMES_MAX,
-        keys_max=_ENDLESS, channel_idle_s=1e12, cache_bytes=max(1, options.cache_bytes // VIEWS),
+        options, realm_bytes_max=0, waiting_bytes_max=_UNLIMITED, channels_max=NAMES_MAX, queues_max=NAMES_MAX,
+        keys_max=_UNLIMITED, channel_idle_s=1e12, cache_bytes=max(1, options.cache_bytes // VIEWS),
     )  # fmt: skip
 
 
@@ -111,7 +111,7 @@ class SqliteReplica(SqliteStore):
         self.held_sessions = ReplicaSessions(self)
         self._limits = options
         self._started = False
-        self._told_full = False
+        self._full_logged = False
 
     @property
     def writer(self) -> ReplicaWriter:
@@ -176,9 +176,9 @@ class SqliteReplica(SqliteStore):
     def tick(self) -> None:
         """Run periodic maintenance, and log a full disk once, because no failed write will report it."""
         full = self.writer.full
-        if full and not self._told_full:
+        if full and not self._full_logged:
             log.error("{full}", full=full)
-        self._told_full = bool(full)
+        self._full_logged = bool(full)
         super().tick()
 
     def apply(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:

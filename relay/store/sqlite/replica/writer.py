@@ -53,9 +53,9 @@ from relay.store.sqlite.ops import Op
 from relay.store.sqlite.replica import sessions
 from relay.store.sqlite.writer import SqliteWriter
 
-ROOM_S: Final = 0.25
+DISK_FULL_RETRY_S: Final = 0.25
 """Delay between retries on a full disk."""
-LIVES_MAX: Final = 1024
+INCARNATIONS_MAX: Final = 1024
 """Maximum number of proposer incarnations to track. The least recently active one is evicted."""
 KEYED: Final = (Appends, Puts)
 PAGES_MAX: Final = 4_294_967_294
@@ -64,7 +64,7 @@ PAGES_MAX: Final = 4_294_967_294
 PLACE: Final = "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
 _READ: Final = "SELECT applied, keys, lives FROM log_place"
 _WRITE: Final = "UPDATE log_place SET applied = ?, keys = ?, lives = ?"
-_lives: Final = msgspec.msgpack.Decoder(list[tuple[int, int]])
+_incarnations: Final = msgspec.msgpack.Decoder(list[tuple[int, int]])
 _pack: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -186,14 +186,14 @@ class ReplicaWriter(SqliteWriter):
         self, connection: sqlite3.Connection, path: str, options: Store, now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes], marks: RollbackMarkers, past: AgeClock,
     ) -> None:  # fmt: skip
-        self._beginning = b""  # epoch seed, identifying the current command
+        self._epoch_seed = b""  # epoch seed, identifying the current command
         self._begun = 0  # channels created by the current command
         super().__init__(connection, path, options, now_ms, self._fresh, marks, past)
         self.stopping = threading.Event()
         self._lost = False
         self.applied = 0
         self._noted = 0
-        self._lives: dict[int, int] = {}
+        self._incarnations: dict[int, int] = {}
         """The last command number of each proposer incarnation, most recently active last."""
         self._read_place()
 
@@ -217,13 +217,13 @@ class ReplicaWriter(SqliteWriter):
         if command is None:
             return False
         life, number = command.life, command.number
-        if number != self._lives.get(life, 0) + 1:
+        if number != self._incarnations.get(life, 0) + 1:
             return False
-        self._lives.pop(life, None)
-        self._lives[life] = number
-        if len(self._lives) > LIVES_MAX:
-            del self._lives[next(iter(self._lives))]
-        self._beginning, self._begun = b"%x.%x" % (life, number), 0
+        self._incarnations.pop(life, None)
+        self._incarnations[life] = number
+        if len(self._incarnations) > INCARNATIONS_MAX:
+            del self._incarnations[next(iter(self._incarnations))]
+        self._epoch_seed, self._begun = b"%x.%x" % (life, number), 0
         operation = command.operation
         if type(operation) is Appends:
             self.channels.append(op.batch)
@@ -287,7 +287,7 @@ class ReplicaWriter(SqliteWriter):
             for op in ops:
                 op.reset()
             # Once we give up, later entries must not be stored either. The next start replays them all.
-            self._lost = self.stopping.wait(ROOM_S)
+            self._lost = self.stopping.wait(DISK_FULL_RETRY_S)
         for op in ops:
             op.fail(Unavailable("the node is stopping"))
 
@@ -315,11 +315,11 @@ class ReplicaWriter(SqliteWriter):
 
     def _fresh(self, size: int) -> bytes:
         self._begun += 1
-        return blake2b(b"%b.%x" % (self._beginning, self._begun), digest_size=size).digest()
+        return blake2b(b"%b.%x" % (self._epoch_seed, self._begun), digest_size=size).digest()
 
     def _note(self) -> None:
         if self.applied != self._noted:
-            self._connection.execute(_WRITE, (self.applied, self.keys.over, _pack(list(self._lives.items()))))
+            self._connection.execute(_WRITE, (self.applied, self.keys.over, _pack(list(self._incarnations.items()))))
             self._noted = self.applied
 
     def _roll_back(self) -> None:
@@ -332,4 +332,4 @@ class ReplicaWriter(SqliteWriter):
     def _read_place(self) -> None:
         self.applied, self.keys.over, lives = self._connection.execute(_READ).fetchone()
         self._noted = self.applied
-        self._lives = dict(_lives.decode(lives)) if lives else {}
+        self._incarnations = dict(_incarnations.decode(lives)) if lives else {}

@@ -57,7 +57,7 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
     part = target + PART_SUFFIX
     source = opened(path, readonly=True)
     try:
-        copy(source, part, lambda: _look_at_log(path, log_bytes_max))
+        copy(source, part, lambda: _check_wal_size(path, log_bytes_max))
     finally:
         source.close()
     connection = connect(part, CACHE_BYTES)
@@ -65,7 +65,7 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
         report = look(connection)
     finally:
         connection.close()
-    _take_name(part, target)
+    _sync_and_rename(part, target)
     return target, report
 
 
@@ -92,7 +92,7 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
             copy(source, new, lambda: None)
         finally:
             source.close()
-        _begin_anew(new)
+        _reset_epochs_in(new)
         return put_in_place(path, new, REPLACED_SUFFIX), report
     finally:
         held.release()
@@ -128,7 +128,7 @@ def copy(source: sqlite3.Connection, target: str, between: Callable[[], object])
         connection.close()
 
 
-def _begin_anew(path: str) -> None:
+def _reset_epochs_in(path: str) -> None:
     """Reset the epochs now, because earlier versions of relay do not check the lineage."""
     connection = connect(path, CACHE_BYTES)
     try:
@@ -143,7 +143,7 @@ def _begin_anew(path: str) -> None:
         connection.close()
 
 
-def _look_at_log(path: str, log_bytes_max: int) -> None:
+def _check_wal_size(path: str, log_bytes_max: int) -> None:
     size = log_bytes(path)
     if size > log_bytes_max:
         raise ConfigError(
@@ -168,7 +168,7 @@ def _refuse_other(target: str) -> None:
         raise ConfigError(f"{target} already exists and is not a backup; choose a different name")
 
 
-def _take_name(part: str, target: str) -> None:
+def _sync_and_rename(part: str, target: str) -> None:
     files = OsFileSystem()
     file = files.open(part, writable=True)
     try:

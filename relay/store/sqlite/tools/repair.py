@@ -23,7 +23,7 @@ from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare
-from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, begin_anew
+from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, reset_epochs
 from relay.store.sqlite.schema import FORGOTTEN
 from relay.store.sqlite.tools.check import CACHE_BYTES, look, opened
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
@@ -212,7 +212,7 @@ def _copy(path: str, problem: str) -> RepairReport:
         unread = [table for table in there if not _copy_table(old, new, table)]
         _recount(new)
         new.execute("BEGIN IMMEDIATE")
-        begin_anew(new)
+        reset_epochs(new)
         new.execute("COMMIT")
         rows = {table: new.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in _KEYS}
         new.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -251,21 +251,21 @@ class _Reading:
 
     def rows(self, new: sqlite3.Connection) -> Iterator[tuple[Any, ...]]:
         """Yield the readable rows, possibly with duplicates. The name tables must already be copied to ``new``."""
-        yield from self._both_ways("", (), _KEYS[self._table])
+        yield from self._scan_both_ends("", (), _KEYS[self._table])
         if self._table in _OWNED and not self.complete:
             owner, names, key = _OWNED[self._table]
             for realm, number in new.execute(f"SELECT realm, {owner} FROM {names}").fetchall():
-                yield from self._both_ways(f"WHERE realm = ? AND {owner} = ?", (realm, number), key)
+                yield from self._scan_both_ends(f"WHERE realm = ? AND {owner} = ?", (realm, number), key)
 
-    def _both_ways(self, where: str, values: tuple[int, ...], key: str) -> Iterator[tuple[Any, ...]]:
+    def _scan_both_ends(self, where: str, values: tuple[int, ...], key: str) -> Iterator[tuple[Any, ...]]:
         before = self.complete
         self.complete = True
-        yield from self._one_way(where, values, key, "ASC")
+        yield from self._scan(where, values, key, "ASC")
         if not self.complete:
-            yield from self._one_way(where, values, key, "DESC")
+            yield from self._scan(where, values, key, "DESC")
         self.complete = self.complete and before
 
-    def _one_way(
+    def _scan(
         self, where: str, values: tuple[int, ...], key: str, way: str
     ) -> Iterator[tuple[Any, ...]]:
         order = ", ".join(f"{each} {way}" for each in key.split(", "))
