@@ -431,7 +431,7 @@ async function call(event) {
     value = written;
   }
   try {
-    const answer = await relay.pull($("call-name").value.trim(), value, { timeoutMs: 10_000 });
+    const answer = await relay.call($("call-name").value.trim(), value, { timeoutMs: 10_000 });
     result.textContent = typeof answer === "string" ? answer : JSON.stringify(answer) ?? "(nothing)";
   } catch (error) {
     result.className = "error";
