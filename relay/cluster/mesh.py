@@ -26,7 +26,7 @@ from relay.cluster.links.transport import WAITING_MAX, LinkOptions
 from relay.cluster.membership.peer_finder import DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.interfaces import IRegistry
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 
 
 class Mesh:
@@ -64,14 +64,14 @@ class Mesh:
         limits = PeerFinderOptions(nodes_max=nodes_max, direct_max=direct_max or nodes_max + 1, forget_s=forget_s)
         self.finder = PeerFinder(node, self.links, random, limits)
         self._port = 0
-        self._looks = LoopingCall(self.finder.look)
-        self._looks.clock = reactor
+        self._poller = LoopingCall(self.finder.look)
+        self._poller.clock = reactor
 
     def start(self, port: int) -> None:
         """Start discovering other nodes, and announce that this node accepts links on ``port``."""
         self._port = port
         self.links.start()
-        self._looks.start(LOOK_S, now=False)
+        self._poller.start(POLL_INTERVAL_S, now=False)
         for registry in self._registries:
             registry.start(port, self.finder.found)
 
@@ -79,8 +79,8 @@ class Mesh:
         """End all links."""
         for registry in self._registries:
             registry.stop()
-        if self._looks.running:
-            self._looks.stop()
+        if self._poller.running:
+            self._poller.stop()
         self.finder.stop()
         self.links.stop()
 

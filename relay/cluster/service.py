@@ -58,7 +58,7 @@ from relay.util.iteration_end import at_turn_end
 
 log = Logger()
 
-MEMBERS_LOOK_S: Final = 1.0
+MEMBERS_POLL_S: Final = 1.0
 """The interval between checks for removed nodes."""
 
 
@@ -132,7 +132,7 @@ class ClusterService(Service):
         self._on_started = on_started
         self._met: set[int] = set()
         self._port: Any = None
-        self._looks: LoopingCall | None = None  # polls for removed nodes
+        self._poller: LoopingCall | None = None  # polls for removed nodes
         self._registries = registries
         self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
         self.transport = self._links(RAFT, link_options(config))
@@ -150,7 +150,7 @@ class ClusterService(Service):
             self._secret,
             self._hello,
             self._check,
-            self._shook_hands,
+            self._handshake_done,
             self._refused,
             self._random.random,
             self._random_bytes,
@@ -192,8 +192,8 @@ class ClusterService(Service):
         stopped: Deferred[None] = Deferred()
 
         def end() -> None:
-            if self._looks is not None and self._looks.running:
-                self._looks.stop()
+            if self._poller is not None and self._poller.running:
+                self._poller.stop()
             if self.groups is not None:
                 self.groups.stop()
             self.comers.stop()
@@ -258,10 +258,10 @@ class ClusterService(Service):
         for number, machine in self._machines.items():
             groups.add(number, machine, voters=self.founders)
         self.groups = groups
-        self._looks = LoopingCall(RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders).look)
-        self._looks.clock = self._reactor
-        looking = self._looks.start(MEMBERS_LOOK_S)  # the first call runs before anything is applied
-        looking.addErrback(lambda failure: log.failure("looking for nodes that were removed", failure))
+        self._poller = LoopingCall(RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders).look)
+        self._poller.clock = self._reactor
+        polling = self._poller.start(MEMBERS_POLL_S)  # the first call runs before anything is applied
+        polling.addErrback(lambda failure: log.failure("looking for nodes that were removed", failure))
         self.kept.start()
         groups.start()
         self.transport.use(groups)
@@ -310,7 +310,7 @@ class ClusterService(Service):
         reason = "" if refused or hello.node in MEMBERS else identity.refusal(hello.node, hello.incarnation)
         return (REFUSED_INCARNATION, reason) if reason else refused
 
-    def _shook_hands(self, hello: Hello) -> None:
+    def _handshake_done(self, hello: Hello) -> None:
         if hello.node in MEMBERS:
             self.comers.met(hello)
             return  # a member never returns with the same ID

@@ -45,7 +45,7 @@ class CandidateHeartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_un
     state: Literal["busy", "standby", "on-duty", "out"]
 
 
-class _Other:
+class _RemoteCandidate:
     """The last known state of another candidate."""
 
     __slots__ = ("epoch", "heard_at_s", "on_duty")
@@ -56,12 +56,12 @@ class _Other:
         self.heard_at_s = heard_at_s
 
 
-class _Race:
+class _Election:
     """The state of one election: this node's candidacy and the other candidates."""
 
     def __init__(self, candidacy: Candidacy, now_s: float) -> None:
         self.candidacy = candidacy
-        self.others: dict[str, _Other] = {}
+        self.others: dict[str, _RemoteCandidate] = {}
         self.epoch = 0  # the highest epoch seen or used
         self.listening_since_s = now_s
 
@@ -91,29 +91,29 @@ class HeartbeatElections:
         self._interval_s = interval_s
         self._timeout_s = interval_s * TIMEOUTS
         self._candidacies_max = candidacies_max
-        self._races: dict[str, _Race] = {}
+        self._elections: dict[str, _Election] = {}
         self._tick: IDelayedCall | None = None
 
     # --- IElections -----------------------------------------------------------------------------------------------
 
     def campaign(self, election: str, changed: Callable[[ICandidacy], object], value: bytes = b"") -> Candidacy:
         """Join an election. Unlike in Raft elections, other nodes do not see ``value``."""
-        mistake = check_election(election, self.candidate)
-        if mistake:
-            raise BadName(mistake)
-        if election in self._races:
+        problem = check_election(election, self.candidate)
+        if problem:
+            raise BadName(problem)
+        if election in self._elections:
             raise Conflict(f"{self.candidate} is already a candidate of {election}")
-        if len(self._races) >= self._candidacies_max:
+        if len(self._elections) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
         candidacy = Candidacy(election, value, changed, self._give_up)
-        race = self._races[election] = _Race(candidacy, self._clock.seconds())
-        self._tell(race)
+        race = self._elections[election] = _Election(candidacy, self._clock.seconds())
+        self._broadcast(race)
         if self._tick is None:
             self._tick = self._clock.callLater(self._interval_s, self._beat)
         return candidacy
 
     def stop(self) -> Deferred[None]:
-        for race in list(self._races.values()):
+        for race in list(self._elections.values()):
             self._give_up(race.candidacy)
         if self._tick is not None:
             self._tick.cancel()
@@ -121,11 +121,11 @@ class HeartbeatElections:
         return succeed(None)
 
     def _give_up(self, candidacy: Candidacy) -> Deferred[None]:
-        race = self._races.get(candidacy.election)
+        race = self._elections.get(candidacy.election)
         if race is not None and race.candidacy is candidacy:
-            del self._races[candidacy.election]
+            del self._elections[candidacy.election]
             candidacy.become(OUT)
-            self._tell(race)
+            self._broadcast(race)
         return succeed(None)
 
     # --- heartbeats -----------------------------------------------------------------------------------------------
@@ -136,23 +136,23 @@ class HeartbeatElections:
             beat = _decoder.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RemoteProtocolError(f"malformed election heartbeat: {error}") from None
-        race = self._races.get(beat.election)
+        race = self._elections.get(beat.election)
         if race is None or beat.candidate == self.candidate:
             return
         if beat.state == OUT:
             race.others.pop(beat.candidate, None)
         elif beat.candidate in race.others or len(race.others) < OTHERS_MAX:
-            race.others[beat.candidate] = _Other(beat.epoch, beat.state == ON_DUTY, self._clock.seconds())
+            race.others[beat.candidate] = _RemoteCandidate(beat.epoch, beat.state == ON_DUTY, self._clock.seconds())
         race.epoch = max(race.epoch, beat.epoch)
-        self._judge(race)
+        self._update_leader(race)
 
     def _beat(self) -> None:
-        self._tick = self._clock.callLater(self._interval_s, self._beat) if self._races else None
-        for race in list(self._races.values()):
-            self._judge(race)
-            self._tell(race)
+        self._tick = self._clock.callLater(self._interval_s, self._beat) if self._elections else None
+        for race in list(self._elections.values()):
+            self._update_leader(race)
+            self._broadcast(race)
 
-    def _tell(self, race: _Race) -> None:
+    def _broadcast(self, race: _Election) -> None:
         candidacy = race.candidacy
         epoch = candidacy.token[0] if candidacy.token else race.epoch
         self._send(
@@ -161,7 +161,7 @@ class HeartbeatElections:
             )
         )
 
-    def _judge(self, race: _Race) -> None:
+    def _update_leader(self, race: _Election) -> None:
         """Determine the leader from the heartbeats received, and update the candidacy."""
         now_s = self._clock.seconds()
         candidacy = race.candidacy
@@ -180,6 +180,6 @@ class HeartbeatElections:
         elif min([self.candidate, *race.others]) == self.candidate:
             race.epoch += 1
             candidacy.become(ON_DUTY, self.candidate, (race.epoch, 0))
-            self._tell(race)
+            self._broadcast(race)
         else:
             candidacy.become(BUSY)

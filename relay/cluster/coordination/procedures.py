@@ -183,8 +183,8 @@ class KeyValueProcedures:
         result = await self._write(c.Txn((put,), tuple(compare), otherwise), client, seq, ack)
         if not result.succeeded:
             found = result.outputs[0]
-            there = f"was changed at revision {found.mod_revision}" if isinstance(found, c.Pair) else "does not exist"
-            raise errors.Conflict(f"{key} {there}")
+            why = f"was changed at revision {found.mod_revision}" if isinstance(found, c.Pair) else "does not exist"
+            raise errors.Conflict(f"{key} {why}")
         previous = result.outputs[0]
         assert isinstance(previous, int)
         return {"revision": result.revision, "previous": previous}
@@ -226,7 +226,7 @@ class KeyValueProcedures:
             tuple(map(_step, then)), tuple(map(_compare, compare or ())), tuple(map(_step, otherwise or ()))
         )
         result = await self._write(operation, client, seq, ack)
-        outputs = [shown(each) if isinstance(each, c.Pair) else each for each in result.outputs]
+        outputs = [pair_response(each) if isinstance(each, c.Pair) else each for each in result.outputs]
         return {"revision": result.revision, "succeeded": result.succeeded, "outputs": outputs}
 
     async def _write(self, operation: c.Operation, client: int = 0, seq: int = 0, ack: int = 0) -> c.Result:
@@ -246,7 +246,7 @@ class KeyValueProcedures:
         pair = self._keys.state.keys.get(key)
         if pair is None:
             raise errors.NotFound(f"there is no key {key}")
-        return shown(pair)
+        return pair_response(pair)
 
     @app.pull
     async def range(
@@ -261,7 +261,7 @@ class KeyValueProcedures:
         if not stale:
             await self._keys.barrier()
         pairs, following = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX)
-        return {"revision": self._keys.state.keys.revision, "pairs": [*map(shown, pairs)], "next": following}
+        return {"revision": self._keys.state.keys.revision, "pairs": [*map(pair_response, pairs)], "next": following}
 
     @app.pull
     async def watch(self, prefix: Text = "", revision: Number = 0) -> AsyncGenerator[dict[str, object], None]:
@@ -315,22 +315,22 @@ class KeyValueProcedures:
     ) -> dict[str, object]:
         """Join an election while ``lease`` lasts, and return the leader. Watch ``$election/NAME/`` for changes."""
         await self._write(c.Campaign(election, candidate, lease, _bytes(value, data, optional=True)))
-        return self._duty(election, candidate)
+        return self._election_status(election, candidate)
 
     @app.pull
     async def resign(self, election: Text, candidate: Text, lease: Number = 0) -> dict[str, object]:
         """Leave an election. The next candidate is already the leader when this returns."""
         await self._write(c.Resign(election, candidate, lease))
-        return self._duty(election, candidate)
+        return self._election_status(election, candidate)
 
     @app.pull
     async def election(self, election: Text, candidate: Text = "", stale: bool = False) -> dict[str, object]:
         """Return the leader of an election and the state of ``candidate``."""
         if not stale:
             await self._keys.barrier()
-        return self._duty(election, candidate)
+        return self._election_status(election, candidate)
 
-    def _duty(self, election: str, candidate: str) -> dict[str, object]:
+    def _election_status(self, election: str, candidate: str) -> dict[str, object]:
         keys = self._keys.state.keys
         duty = elections.duty_of(keys, election)
         queue = [
@@ -415,7 +415,7 @@ def told(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], obje
 # --- wire conversions ---------------------------------------------------------------------------------------------
 
 
-def shown(pair: c.Pair) -> PairResponse:
+def pair_response(pair: c.Pair) -> PairResponse:
     """Convert a stored pair to its response form."""
     text, data = _value(pair.value)
     return PairResponse(pair.key, pair.mod_revision, pair.create_revision, pair.version, text, data, pair.lease)

@@ -36,9 +36,9 @@ TTL_S: Final = 5.0
 RENEWALS: Final = 3
 DRIFT: Final = 0.05
 """A candidate treats its lease as shorter by this fraction, to allow for clock drift against the Raft leader."""
-AGAIN_S: Final = 0.2
+RETRY_S: Final = 0.2
 """The delay before a retry: about the shortest Raft election."""
-LOOK_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 """The interval for checking the lease. Polling is needed because timers stop while the host is suspended."""
 CANDIDACIES_MAX: Final = 1000
 
@@ -76,20 +76,20 @@ class RaftElections:
         self._renewal: IDelayedCall | None = None
         self._expiry: IDelayedCall | None = None
         self._end: Callable[[], None] | None = None
-        self._seldom = LogThrottle(keys.clock)
+        self._log_throttle = LogThrottle(keys.clock)
 
     # --- IElections -----------------------------------------------------------------------------------------------
 
     def campaign(self, election: str, changed: Callable[[ICandidacy], object], value: bytes = b"") -> Candidacy:
-        mistake = check_election(election, self.candidate)
-        if mistake:
-            raise BadName(mistake)
+        problem = check_election(election, self.candidate)
+        if problem:
+            raise BadName(problem)
         if election in self._candidacies:
             raise Conflict(f"{self.candidate} is already a candidate of {election}")
         if len(self._candidacies) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
         if self._end is None:
-            self._end = self._keys.listen(PREFIX, self._seen)
+            self._end = self._keys.listen(PREFIX, self._keys_changed)
         candidacy = self._candidacies[election] = Candidacy(election, value, changed, self._give_up)
         self._background(self._join(candidacy) if self._lease else self._grant())
         return candidacy
@@ -143,7 +143,7 @@ class RaftElections:
         """Poll the lease, and mark all candidacies busy once it may have expired."""
         left_s = self._valid_until_s - self._now()
         if left_s > 0:
-            self._expiry = self._clock.callLater(min(left_s, LOOK_S), self._watch_lease)
+            self._expiry = self._clock.callLater(min(left_s, POLL_INTERVAL_S), self._watch_lease)
             return
         self._expiry = None
         for candidacy in list(self._candidacies.values()):
@@ -158,17 +158,17 @@ class RaftElections:
         while lease == self._lease and self._lease:
             sent_at_s = self._now()
             try:
-                kept = await self._keys.execute(KeepAlive((lease,)))
+                renewal = await self._keys.execute(KeepAlive((lease,)))
             except RelayError as error:
                 await self._wait("renewing the election lease", error)
                 continue
             if lease != self._lease:
                 return
-            if kept.ids:
+            if renewal.ids:
                 self._lost()
                 return
             self._renewed(sent_at_s)
-            self._look_at_all()
+            self._update_all_states()
             return
 
     def _lost(self) -> None:
@@ -210,7 +210,7 @@ class RaftElections:
             # It resigned while joining, and the resignation may have been applied first.
             await self._resign(election, self._lease)
         else:
-            self._look(election)
+            self._update_state(election)
 
     async def _campaign(self, election: str, candidacy: Candidacy) -> None:
         while self._lease and self._candidacies.get(election) is candidacy:
@@ -248,20 +248,20 @@ class RaftElections:
 
     # --- following the replicated state ---------------------------------------------------------------------------
 
-    def _seen(self, events: list[Event] | None) -> None:
+    def _keys_changed(self, events: list[Event] | None) -> None:
         """Handle changed election keys. Application callbacks run in a later reactor iteration."""
         if events is None:
-            self._clock.callLater(0, self._look_at_all)
+            self._clock.callLater(0, self._update_all_states)
             return
         for election in {election_of(event.pair.key) for event in events}:
             if election in self._candidacies:
-                self._clock.callLater(0, self._look, election)
+                self._clock.callLater(0, self._update_state, election)
 
-    def _look_at_all(self) -> None:
+    def _update_all_states(self) -> None:
         for election in list(self._candidacies):
-            self._look(election)
+            self._update_state(election)
 
-    def _look(self, election: str) -> None:
+    def _update_state(self, election: str) -> None:
         candidacy = self._candidacies.get(election)
         if candidacy is None or not self._lease:
             return
@@ -282,10 +282,10 @@ class RaftElections:
     # --- in the background ----------------------------------------------------------------------------------------
 
     async def _wait(self, what: str, error: RelayError) -> None:
-        others = self._seldom.due(what)
+        others = self._log_throttle.due(what)
         if others is not None:
             log.info("{what}: {error}; retrying ({others} more suppressed)", what=what, error=error, others=others)
-        await deferLater(self._clock, AGAIN_S)
+        await deferLater(self._clock, RETRY_S)
 
     def _background(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:
         Deferred.fromCoroutine(coroutine).addErrback(lambda failure: log.failure("an election failed", failure))

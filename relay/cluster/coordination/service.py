@@ -47,8 +47,8 @@ class CoordinationService:
         self.heartbeat_elections: HeartbeatElections | None = None
         self._config = config
         self._hub = hub
-        self._timekeeper: LeaseClock | None = None
-        self._door(NOT_YET)
+        self._lease_clock: LeaseClock | None = None
+        self._set_access(NOT_YET)
 
     def start(self, groups: MultiRaft, clock: IReactorTime, application: Application) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
@@ -60,7 +60,7 @@ class CoordinationService:
         )  # fmt: skip
         if self._shared is not None:
             self._shared.start(keys)
-        self._timekeeper = LeaseClock(self.machine, keys, clock, settings.limits())
+        self._lease_clock = LeaseClock(self.machine, keys, clock, settings.limits())
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
         beats = self.heartbeat_elections = HeartbeatElections(
             f"node.{group.node}", clock, groups.say, candidacies_max=settings.candidacies_max
@@ -69,20 +69,20 @@ class CoordinationService:
         application.add(KeyValueProcedures(keys), own=True)
         application.add(ClusterProcedures(keys, lambda: self._status(group)), own=True)
         self._hub.provide(application.providers())
-        self._door("")
+        self._set_access("")
 
     def stop(self) -> Deferred[None]:
         """Resign from all elections. Call this before the Raft group stops; the result fires when it is done."""
-        self._door("the node is stopping")
+        self._set_access("the node is stopping")
         if self._shared is not None:
             self._shared.stop()
-        if self._timekeeper is not None:
-            self._timekeeper.stop()
+        if self._lease_clock is not None:
+            self._lease_clock.stop()
         if self.heartbeat_elections is not None:
             self.heartbeat_elections.stop()
         return succeed(None) if self.elections is None else self.elections.stop()
 
-    def _door(self, closed: str) -> None:
+    def _set_access(self, closed: str) -> None:
         """Allow calls to the procedures, or reject them with the reason ``closed`` if it is not empty."""
         self._hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
 

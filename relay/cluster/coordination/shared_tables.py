@@ -29,7 +29,7 @@ log = Logger(namespace="relay.cluster.shared")
 
 PREFIX: Final = "relay.shared."
 """The key prefix. It has no leading $, because such keys are reserved for the state machine."""
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """The delay between attempts of a background write."""
 WANTED_MAX: Final = 100_000
 """The maximum number of pending background writes."""
@@ -51,7 +51,7 @@ class ReplicatedTables:
         """Called with the table, key and value of each replicated change, while entries are being applied."""
         self._keys: KeyValueClient | None = None
         self._known: dict[str, bytes] = {}
-        self._wanted: dict[str, bytes | None] = {}
+        self._pending: dict[str, bytes | None] = {}
         self._writing: Deferred[None] | None = None
         self._end: Callable[[], None] | None = None
 
@@ -82,41 +82,41 @@ class ReplicatedTables:
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""
         key = _key(table, name)
-        if len(self._wanted) >= WANTED_MAX and key not in self._wanted:
+        if len(self._pending) >= WANTED_MAX and key not in self._pending:
             raise errors.Full(f"{WANTED_MAX} changes are waiting for a majority of the cluster; try again later")
-        self._wanted.pop(key, None)
-        self._wanted[key] = value
+        self._pending.pop(key, None)
+        self._pending[key] = value
         self._write()
 
     def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a write on behalf of a worker process, and notify this process of it too."""
         key = _key(table, name)
-        before = self._wanted.get(key, self._known.get(key))
+        before = self._pending.get(key, self._known.get(key))
         self.want(table, name, value)
-        self._tell(key, value, before)
+        self._notify(key, value, before)
 
     # --- writing --------------------------------------------------------------------------------------------------
 
     def _write(self) -> None:
-        if self._keys is not None and self._wanted and self._writing is None:
+        if self._keys is not None and self._pending and self._writing is None:
             writing = self._writing = Deferred.fromCoroutine(self._write_all(self._keys))
             writing.addBoth(self._written)
 
     async def _write_all(self, keys: KeyValueClient) -> None:
-        while self._wanted:
-            batch = dict(list(self._wanted.items())[: keys.state.limits.txn_operations_max])
+        while self._pending:
+            batch = dict(list(self._pending.items())[: keys.state.limits.txn_operations_max])
             steps = tuple(Delete(key) if value is None else Put(key, value) for key, value in batch.items())
             try:
                 await keys.execute(Txn(steps))
             except errors.RelayError as error:
                 log.warn("could not replicate shared table changes; retrying: {error}", error=error)
-                await deferLater(self._clock, AGAIN_S)
+                await deferLater(self._clock, RETRY_S)
                 continue
             for key, value in batch.items():
-                if key in self._wanted and self._wanted[key] == value:
-                    del self._wanted[key]
+                if key in self._pending and self._pending[key] == value:
+                    del self._pending[key]
                     if self._known.get(key) != value:
-                        self._tell(key, self._known.get(key), value)  # a later write from another node won
+                        self._notify(key, self._known.get(key), value)  # a later write from another node won
 
     def _written(self, result: object) -> None:
         self._writing = None
@@ -132,14 +132,14 @@ class ReplicatedTables:
             return
         # At start-up, or after a snapshot replaced the state, compare everything.
         assert self._keys is not None
-        there: dict[str, bytes] = {}
+        current: dict[str, bytes] = {}
         start = PREFIX
         while start:
             pairs, start = self._keys.range(PREFIX, start, None, PAGE, PAGE_BYTES)
-            there.update((pair.key, pair.value) for pair in pairs)
-        for key in self._known.keys() - there.keys():
+            current.update((pair.key, pair.value) for pair in pairs)
+        for key in self._known.keys() - current.keys():
             self._set(key, None)
-        for key, value in there.items():
+        for key, value in current.items():
             self._set(key, value)
 
     def _set(self, key: str, value: bytes | None) -> None:
@@ -152,10 +152,10 @@ class ReplicatedTables:
             self._known[key] = value
         for each in self.on_changed:
             each(key.split(".")[2], key, value)
-        if key not in self._wanted:  # otherwise this node has a newer write pending
-            self._tell(key, value, before)
+        if key not in self._pending:  # otherwise this node has a newer write pending
+            self._notify(key, value, before)
 
-    def _tell(self, key: str, value: bytes | None, before: bytes | None) -> None:
+    def _notify(self, key: str, value: bytes | None, before: bytes | None) -> None:
         changed = self._tables.get(key.split(".")[2])
         if changed is not None:  # otherwise the table belongs to a newer version of relay
             # Deferred, because entries are being applied right now.

@@ -104,7 +104,7 @@ class KeyValueMachine:
             return known
         if command.seq <= session.floor:
             return self._error("forgotten", f"command {command.seq} of session {command.client} is not known any more")
-        refusal = self._no_room(session, command.operation)
+        refusal = self._check_capacity(session, command.operation)
         if refusal is not None:
             return refusal
         result = self._do(term, index, command.operation, events)
@@ -112,7 +112,7 @@ class KeyValueMachine:
             self.state.sessions.keep(session, command.seq, result)
         return result
 
-    def _no_room(self, session: Session, operation: Operation) -> Result | None:
+    def _check_capacity(self, session: Session, operation: Operation) -> Result | None:
         """Return an error if the session is full. It is not recorded, so a retry can succeed after acknowledgements."""
         limits = self.state.limits
         if len(session.results) >= limits.session_results_max:
@@ -174,9 +174,9 @@ class KeyValueMachine:
     # --- elections ------------------------------------------------------------------------------------------------
 
     def _campaign(self, term: int, index: int, campaign: Campaign) -> Result:
-        mistake = check_election(campaign.election, campaign.candidate)
-        if mistake:
-            raise CommandRejected("invalid", mistake)
+        problem = check_election(campaign.election, campaign.candidate)
+        if problem:
+            raise CommandRejected("invalid", problem)
         limits = self.state.limits
         key = candidate_key(campaign.election, campaign.candidate)
         if self.state.leases.get(campaign.lease) is None:

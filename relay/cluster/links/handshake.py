@@ -157,8 +157,19 @@ class Handshake:
     """
 
     __slots__ = (
-        "_check", "_dialled", "_ephemeral", "_heard", "_keys", "_make", "_purpose", "_said", "_secret",
-        "_secret_for", "done", "peer", "version",
+        "_check",
+        "_dialled",
+        "_ephemeral",
+        "_keys",
+        "_make",
+        "_purpose",
+        "_received_hello",
+        "_secret",
+        "_secret_for",
+        "_sent_hello",
+        "done",
+        "peer",
+        "version",
     )  # fmt: skip
 
     def __init__(
@@ -184,8 +195,8 @@ class Handshake:
         self._purpose = purpose
         self.version = version
         self._keys: ChannelKeys | None = None
-        self._said = b""  # the two hellos, as they are on the wire
-        self._heard = b""
+        self._sent_hello = b""  # the two hellos, as they are on the wire
+        self._received_hello = b""
 
     def begin(self) -> bytes:
         """Return the dialler's first frame."""
@@ -202,7 +213,7 @@ class Handshake:
         except (msgspec.DecodeError, RecursionError):
             raise _unreadable(frame) from None
         if isinstance(message, Refusal):
-            raise LinkRefused(message.code, message.reason, theirs=True, sure=self._is_sure(message))
+            raise LinkRefused(message.code, message.reason, theirs=True, sure=self._is_authentic(message))
         if isinstance(message, Hello) and self.peer is None:
             return self._receive_hello(message, frame)
         if isinstance(message, Proof) and self.peer is not None and not self.done:
@@ -222,8 +233,8 @@ class Handshake:
             purpose=self._purpose,
             key=ephemeral_public(self._ephemeral) if self._secret else None,
         )
-        self._said = encode_hello(hello)
-        return self._said
+        self._sent_hello = encode_hello(hello)
+        return self._sent_hello
 
     def _receive_hello(self, hello: Hello, frame: bytes) -> bytes:
         refused = self._check_version(hello) or self._check(hello)
@@ -233,7 +244,7 @@ class Handshake:
         if refused is not None:
             raise LinkRefused(*refused)
         self.peer = hello
-        self._heard = frame
+        self._received_hello = frame
         if self._secret and self._secret_for is not None:
             self._secret = self._secret_for(hello)
         if self._dialled:
@@ -290,7 +301,7 @@ class Handshake:
         sending, receiving = (dialler, acceptor) if self._dialled else (acceptor, dialler)
         return ChannelKeys(AES_256_GCM, sending, receiving, b"")
 
-    def _is_sure(self, message: Refusal) -> bool:
+    def _is_authentic(self, message: Refusal) -> bool:
         if not self._secret:
             return True
         if message.proof is None or self.peer is None:
@@ -299,7 +310,8 @@ class Handshake:
 
     def _mac(self, label: bytes, more: bytes = b"") -> bytes:
         """Return the HMAC of ``label``, both hellos and ``more``, under the secret."""
-        first, second = (self._said, self._heard) if self._dialled else (self._heard, self._said)
+        sent, received = self._sent_hello, self._received_hello
+        first, second = (sent, received) if self._dialled else (received, sent)
         assert first and second
         return hmac.digest(self._secret, label + sha256(first).digest() + sha256(second).digest() + more, "sha256")
 

@@ -174,13 +174,13 @@ class IncomingLink(_Link):
         self.heard = True
         try:
             if not self.node:
-                self._shake(data)
+                self._receive_handshake(data)
             elif self._opener is None:
-                self._take(data)
+                self._receive_frames(data)
             else:
                 opened = b"".join(self._opener.receive(data))
                 if opened:
-                    self._take(opened)
+                    self._receive_frames(opened)
         except RemoteProtocolError as error:
             self._why = error
             if self.node:
@@ -192,13 +192,13 @@ class IncomingLink(_Link):
         self.ended = self.gone = True
         self._lost(self, self._why)
 
-    def _take(self, data: bytes) -> None:
+    def _receive_frames(self, data: bytes) -> None:
         for frame in self.deframer.add(data):
             self.received(self.node, frame)
             if self.ended:
                 return
 
-    def _shake(self, data: bytes) -> None:
+    def _receive_handshake(self, data: bytes) -> None:
         peer = self.shake(data)
         if peer is not None:
             self.node = peer.node

@@ -52,7 +52,7 @@ from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.wire.secure import KEY_BYTES
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """The interval at which links are checked for silence."""
 WAITING_MAX: Final = 8
 """The limit on pending handshakes per address. It allows for several nodes starting on one host or behind one NAT, and
@@ -122,22 +122,22 @@ class TcpTransport:
         self._random_bytes = random_bytes
         self._stopped = False
         self.lines = LinkLog(reactor, self.options.repeat_s, "" if purpose == RAFT else " for messages")
-        self._look_call = LoopingCall(self._look)
-        self._look_call.clock = reactor
+        self._poller = LoopingCall(self._poll)
+        self._poller.clock = reactor
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start dialling, and start checking links for silence."""
-        self._look_call.start(LOOK_S, now=False)
+        self._poller.start(POLL_INTERVAL_S, now=False)
         for dialer in list(self.dialers.values()):
             dialer.dial()
 
     def stop(self) -> None:
         """End all links."""
         self._stopped = True
-        if self._look_call.running:
-            self._look_call.stop()
+        if self._poller.running:
+            self._poller.stop()
         for dialer in list(self.dialers.values()):
             dialer.stop()
         for link in list(self.incoming):
@@ -155,7 +155,7 @@ class TcpTransport:
         if node not in self.dialers:
             self.dropped.pop(node, None)
             dialer = self.dialers[node] = Dialer(self, node, address)
-            if self._look_call.running:
+            if self._poller.running:
                 dialer.dial()
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
@@ -193,9 +193,9 @@ class TcpTransport:
         for each in self.incoming:
             if not each.node:
                 waiting.setdefault(each.source, []).append(each)
-        own, goes = waiting.get(source, []), None
+        own, evicted = waiting.get(source, []), None
         if len(own) >= WAITING_MAX:
-            goes = own[0]
+            evicted = own[0]
         elif len(self.incoming) >= self.options.links_max:
             # Evict from the source with the most pending handshakes. An attacker can then block a node only by using as
             # many addresses as there are free links, or the node's own address.
@@ -205,12 +205,12 @@ class TcpTransport:
                 why = f"there are {self.options.links_max} links, the limit (cluster.links_max)"
                 self.lines.stranger(_host(address), why)
                 return None
-            goes = most[0]
-        if goes is not None:
-            del self.incoming[goes]
-            goes.end()
+            evicted = most[0]
+        if evicted is not None:
+            del self.incoming[evicted]
+            evicted.end()
         link = IncomingLink(
-            self.handshake(), self.options.frame_bytes_max, self._came, self._receive, self._went, source
+            self.handshake(), self.options.frame_bytes_max, self._came, self._receive, self._incoming_lost, source
         )
         self.incoming[link] = None
         return link
@@ -236,7 +236,7 @@ class TcpTransport:
         if self.receiver is not None:
             self.receiver.received(node, frame)
 
-    def _went(self, link: IncomingLink, why: RemoteProtocolError | None) -> None:
+    def _incoming_lost(self, link: IncomingLink, why: RemoteProtocolError | None) -> None:
         self.incoming.pop(link, None)
         if why is None:
             return
@@ -292,20 +292,21 @@ class TcpTransport:
 
     # --- liveness checks ----------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Abort links that are silent, stalled or too slow to complete the handshake."""
         self.lines.look()
         for link in list(self.incoming):
             link.looks = 0 if link.heard and link.node and not link.ended else link.looks + 1
             link.heard = False
-            if link.looks >= (self.options.silent_looks if link.node else self.options.handshake_s / LOOK_S):
+            if link.looks >= (self.options.silent_looks if link.node else self.options.handshake_s / POLL_INTERVAL_S):
                 link.end()
         for dialer in list(self.dialers.values()):
             outgoing = dialer.link
             if outgoing is None:
                 continue
             outgoing.looks = 0 if outgoing.stands and not outgoing.stuck() else outgoing.looks + 1
-            if outgoing.looks >= (self.options.silent_looks if outgoing.stands else self.options.handshake_s / LOOK_S):
+            limit = self.options.silent_looks if outgoing.stands else self.options.handshake_s / POLL_INTERVAL_S
+            if outgoing.looks >= limit:
                 outgoing.end()
 
 
@@ -335,7 +336,7 @@ class Dialer:
     """Maintains the outgoing link to one node, reconnecting with exponential backoff."""
 
     __slots__ = (
-        "_attempts", "_call", "_connecting", "_patient", "_peer", "_quick", "_short", "_since", "_stopped",
+        "_attempts", "_call", "_connecting", "_keep_backoff", "_peer", "_quick", "_short", "_since", "_stopped",
         "_transport", "_version", "address", "link", "node", "ups",
     )  # fmt: skip
 
@@ -349,7 +350,7 @@ class Dialer:
         self._attempts = 0  # failures since a link last lasted LIVED_S
         self._short = 0  # consecutive short-lived links, with no failed connection in between
         self._since = 0.0  # when the last link was established
-        self._patient = False  # the delay is not caused by an absent node, so ``hurry`` must not skip it
+        self._keep_backoff = False  # the delay is not caused by an absent node, so ``hurry`` must not skip it
         self._quick = False  # this attempt decides whether the node is unreachable
         self._stopped = False
         self._version = VERSION  # the protocol version for the next attempt
@@ -373,7 +374,7 @@ class Dialer:
 
     def hurry(self) -> None:
         """Skip the remaining backoff, because the node is known to be up."""
-        if self._call is not None and self._call.active() and not self._patient:
+        if self._call is not None and self._call.active() and not self._keep_backoff:
             self._call.cancel()
             self.dial()
 
@@ -413,7 +414,7 @@ class Dialer:
         if self._quick:
             self._quick = False
             self._transport.unreachable(self.node)
-        self._again()
+        self._retry()
 
     def _up(self, link: OutgoingLink, hello: Hello) -> None:
         self.link = link
@@ -425,11 +426,11 @@ class Dialer:
     def _lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
         self.link = None
         if link.was_up:
-            self._fell(why)
+            self._link_dropped(why)
             return
         if self._stopped:
             return
-        if isinstance(why, LinkRefused) and why.theirs and why.refusal == REFUSED_VERSION and self._goes_back(link):
+        if isinstance(why, LinkRefused) and why.theirs and why.refusal == REFUSED_VERSION and self._downgrade(link):
             self.dial()
             return
         if why is not None:
@@ -438,16 +439,16 @@ class Dialer:
             # The port accepts connections but the handshake failed, so the node is starting or stopping.
             self._quick = False
             self._transport.unreachable(self.node)
-        self._again()
+        self._retry()
 
-    def _goes_back(self, link: OutgoingLink) -> bool:
+    def _downgrade(self, link: OutgoingLink) -> bool:
         """Fall back to the oldest protocol version, which supports only Raft links. Return False if not possible."""
         if self._transport.purpose != RAFT or link.handshake.version == VERSION_MIN:
             return False
         self._version = VERSION_MIN
         return True
 
-    def _fell(self, why: RemoteProtocolError | None) -> None:
+    def _link_dropped(self, why: RemoteProtocolError | None) -> None:
         """Handle the loss of an established link."""
         transport = self._transport
         transport.unlinked(self.node)
@@ -463,15 +464,15 @@ class Dialer:
         if self._quick and self._short <= 1:
             self.dial()
         else:
-            self._later(max(self._short - 2, 0), patient=True)
+            self._later(max(self._short - 2, 0), keep_backoff=True)
 
-    def _again(self) -> None:
+    def _retry(self) -> None:
         if not self._stopped:
-            self._later(self._attempts, patient=False)
+            self._later(self._attempts, keep_backoff=False)
             self._attempts += 1
 
-    def _later(self, attempts: int, *, patient: bool) -> None:
-        self._patient = patient
+    def _later(self, attempts: int, *, keep_backoff: bool) -> None:
+        self._keep_backoff = keep_backoff
         transport = self._transport
         self._call = transport.reactor.callLater(transport.backoff(attempts), self.dial)
 

@@ -91,14 +91,14 @@ class MulticastDiscovery(DatagramProtocol):
         self._name = name
         self._group = group
         self._interface = interface
-        self._look_s = look_s
+        self._interval_s = look_s
         self._reactor = reactor
         self._datagram = b""
         self._found: Found | None = None
         self._port: Any = None
-        self._seldom = LogThrottle(reactor, REPEAT_S)
-        self._says = LoopingCall(self._say)
-        self._says.clock = reactor
+        self._log_throttle = LogThrottle(reactor, REPEAT_S)
+        self._announcer = LoopingCall(self._announce)
+        self._announcer.clock = reactor
         self._next: Any = None
 
     def start(self, port: int, found: Found) -> None:
@@ -110,8 +110,8 @@ class MulticastDiscovery(DatagramProtocol):
     def stop(self) -> None:
         """Stop announcing and listening."""
         self._found = None
-        if self._says.running:
-            self._says.stop()
+        if self._announcer.running:
+            self._announcer.stop()
         if self._next is not None and self._next.active():
             self._next.cancel()
         if self._port is not None:
@@ -124,7 +124,7 @@ class MulticastDiscovery(DatagramProtocol):
         transport: Any = self.transport
         ready = transport.setOutgoingInterface(self._interface) if self._interface else succeed(None)
         ready.addCallback(lambda _: transport.joinGroup(self._group[0], self._interface))
-        ready.addCallbacks(self._joined, self._cannot)
+        ready.addCallbacks(self._joined, self._join_failed)
 
     def datagramReceived(self, datagram: bytes, addr: tuple[str, int]) -> None:
         port = announced(self._secret, self._name, datagram)
@@ -133,23 +133,23 @@ class MulticastDiscovery(DatagramProtocol):
 
     def _joined(self, _: object) -> None:
         if self._found is not None and self._datagram:
-            self._says.start(self._look_s)
+            self._announcer.start(self._interval_s)
 
-    def _say(self) -> None:
+    def _announce(self) -> None:
         assert self.transport is not None
         try:
             self.transport.write(self._datagram, self._group)
         except OSError as error:
-            self._trouble(error.strerror or str(error))
+            self._log_error(error.strerror or str(error))
 
-    def _cannot(self, failure: Failure) -> None:
+    def _join_failed(self, failure: Failure) -> None:
         """Retry later, because a host that is booting may not have its network yet."""
         if self._found is not None:
-            self._trouble(failure.getErrorMessage())
-            self._next = self._reactor.callLater(self._look_s, self.startProtocol)
+            self._log_error(failure.getErrorMessage())
+            self._next = self._reactor.callLater(self._interval_s, self.startProtocol)
 
-    def _trouble(self, why: str) -> None:
-        if self._seldom.due("") is not None:
+    def _log_error(self, why: str) -> None:
+        if self._log_throttle.due("") is not None:
             log.error(
                 "multicast discovery failed: {why}. Set {section}.interface to this machine's address in "
                 "their network, or name them in {section}.find",
@@ -170,36 +170,36 @@ class DnsDiscovery:
     ) -> None:
         self._section = section
         self._names = tuple(names)
-        self._look_s = look_s
+        self._interval_s = look_s
         self._reactor = reactor
-        self._seldom = LogThrottle(reactor, REPEAT_S)
-        self._asked: set[tuple[str, int]] = set()
+        self._log_throttle = LogThrottle(reactor, REPEAT_S)
+        self._resolving: set[tuple[str, int]] = set()
         self._found: Found | None = None
-        self._looks = LoopingCall(self._look)
-        self._looks.clock = reactor
+        self._poller = LoopingCall(self._poll)
+        self._poller.clock = reactor
 
     def start(self, port: int, found: Found) -> None:
         """Start resolving, and report the addresses to ``found``."""
         self._found = found
-        self._looks.start(self._look_s)
+        self._poller.start(self._interval_s)
 
     def stop(self) -> None:
         """Stop resolving."""
         self._found = None
-        if self._looks.running:
-            self._looks.stop()
+        if self._poller.running:
+            self._poller.stop()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for name in self._names:
-            if name not in self._asked:
-                self._asked.add(name)
-                self._reactor.nameResolver.resolveHostName(_Addresses(partial(self._has, name)), name[0])
+            if name not in self._resolving:
+                self._resolving.add(name)
+                self._reactor.nameResolver.resolveHostName(_Addresses(partial(self._resolved, name)), name[0])
 
-    def _has(self, name: tuple[str, int], hosts: list[str]) -> None:
-        self._asked.discard(name)
+    def _resolved(self, name: tuple[str, int], hosts: list[str]) -> None:
+        self._resolving.discard(name)
         if self._found is None:
             return
-        if not hosts and self._seldom.due(name[0]) is not None:
+        if not hosts and self._log_throttle.due(name[0]) is not None:
             log.warn("{section}.find: {name} has no address", section=self._section, name=name[0])
         self._found([written(host, name[1]) for host in hosts])
 

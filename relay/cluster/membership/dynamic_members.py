@@ -34,9 +34,9 @@ from relay.interfaces import IRegistry
 
 log = Logger(namespace="relay.cluster.comers")
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 FIRST: Final = 1
-BEHIND_MAX: Final = 100
+LAG_MAX: Final = 100
 """The lag, in entries, that still counts as caught up. There is always some lag while writes continue."""
 ENDED: Final = "the token (cluster.token) has expired: create a new one with `relay cluster token`"
 
@@ -45,7 +45,7 @@ def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
     """Return whether this node is a caught-up learner of the key-value group and of all groups in ``slots``."""
     states = (groups.groups[number].status() for number in (FIRST, *slots))
     return bool(slots) and all(
-        groups.node in each.learners and each.leader and each.committed - each.applied <= BEHIND_MAX for each in states
+        groups.node in each.learners and each.leader and each.committed - each.applied <= LAG_MAX for each in states
     )
 
 
@@ -54,13 +54,13 @@ class LearnerAdmission:
 
     def __init__(self, group: RaftGroup, there: Callable[[], set[int]], absences: AbsenceTracker) -> None:
         self._group = group
-        self._there = there
+        self._connected = there
         self._absences = absences
         self._asked = False
 
     def look(self) -> None:
         """Make the pending membership changes, one at a time."""
-        group, there = self._group, self._there()
+        group, there = self._group, self._connected()
         learners = {node for node in group.status().learners if node in MEMBERS} if group.leading else set()
         gone = self._absences.overdue(learners - there)
         if self._asked or not group.leading:
@@ -113,13 +113,13 @@ class DynamicMembers:
         self._groups: MultiRaft | None = None
         self._admission: LearnerAdmission | None = None
         self._holders: dict[int, JoinTokenClaims | None] = {}  # each member's credential; None is the secret
-        self._looks = LoopingCall(self._look)
-        self._looks.clock = raft.reactor
+        self._poller = LoopingCall(self._poll)
+        self._poller.clock = raft.reactor
 
     def start(self, registries: Sequence[IRegistry], port: int) -> None:
         """Start discovery. A member searches for the configured nodes, which announce themselves at ``port``."""
         self._registries = registries
-        self._looks.start(LOOK_S).addErrback(lambda failure: log.failure("checking members failed", failure))
+        self._poller.start(POLL_INTERVAL_S).addErrback(lambda failure: log.failure("checking members failed", failure))
         for each in registries:
             each.start(0 if self._config.is_member else port, self._found)
 
@@ -132,8 +132,8 @@ class DynamicMembers:
 
     def stop(self) -> None:
         """Stop discovery and polling."""
-        if self._looks.running:
-            self._looks.stop()
+        if self._poller.running:
+            self._poller.stop()
         for each in self._registries:
             each.stop()
         self._finders[0].stop()
@@ -193,7 +193,7 @@ class DynamicMembers:
     def _stays(self, node: int) -> bool:
         return node not in MEMBERS and not self._config.is_member
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         now_s = self._wall_s()
         if self.ticket is not None and self.ticket.ends_s <= now_s:
             self._refuse(ENDED)

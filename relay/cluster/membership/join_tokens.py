@@ -38,8 +38,8 @@ class JoinTokenClaims(NamedTuple):
 
 def make_token(secret: bytes, cluster: str, ends_s: int, drawn: bytes) -> str:
     """Create a join token that expires at ``ends_s``. ``drawn`` must be ``ID_BYTES`` random bytes."""
-    ticket = JoinTokenClaims(ends_s, drawn.hex())
-    return f"relay-member.{ends_s}.{ticket.id}.{ticket.key(secret, cluster).hex()}"
+    claims = JoinTokenClaims(ends_s, drawn.hex())
+    return f"relay-member.{ends_s}.{claims.id}.{claims.key(secret, cluster).hex()}"
 
 
 def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:

@@ -58,8 +58,8 @@ class DialBackTransport(TcpTransport):
         An outgoing link to a vanished host stays up until TCP times out, but the incoming one is aborted when it goes
         silent.
         """
-        heard = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
-        return {node for node in heard if self.stands(node)}
+        incoming_nodes = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
+        return {node for node in incoming_nodes if self.stands(node)}
 
     def _came(self, link: IncomingLink, hello: Hello) -> None:
         if hello.node == self._node:
@@ -152,12 +152,12 @@ class AddressProbe:
         link.end()
 
     def _lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
-        self._tell(str(why or "it closed the connection or did not respond"))
+        self._finish(str(why or "it closed the connection or did not respond"))
 
     def _failed(self, failure: Failure) -> None:
-        self._tell(failure.getErrorMessage())
+        self._finish(failure.getErrorMessage())
 
-    def _tell(self, why: str) -> None:
+    def _finish(self, why: str) -> None:
         if self._late.active():
             self._late.cancel()
         self._done(self._node, why)
@@ -195,10 +195,10 @@ class PeerFinder:
         self._options = options
         self._stays = stays
         self._at: dict[str, int] = {}  # which node was found at an address
-        self._asked: dict[str, AddressProbe] = {}
+        self._probes: dict[str, AddressProbe] = {}
         self._known: Mapping[int, PathAdvertisement] = {}
         self._absences = AbsenceTracker(links.reactor.seconds, options.forget_s)
-        self._seldom = LogThrottle(links.reactor, REPEAT_S)
+        self._log_throttle = LogThrottle(links.reactor, REPEAT_S)
 
     @property
     def crowded(self) -> bool:
@@ -207,7 +207,7 @@ class PeerFinder:
 
     def stop(self) -> None:
         """Abort all probes."""
-        for probe in list(self._asked.values()):
+        for probe in list(self._probes.values()):
             probe.end()
 
     def found(self, addresses: Iterable[str]) -> None:
@@ -218,18 +218,18 @@ class PeerFinder:
         # Shuffled, so that no address is skipped every time when only some can be probed.
         for address in sorted(addresses, key=lambda _: self._random()):
             node = self._at.get(address)
-            if node == self._node or node in dialers or address in self._asked:
+            if node == self._node or node in dialers or address in self._probes:
                 continue
-            if len(dialers) + len(self._asked) >= options.nodes_max:
-                if self._seldom.due("many") is not None:
+            if len(dialers) + len(self._probes) >= options.nodes_max:
+                if self._log_throttle.due("many") is not None:
                     log.error(
                         "more than {most} other nodes are in the mesh (mesh.nodes_max); this node skips {address}",
                         most=options.nodes_max, address=address,
                     )  # fmt: skip
                 return
-            if len(self._asked) >= options.direct_max:
+            if len(self._probes) >= options.direct_max:
                 return
-            self._ask(address)
+            self._probe(address)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
         """Record the nodes that peers advertise, and dial the hubs among them."""
@@ -255,17 +255,17 @@ class PeerFinder:
             if node != self._node and node not in links.dialers:
                 del self._at[address]
 
-    def _ask(self, address: str) -> None:
+    def _probe(self, address: str) -> None:
         def done(node: int, why: str) -> None:
-            del self._asked[address]
+            del self._probes[address]
             if node:
                 self._at[address] = node
                 if node != self._node and node not in self._links.dropped:
                     self._links.add(node, endpoint_of(address))
-            elif self._seldom.due(address) is not None:
+            elif self._log_throttle.due(address) is not None:
                 log.info("no node answers at {address}: {why}", address=address, why=why)
 
-        probe = self._asked[address] = AddressProbe(address, self._links.handshake(ANYBODY), self._links.reactor, done)
+        probe = self._probes[address] = AddressProbe(address, self._links.handshake(ANYBODY), self._links.reactor, done)
         probe.begin()
 
 

@@ -32,7 +32,9 @@ log = Logger(namespace="relay.cluster.membership")
 class RemovedNodes:
     """Drops the links to removed nodes. Call ``look`` once before the groups apply any entries, then periodically."""
 
-    __slots__ = ("_behind", "_dropped", "_members", "_node", "_removed", "_replicas", "_seen", "_transport", "_were")
+    __slots__ = (
+        "_dropped", "_ever_members", "_members", "_node", "_removed", "_replaying", "_replicas", "_seen", "_transport",
+    )  # fmt: skip
 
     def __init__(
         self, node: int, replicas: Mapping[int, Replica], transport: TcpTransport, founders: Iterable[int]
@@ -40,31 +42,31 @@ class RemovedNodes:
         self._node = node
         self._replicas = replicas
         self._transport = transport
-        self._were = set(founders)  # current and former members
+        self._ever_members = set(founders)  # current and former members
         self._members: frozenset[int] = frozenset()
         self._seen: dict[int, Configuration] = {}  # each group's configuration at the last poll
         self._dropped: set[int] = set()
         self._removed = False
         # Groups that are still replaying their logs, which may contain membership changes.
-        self._behind = {number: replica.raw.raft.log.last_index for number, replica in replicas.items()}
+        self._replaying = {number: replica.raw.raft.log.last_index for number, replica in replicas.items()}
 
     def look(self) -> None:
         """Drop the nodes that are no longer members, and redial those that were added back."""
         self._find_members()
-        if not self._members or self._is_behind():
+        if not self._members or self._is_replaying():
             return
         for node in self._dropped & self._members:
             self._dropped.discard(node)
             address = self._transport.dropped.get(node)
             if address is not None:
                 self._transport.add(node, address)
-        for node in self._were - self._members - {self._node}:
+        for node in self._ever_members - self._members - {self._node}:
             if node in self._transport.dialers and not (node in self._dropped and self._is_linked(node)):
                 if node not in self._dropped:
                     log.info("node {node} was removed from the cluster: this node no longer connects to it", node=node)
                 self._dropped.add(node)
                 self._transport.drop(node)
-        removed = self._node in self._were and self._node not in self._members
+        removed = self._node in self._ever_members and self._node not in self._members
         if removed and not self._removed:
             log.warn("this node, {node}, was removed from the cluster: you can stop it", node=self._node)
         self._removed = removed
@@ -79,14 +81,15 @@ class RemovedNodes:
         if changed:
             every = self._seen.values()
             self._members = frozenset().union(*(each.incoming | each.outgoing | each.learners for each in every))
-            self._were |= {node for node in self._members if node not in MEMBERS}  # the rest is for DynamicMembers
+            # DynamicMembers removes the non-voting members.
+            self._ever_members |= {node for node in self._members if node not in MEMBERS}
 
-    def _is_behind(self) -> bool:
-        for number, last in list(self._behind.items()):
+    def _is_replaying(self) -> bool:
+        for number, last in list(self._replaying.items()):
             replica = self._replicas[number]
             if replica.applier.index >= min(last, replica.raw.raft.log.last_index):
-                del self._behind[number]
-        return bool(self._behind)
+                del self._replaying[number]
+        return bool(self._replaying)
 
     def _is_linked(self, node: int) -> bool:
         transport = self._transport

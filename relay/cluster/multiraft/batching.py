@@ -146,9 +146,9 @@ class ReadyBatcher:
 
     def tell(self) -> None:
         """Call the callbacks of finished requests. An exception in one does not affect the others."""
-        told = self.outcomes[:]
+        finished = self.outcomes[:]
         self.outcomes.clear()
-        for done, result, error in told:
+        for done, result, error in finished:
             try:
                 done(result, error)
             except Exception:  # noqa: BLE001 - logged; the other callbacks must still run

@@ -106,9 +106,9 @@ class RaftGroup:
         replica = self._replica
         host = replica.host
         if replica.reads.count >= host.options.reads_max:
-            self._tell(done, Full(f"{replica.reads.count} reads are pending; try again later"))
+            self._complete(done, Full(f"{replica.reads.count} reads are pending; try again later"))
         elif host.stopped:
-            self._tell(done, Unavailable("the node is stopping"))
+            self._complete(done, Unavailable("the node is stopping"))
         else:
             replica.reads.add(done, host.ticks)
             replica.wake()
@@ -153,13 +153,13 @@ class RaftGroup:
             target = node or self._best_successor()
             if target not in raft.configuration.incoming or target == self.node:
                 why = f"node {target} is not another voter" if target else "there is no other voter"
-                self._tell(done, Conflict(why))
+                self._complete(done, Conflict(why))
                 return
         elif raft.lead == NONE or not node:
-            self._tell(done, Unavailable("no leader is known" if raft.lead == NONE else f"node {raft.lead} leads"))
+            self._complete(done, Unavailable("no leader is known" if raft.lead == NONE else f"node {raft.lead} leads"))
             return
         elif raft.lead == node:
-            self._tell(done, None)
+            self._complete(done, None)
             return
         else:
             target = node
@@ -173,9 +173,9 @@ class RaftGroup:
         """Add ``node`` as a learner, which receives the log but does not vote."""
         raft = self._replica.raw.raft
         if node in raft.progress:
-            self._tell(done, Conflict(f"node {node} is a member already"))
+            self._complete(done, Conflict(f"node {node} is a member already"))
         elif not 0 < node < 1 << 53:
-            self._tell(done, BadBody(f"a node's id is a number from 1 to 2^53 - 1, not {node}"))
+            self._complete(done, BadBody(f"a node's id is a number from 1 to 2^53 - 1, not {node}"))
         else:
             self._change(ConfChange(ADD_LEARNER_NODE, node), done)
 
@@ -186,14 +186,15 @@ class RaftGroup:
         pr = raft.progress.get(node)
         lacking = raft.log.last_index - pr.match if pr is not None else 0
         if pr is None or not pr.is_learner:
-            self._tell(done, Conflict(f"node {node} is not a learner"))
+            self._complete(done, Conflict(f"node {node} is not a learner"))
         elif node in MEMBERS:
-            self._tell(done, Conflict(f"node {node} is a member that discards its log at each start and cannot vote"))
+            error = Conflict(f"node {node} is a member that discards its log at each start and cannot vote")
+            self._complete(done, error)
         elif raft.role == LEADER and (
             pr.state != REPLICATE or not pr.recent_active or lacking > replica.host.options.catch_up_entries_max
         ):
             error = Conflict(f"node {node} has not caught up: it lacks {lacking} entries", temporary=True)
-            self._tell(done, error)
+            self._complete(done, error)
         else:
             self._change(ConfChange(ADD_NODE, node), done)
 
@@ -201,9 +202,9 @@ class RaftGroup:
         """Remove ``node`` from the group."""
         raft = self._replica.raw.raft
         if node not in raft.progress:
-            self._tell(done, Conflict(f"node {node} is not a member"))
+            self._complete(done, Conflict(f"node {node} is not a member"))
         elif raft.configuration.incoming == {node}:
-            self._tell(done, Conflict(f"node {node} is the only voter"))
+            self._complete(done, Conflict(f"node {node} is the only voter"))
         else:
             self._change(ConfChange(REMOVE_NODE, node), done)
 
@@ -216,16 +217,17 @@ class RaftGroup:
         raft = replica.raw.raft
         if not replica.leads():
             where = f"node {raft.lead} leads" if raft.lead not in (NONE, self.node) else "no leader is known"
-            self._tell(done, Unavailable(f"only the leader can change the membership: {where}"))
+            self._complete(done, Unavailable(f"only the leader can change the membership: {where}"))
             return
         if raft.pending_conf_index > raft.log.applied or raft.configuration.outgoing:
-            self._tell(done, Conflict("another change of membership is not finished yet; try again", temporary=True))
+            error = Conflict("another change of membership is not finished yet; try again", temporary=True)
+            self._complete(done, error)
             return
         replica.wake()
         try:
             replica.raw.propose_conf_change(change)
         except ProposalDropped:
-            self._tell(
+            self._complete(
                 done, Unavailable("too many commands are uncommitted, or this node was removed from the cluster")
             )
             return
@@ -243,9 +245,9 @@ class RaftGroup:
     def _refuse(self, done: Done, error: RelayError) -> None:
         """Reject a proposal."""
         self._replica.proposals.not_done += 1
-        self._tell(done, error)
+        self._complete(done, error)
 
-    def _tell(self, done: Done, error: RelayError | None, result: Any = None) -> None:
+    def _complete(self, done: Done, error: RelayError | None, result: Any = None) -> None:
         """Queue an outcome for the end of this reactor iteration."""
         replica = self._replica
         replica.host.outcomes.append((done, result, error))

@@ -137,7 +137,7 @@ class MultiRaft:
             if turn.queue.blocked:
                 turn.blocked = not turn.queue.flush()
             if turn.ticks % self.options.election_ticks == 0 and turn.stores.log.no_room is not None:
-                self._make_room()
+                self._free_log_space()
                 if turn.blocked:
                     self.spread.relieve()
             for node in turn.out.live(turn.ticks, self.options.election_ticks):
@@ -146,7 +146,7 @@ class MultiRaft:
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             turn.fail(error)
 
-    def _make_room(self) -> None:
+    def _free_log_space(self) -> None:
         """Free disk space by snapshotting the groups that pin the oldest log segment."""
         for number in self.turn.stores.log.holding_oldest():
             if number in self.snapshots:

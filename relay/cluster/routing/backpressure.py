@@ -27,14 +27,14 @@ class PeerBackpressure:
 
     def __init__(self, post: RecordBatcher, queue_bytes_max: int, wheel: TimerWheel) -> None:
         self.paced = 0  # the number of times a client was paused
-        self._post = post
+        self._batcher = post
         self._queue_bytes_max = queue_bytes_max
         self._wheel = wheel
         self._paused: dict[Any, None] = {}
 
     def has_room(self, neighbour: PeerNode, message: Message, record: bytes, sender: Any) -> bool:
         """Return whether ``record`` fits in a busy peer's queue, pausing ``sender`` (a ``Session``) if necessary."""
-        waiting = self._post.waiting_bytes(neighbour)
+        waiting = self._batcher.waiting_bytes(neighbour)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pace(sender.peer)
         if not waiting or waiting + len(record) <= self._queue_bytes_max:
@@ -47,22 +47,22 @@ class PeerBackpressure:
 
     def _catch_up(self, neighbour: PeerNode) -> None:
         """Send the saved ``latest`` events once the queue has drained."""
-        if self._post.waiting_bytes(neighbour) * 2 > self._queue_bytes_max:
+        if self._batcher.waiting_bytes(neighbour) * 2 > self._queue_bytes_max:
             self._wheel.after(PACE_S, partial(self._catch_up, neighbour))
             return
         latest, neighbour.latest = neighbour.latest, {}
         for record in latest.values():
-            self._post.send(neighbour, record)
+            self._batcher.send(neighbour, record)
 
     def _pace(self, peer: Any) -> None:
         if not self._paused:
-            self._wheel.after(PACE_S, self._go_on)
+            self._wheel.after(PACE_S, self._resume_senders)
         if peer not in self._paused:
             self.paced += 1
             self._paused[peer] = None
             peer.pause("link")
 
-    def _go_on(self) -> None:
+    def _resume_senders(self) -> None:
         paused, self._paused = self._paused, {}
         for peer in paused:
             peer.resume("link")

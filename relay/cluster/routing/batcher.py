@@ -18,7 +18,7 @@ from relay.interfaces import IRaftTransport
 if TYPE_CHECKING:
     from relay.cluster.routing.peers import PeerNode
 
-CROWDED_S: Final = 0.05
+CONGESTED_RETRY_S: Final = 0.05
 """The delay before retrying interest changes on a congested link."""
 
 
@@ -34,7 +34,7 @@ class RecordBatcher:
         at_turn_end: Callable[[Callable[[], None]], object],
         queue_bytes_max: int,
     ) -> None:
-        self._everybody = everybody
+        self._peers = everybody
         self._transport = transport
         self._interest = interest
         self._clock = clock
@@ -42,11 +42,11 @@ class RecordBatcher:
         self._queue_bytes_max = queue_bytes_max
         self._scheduled = False
 
-    def send(self, neighbour: PeerNode, record: bytes) -> None:
+    def send(self, peer: PeerNode, record: bytes) -> None:
         """Queue ``record`` to be sent at the end of this reactor iteration."""
-        neighbour.records.append(record)
-        neighbour.sent += 1
-        neighbour.size += len(record)
+        peer.records.append(record)
+        peer.sent += 1
+        peer.size += len(record)
         if not self._scheduled:
             self.flush_later()
 
@@ -59,49 +59,49 @@ class RecordBatcher:
     def flush(self) -> None:
         """Send everything that is queued for every peer."""
         self._scheduled = False
-        for each in self._everybody:
+        for each in self._peers:
             if each.records or each.counts or each.owes or not (each.telling is None or each.telling.done):
                 self._flush(each)
 
-    def waiting_bytes(self, neighbour: PeerNode) -> int:
+    def waiting_bytes(self, peer: PeerNode) -> int:
         """Return the number of unsent bytes for a peer, here and in the transport."""
-        return neighbour.size + self._transport.waiting_bytes(neighbour.node, LANE)
+        return peer.size + self._transport.waiting_bytes(peer.node, LANE)
 
-    def _flush(self, neighbour: PeerNode) -> None:
-        records, neighbour.records, neighbour.size = neighbour.records, [], 0
-        counts, neighbour.counts = neighbour.counts, []
-        if not neighbour.up:
+    def _flush(self, peer: PeerNode) -> None:
+        records, peer.records, peer.size = peer.records, [], 0
+        counts, peer.counts = peer.counts, []
+        if not peer.up:
             return
-        telling = neighbour.telling
-        tells = telling is not None and not telling.done
-        crowded = tells and self._transport.waiting_bytes(neighbour.node, LANE) * 2 > self._queue_bytes_max
-        if neighbour.owes and not crowded:  # the peer takes an ack to mean that our interest is current
-            neighbour.owes = False
-            records.insert(0, plain_record(HEARD, neighbour.known_so_far))
+        telling = peer.telling
+        has_changes = telling is not None and not telling.done
+        congested = has_changes and self._transport.waiting_bytes(peer.node, LANE) * 2 > self._queue_bytes_max
+        if peer.owes and not congested:  # the peer takes an ack to mean that our interest is current
+            peer.owes = False
+            records.insert(0, plain_record(HEARD, peer.known_so_far))
         if counts:
             records.append(counts_record(counts))
-        if tells and telling is not None:
-            if not crowded:
+        if has_changes and telling is not None:
+            if not congested:
                 version, changes, reset = telling.next()
                 records.insert(0, have_record(version, changes, reset=reset))
                 if not telling.done:
                     self._clock.callLater(0, self.flush_later)
             else:
-                self._clock.callLater(CROWDED_S, self.flush_later)
-        self._write(neighbour, records)
-        neighbour.busy = self._transport.waiting_bytes(neighbour.node, LANE) > 0
+                self._clock.callLater(CONGESTED_RETRY_S, self.flush_later)
+        self._write(peer, records)
+        peer.busy = self._transport.waiting_bytes(peer.node, LANE) > 0
 
-    def _write(self, neighbour: PeerNode, records: list[bytes]) -> None:
+    def _write(self, peer: PeerNode, records: list[bytes]) -> None:
         at, size = 0, 0
         for number, record in enumerate(records):
             if size and size + len(record) > BATCH_BYTES_MAX:
-                self._write_frame(neighbour, records[at:number])
+                self._write_frame(peer, records[at:number])
                 at, size = number, 0
             size += len(record)
         if at < len(records):
-            self._write_frame(neighbour, records[at:])
+            self._write_frame(peer, records[at:])
 
-    def _write_frame(self, neighbour: PeerNode, records: list[bytes]) -> None:
-        if not self._transport.send(neighbour.node, LANE, frame_of(records)) and neighbour.telling is not None:
+    def _write_frame(self, peer: PeerNode, records: list[bytes]) -> None:
+        if not self._transport.send(peer.node, LANE, frame_of(records)) and peer.telling is not None:
             # The link is overfull or lost. The frame may have contained interest changes, so resend them.
-            neighbour.telling = InterestCursor(self._interest, self._interest.boot, neighbour.heard)
+            peer.telling = InterestCursor(self._interest, self._interest.boot, peer.heard)

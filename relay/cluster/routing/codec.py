@@ -82,16 +82,16 @@ ORIGINS_KNOWN_MAX: Final = 20_000
 """The size of the sender cache, which is cleared when it is full."""
 
 _HEAD: Final = Struct("<IBB")
-_TOLD: Final = Struct("<IBBIHH")
+_MESSAGE: Final = Struct("<IBBIHH")
 _TELL: Final = Struct("<IBBIHHB")  # with the length of the realm
-_TOLD_HEAD: Final = Struct("<IHH")
+_MESSAGE_HEADER: Final = Struct("<IHH")
 _NUMBERED: Final = Struct("<IBBI")
 _NUMBER: Final = Struct("<I")
 _VERSIONED: Final = Struct("<IBBQ")
 _VERSION: Final = Struct("<Q")
 _COUNT: Final = Struct("<III")
-_BEHIND_LENGTH: Final = 2  # op and flags
-_TOLD_BEHIND_LENGTH: Final = _TOLD.size - 4
+_OP_AND_FLAGS_BYTES: Final = 2  # op and flags
+_MESSAGE_FIXED_BYTES: Final = _MESSAGE.size - 4
 _PREFIX: Final = bytes((BATCH,))
 
 T = TypeVar("T")
@@ -114,7 +114,7 @@ def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
             raise RemoteProtocolError("a batch ends inside a record header")
         length, op, flags = _HEAD.unpack_from(frame, at)
         end = at + 4 + length
-        if length < _BEHIND_LENGTH or end > size:
+        if length < _OP_AND_FLAGS_BYTES or end > size:
             raise RemoteProtocolError(f"a record of {length} bytes in a batch that has {size - at - 4} left")
         yield op, flags, at + _HEAD.size, end
         at = end
@@ -137,15 +137,15 @@ def told_record(realm: bytes, message: Message, target: bytes = b"", number: int
         frame = encode_frame(
             Message(message.kind, message.name, message.body, message.codec, message.flags, message.seq, message.fields)
         )
-    length = _TOLD_BEHIND_LENGTH + len(origin) + len(target) + len(frame)
-    head = _TOLD.pack(length, op or (TELL if target else EVENT), 0, number, len(origin), len(target))
+    length = _MESSAGE_FIXED_BYTES + len(origin) + len(target) + len(frame)
+    head = _MESSAGE.pack(length, op or (TELL if target else EVENT), 0, number, len(origin), len(target))
     return b"".join((head, origin, target, frame))
 
 
 def tell_record(realm: bytes, stamp: bytes, target: bytes, frame: bytes) -> bytes:
     """Build an unnumbered TELL record from parts that are already encoded. ``stamp`` is the sender's fields."""
     origin, size = 1 + len(realm) + len(stamp), len(target)
-    head = _TELL.pack(_TOLD_BEHIND_LENGTH + origin + size + len(frame), TELL, 0, 0, origin, size, len(realm))
+    head = _TELL.pack(_MESSAGE_FIXED_BYTES + origin + size + len(frame), TELL, 0, 0, origin, size, len(realm))
     return b"".join((head, realm, stamp, target, frame))
 
 
@@ -159,10 +159,10 @@ class OriginCache:
 
     def read(self, frame: bytes, at: int, end: int) -> tuple[int, str, Message, bytes]:
         """Return the number, realm, message and target of a message record. Raises ``RemoteProtocolError``."""
-        if end - at < _TOLD_HEAD.size:
+        if end - at < _MESSAGE_HEADER.size:
             raise RemoteProtocolError("a message ends inside its header")
-        number, origin_bytes, target_bytes = _TOLD_HEAD.unpack_from(frame, at)
-        at += _TOLD_HEAD.size
+        number, origin_bytes, target_bytes = _MESSAGE_HEADER.unpack_from(frame, at)
+        at += _MESSAGE_HEADER.size
         target_at = at + origin_bytes
         message_at = target_at + target_bytes
         if message_at > end:
@@ -185,15 +185,15 @@ class OriginCache:
 
 def read_origin(origin: bytes) -> tuple[str, Sender | None]:
     """Decode the realm and sender of a record. Raises ``RemoteProtocolError``."""
-    behind = 1 + origin[0] if origin else 0
-    if not 1 <= behind <= len(origin):  # an empty realm is an operator addressing all realms
+    realm_end = 1 + origin[0] if origin else 0
+    if not 1 <= realm_end <= len(origin):  # an empty realm is an operator addressing all realms
         raise RemoteProtocolError("a message without its realm")
     try:
-        realm = origin[1:behind].decode()
+        realm = origin[1:realm_end].decode()
     except UnicodeDecodeError:
         raise RemoteProtocolError("a realm that is not UTF-8") from None
     sender = None
-    stamp = origin[behind:]
+    stamp = origin[realm_end:]
     if stamp:
         fields = decode_frame(join_frame(0, b"", b"", 0, 0, stamp)).fields or {}
         user, session, device = (
@@ -209,7 +209,7 @@ def read_origin(origin: bytes) -> tuple[str, Sender | None]:
 def counts_record(counts: list[tuple[int, int, int]]) -> bytes:
     """Encode a COUNTS record from ``(number, addressed, reached)`` tuples."""
     content = b"".join([_COUNT.pack(*each) for each in counts])
-    return _HEAD.pack(_BEHIND_LENGTH + len(content), COUNTS, 0) + content
+    return _HEAD.pack(_OP_AND_FLAGS_BYTES + len(content), COUNTS, 0) + content
 
 
 def read_counts(frame: bytes, at: int, end: int) -> list[tuple[int, int, int]]:
@@ -294,7 +294,7 @@ class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
 def plain_record(op: int, content: object, flags: int = 0) -> bytes:
     """Encode a record whose content is MessagePack."""
     body = encode(content)
-    return _HEAD.pack(_BEHIND_LENGTH + len(body), op, flags) + body
+    return _HEAD.pack(_OP_AND_FLAGS_BYTES + len(body), op, flags) + body
 
 
 def read_heard(frame: bytes, at: int, end: int) -> InterestAck:

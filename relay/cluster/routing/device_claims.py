@@ -57,7 +57,7 @@ class DeviceClaims:
         wait_s: float,
     ) -> None:
         self._node = node
-        self._tell = tell
+        self._send_claim = tell
         self._wheel = wheel
         self._wait_s = wait_s
         self._open: dict[Device, dict[DeviceClaim, None]] = {}
@@ -93,7 +93,7 @@ class DeviceClaims:
         def answered(tally: DeliveryTally) -> None:
             claim.end(tally.error is not None or (refuse and tally.reached > 0))
 
-        if self._tell(realm, target, answered):
+        if self._send_claim(realm, target, answered):
             claim.timer = self._wheel.after(self._wait_s, lambda: claim.end(False))
         else:
             claim.end(False)

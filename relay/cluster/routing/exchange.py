@@ -75,8 +75,8 @@ class MessageExchange:
         self._clock = clock
         self._options = options
         self.interest = LocalInterest(boot)
-        self.directory = InterestDirectory(self._turned)
-        self.mirror = RemotePresence(options.members_max, self._say)
+        self.directory = InterestDirectory(self._occupancy_changed)
+        self.mirror = RemotePresence(options.members_max, self._notify_watchers)
         self.neighbours = PeerNodes(
             transport, self.interest, self.directory, clock, at_turn_end, options, self._about, self
         )
@@ -107,21 +107,21 @@ class MessageExchange:
     def _about(self, link: int) -> PeerInfo:
         return PeerInfo(self._boot, link, self._prefix, self._options.frame_bytes_max, KNOWS, self._reports())
 
-    def _turned(self, key: Key, occupied: bool) -> None:
+    def _occupancy_changed(self, key: Key, occupied: bool) -> None:
         """Handle a channel getting its first remote member, or losing its last."""
         if not self.interest.bits.get(key, 0) & OCCUPIED:
             self.here.occupied(key[1], key[2], occupied)
 
-    def _say(self, realm: str, message: Message) -> None:
+    def _notify_watchers(self, realm: str, message: Message) -> None:
         self.here.tell(realm, WATCHERS, message)
 
-    def _compare(self, neighbour: PeerNode, devices: Iterator[tuple[str, str, str, str]]) -> None:
+    def _resolve_devices(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str]]) -> None:
         for number, (realm, user, device, age) in enumerate(devices):
-            if self.directory.users(realm, user) & neighbour.known.bit:
+            if self.directory.users(realm, user) & peer.known.bit:
                 target = encode(Target(internode.OLDER, user, device, text=age))
-                self.neighbours.post.send(neighbour, told_record(realm.encode(), NOTHING, target))
+                self.neighbours.post.send(peer, told_record(realm.encode(), NOTHING, target))
             if number >= STEP:
-                self._clock.callLater(0, self._compare, neighbour, devices)
+                self._clock.callLater(0, self._resolve_devices, peer, devices)
                 return
 
     # --- PeerObserver -------------------------------------------------------------------------------------------------
@@ -130,28 +130,28 @@ class MessageExchange:
         """Wake the callers that wait for peers to acknowledge this node's interest."""
         self.announcements.heard()
 
-    def forgotten(self, neighbour: PeerNode) -> None:
+    def forgotten(self, peer: PeerNode) -> None:
         """Remove the presence of a node that has restarted or been absent for too long."""
-        self.mirror.lost(neighbour.known.bit)
+        self.mirror.lost(peer.known.bit)
 
-    def gone(self, neighbour: PeerNode) -> None:
+    def gone(self, peer: PeerNode) -> None:
         """Fail the requests to a node that has become unusable. It may have executed them."""
-        neighbour.latest.clear()
-        self.delivery.queries.node_lost(neighbour.known.bit)
-        self.delivery.calls.node_lost(neighbour.known.bit)
+        peer.latest.clear()
+        self.delivery.queries.node_lost(peer.known.bit)
+        self.delivery.calls.node_lost(peer.known.bit)
         for lost in self._on_lost:
-            lost(neighbour.node)
+            lost(peer.node)
 
-    def back(self, neighbour: PeerNode) -> None:
+    def back(self, peer: PeerNode) -> None:
         """Resynchronize with a node that has appeared or returned.
 
         Local presence watchers get the differences. If a device has a session on both nodes, the newer one wins.
         """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
-            self.neighbours.post.send(neighbour, told_record(realm.encode(), NOTHING, claim))
-        self._compare(neighbour, self.here.devices())
+            self.neighbours.post.send(peer, told_record(realm.encode(), NOTHING, claim))
+        self._resolve_devices(peer, self.here.devices())
         for back in self._on_back:
-            back(neighbour.node)
-        for realm, name in list(self.mirror.of(neighbour.known.bit)):
-            self.delivery.comparisons.begin(neighbour.known.bit, realm, name)
+            back(peer.node)
+        for realm, name in list(self.mirror.of(peer.known.bit)):
+            self.delivery.comparisons.begin(peer.known.bit, realm, name)

@@ -53,13 +53,13 @@ class FastPathPushes:
         self._origins = DecodeCache(codec.read_origin)
         self._users = DecodeCache(_user_of)
 
-    def take(self, neighbour: PeerNode, frame: bytes) -> None:
+    def take(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         at, size = 1, len(frame)
         while at < size:
             begin, at = self._arrive(frame, at, self._origins, self._users, self._failed)
             if begin < at:
-                self._arrivals.take(neighbour, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
+                self._arrivals.take(peer, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
 
     def _failed(self, error: Exception) -> None:
         self._arrivals.failed += 1

@@ -20,7 +20,7 @@ from relay.util.timer_wheel import TimerWheel
 
 CROWDED_BYTES: Final = 4_194_304
 BEHIND_BYTES: Final = 3 * CROWDED_BYTES
-LOOK_S: Final = 0.01
+POLL_INTERVAL_S: Final = 0.01
 
 
 class HistoryFanout:
@@ -30,7 +30,7 @@ class HistoryFanout:
         self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, here: Callable[..., object]
     ) -> None:
         self._directory = exchange.directory
-        self._neighbours = exchange.neighbours
+        self._peers = exchange.neighbours
         self._work = work
         self._wheel = wheel
         self._here = here
@@ -42,15 +42,15 @@ class HistoryFanout:
         """
         rows: dict[int, list[Told]] = defaultdict(list)
         sizes: dict[int, int] = defaultdict(int)
-        neighbours = self._neighbours
+        neighbours = self._peers
         for each in batch:
             publication = Publication(each.offset, each.at_ms, each.expires_ms, each.frame, each.retained)
             row = (each.realm, each.channel, each.epoch, publication)
             nodes = neighbours.usable
             if not each.retained:
                 nodes &= self._directory.members(each.realm, each.channel)
-            for there in neighbours.of(nodes) if nodes else ():
-                who = self._work.who_is(there.node)
+            for peer in neighbours.of(nodes) if nodes else ():
+                who = self._work.who_is(peer.node)
                 if who < 0:
                     continue  # it is on another node, which has its own copy of the history
                 rows[who].append(row)
@@ -61,42 +61,42 @@ class HistoryFanout:
             self._here(*row)
         for who, found in rows.items():
             self._work.tell(who, "stored", found)
-        if self._waiting or self._crowded():
+        if self._waiting or self._congested():
             if not self._waiting:
-                self._wheel.after(LOOK_S, self._look)
+                self._wheel.after(POLL_INTERVAL_S, self._poll)
             self._waiting.append(done)
         else:
             done()
 
     def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Forward a publication stored by the cluster. There is no backpressure, so a lagging worker misses it."""
-        neighbours = self._neighbours
+        neighbours = self._peers
         nodes = neighbours.usable if publication.retained else self._directory.members(realm, channel)
-        for there in neighbours.of(nodes & neighbours.usable):
-            who = self._work.who_is(there.node)
+        for peer in neighbours.of(nodes & neighbours.usable):
+            who = self._work.who_is(peer.node)
             if who < 0 or who in self._away:
                 continue
-            if neighbours.post.waiting_bytes(there) > BEHIND_BYTES:
+            if neighbours.post.waiting_bytes(peer) > BEHIND_BYTES:
                 self._away.add(who)
-                self._catches_up(who)
+                self._await_drain(who)
             else:
                 self._work.tell(who, "stored", [(realm, channel, epoch, publication)])
 
-    def _catches_up(self, who: int) -> None:
-        there = self._neighbours.by_node.get(self._work.node_of(who))
-        if there is not None and self._neighbours.post.waiting_bytes(there) > CROWDED_BYTES:
-            self._wheel.after(LOOK_S, lambda: self._catches_up(who))
+    def _await_drain(self, who: int) -> None:
+        peer = self._peers.by_node.get(self._work.node_of(who))
+        if peer is not None and self._peers.post.waiting_bytes(peer) > CROWDED_BYTES:
+            self._wheel.after(POLL_INTERVAL_S, lambda: self._await_drain(who))
         else:
             self.back(who)
 
-    def _crowded(self) -> bool:
-        neighbours = self._neighbours
-        there = (each for each in neighbours.of(neighbours.usable) if each.busy and self._work.who_is(each.node) >= 0)
-        return any(neighbours.post.waiting_bytes(each) > CROWDED_BYTES for each in there)
+    def _congested(self) -> bool:
+        neighbours = self._peers
+        peer = (each for each in neighbours.of(neighbours.usable) if each.busy and self._work.who_is(each.node) >= 0)
+        return any(neighbours.post.waiting_bytes(each) > CROWDED_BYTES for each in peer)
 
-    def _look(self) -> None:
-        if self._crowded():
-            self._wheel.after(LOOK_S, self._look)
+    def _poll(self) -> None:
+        if self._congested():
+            self._wheel.after(POLL_INTERVAL_S, self._poll)
             return
         waiting, self._waiting = self._waiting, deque()
         for done in waiting:
@@ -107,12 +107,12 @@ class HistoryFanout:
 
         ``boot`` is the worker's process lifetime, once known. The wait ends if it changes, because versions restart.
         """
-        there = self._neighbours.by_node.get(self._work.node_of(worker))
-        if there is None or there.known.version >= version or (boot and there.known.boot != boot):
+        peer = self._peers.by_node.get(self._work.node_of(worker))
+        if peer is None or peer.known.version >= version or (boot and peer.known.boot != boot):
             function()
         else:
-            boot = there.known.boot
-            self._wheel.after(LOOK_S, lambda: self.when_known(worker, version, function, boot))
+            boot = peer.known.boot
+            self._wheel.after(POLL_INTERVAL_S, lambda: self.when_known(worker, version, function, boot))
 
     def lost(self, worker: int) -> None:
         """Record that a worker has exited or gone silent."""

@@ -71,10 +71,10 @@ class InboundDispatcher:
         self.failed = 0  # messages whose handling failed
         self._here = here
         self._source = here.source
-        self._neighbours = neighbours
+        self._peers = neighbours
         self._queries = queries
         self._calls = calls
-        self._mirror = mirror
+        self._presence = mirror
         self._origins = OriginCache()
         self._targets: dict[bytes, Target] = {}
         self._table: dict[int, Callable[[PeerNode, bytes, int, int, int], object]] = {
@@ -91,7 +91,7 @@ class InboundDispatcher:
             codec.FURTHER: self._further,
         }
 
-    def take(self, neighbour: PeerNode, frame: bytes) -> None:
+    def take(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         table, source = self._table, self._source
         try:
@@ -101,17 +101,17 @@ class InboundDispatcher:
                 if handle is None:
                     self.skipped += 1
                 else:
-                    handle(neighbour, frame, flags, at, end)
+                    handle(peer, frame, flags, at, end)
         finally:
             source.node = 0
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def _event(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _event(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, event, mark = self._origins.read(frame, at, end)
         if mark:
             _follow(event, mark.decode("utf-8", "replace"))
-        self._source.node = neighbour.known.bit
+        self._source.node = peer.known.bit
         reached = 0
         try:
             reached = self._here.publish(realm, event)
@@ -119,40 +119,40 @@ class InboundDispatcher:
             self._fail(event, error)
         if number and reached and self._source.when_stored is not None:
             # A persistent session counts as reached only once the message is safely stored.
-            self._source.when_stored(partial(self._count, neighbour, number, reached, reached))
+            self._source.when_stored(partial(self._count, peer, number, reached, reached))
         elif number:
-            self._count(neighbour, number, reached, reached)
+            self._count(peer, number, reached, reached)
 
-    def _tell(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _tell(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, message, packed = self._origins.read(frame, at, end)
         target = self._target(packed)
         if target.way:
             _follow(message, target.way)
-        self._source.node = neighbour.known.bit
+        self._source.node = peer.known.bit
         if target.what == internode.WATCHERS:
-            if not self._mirror.changed(neighbour.known.bit, realm, message, bool(target.text)):
+            if not self._presence.changed(peer.known.bit, realm, message, bool(target.text)):
                 return
         elif target.what == internode.DEVICE:
-            if self._claims.meets((realm, target.name, target.device or ""), neighbour.node):
+            if self._claims.meets((realm, target.name, target.device or ""), peer.node):
                 text = f"the device is connecting to node {self._node}"
-                self._refuse(neighbour, number, message, errors.Conflict(text))
-                self._neighbours.post.send(neighbour, _claim(realm, target, message))  # the refusal may arrive too late
+                self._refuse(peer, number, message, errors.Conflict(text))
+                self._peers.post.send(peer, _claim(realm, target, message))  # the refusal may arrive too late
                 return
         elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
             # A session of this device is about to start here, and that node missed the claim.
-            self._neighbours.post.send(neighbour, _claim(realm, target, message))
+            self._peers.post.send(peer, _claim(realm, target, message))
         try:
             found = self._here.tell(realm, target, message)
         except Exception as error:  # noqa: BLE001 - as above
-            self._refuse(neighbour, number, message, error)
+            self._refuse(peer, number, message, error)
             return
         if type(found) is tuple:  # fast path: 0.5 us faster than checking for a Deferred
-            self._count(neighbour, number, *found)
+            self._count(peer, number, *found)
         elif isinstance(found, Deferred):
             found.addCallbacks(
-                lambda reached: self._count(neighbour, number, reached, reached),
-                lambda failure: self._refuse(neighbour, number, message, failure.value),
-            ).addErrback(self._not_told)
+                lambda reached: self._count(peer, number, reached, reached),
+                lambda failure: self._refuse(peer, number, message, failure.value),
+            ).addErrback(self._response_failed)
 
     def _target(self, packed: bytes) -> Target:
         target = self._targets.get(packed)
@@ -168,51 +168,51 @@ class InboundDispatcher:
             self._targets[packed] = target
         return target
 
-    def _count(self, neighbour: PeerNode, number: int, addressed: int, reached: int) -> None:
+    def _count(self, peer: PeerNode, number: int, addressed: int, reached: int) -> None:
         if number:
-            neighbour.counts.append((number, addressed, reached))
-            self._neighbours.post.flush_later()
+            peer.counts.append((number, addressed, reached))
+            self._peers.post.flush_later()
 
-    def _refuse(self, neighbour: PeerNode, number: int, message: Message, error: BaseException) -> None:
+    def _refuse(self, peer: PeerNode, number: int, message: Message, error: BaseException) -> None:
         if not isinstance(error, errors.RelayError):
             self._fail(message, error)
             error = errors.InternalError()
         if number:
             told = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
-            self._neighbours.post.send(neighbour, told)
+            self._peers.post.send(peer, told)
 
     def _fail(self, message: Message, error: BaseException) -> None:
         self.failed += 1
         if not isinstance(error, errors.RelayError):
             log.failure("{message} from another node failed", failure=Failure(error), message=message.describe())
 
-    def _not_told(self, failure: Failure) -> None:
+    def _response_failed(self, failure: Failure) -> None:
         log.failure("answering another node failed", failure=failure)
 
-    def _counts(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _counts(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         for number, addressed, reached in codec.read_counts(frame, at, end):
-            self._queries.counted(neighbour.known.bit, number, addressed, reached)
+            self._queries.counted(peer.known.bit, number, addressed, reached)
 
     # --- queries --------------------------------------------------------------------------------------------------
 
-    def _ask(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _ask(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
         question = _read(_QUESTION, packed)
 
         def answer(found: Any) -> None:
             if isinstance(found, errors.RelayError):
-                self._refuse(neighbour, number, Message(0, question.name), found)
+                self._refuse(peer, number, Message(0, question.name), found)
             else:
                 # Sent as JSON, because that is how member info is stored.
                 told = (question.what, msgspec.json.encode(found))
-                self._neighbours.post.send(neighbour, numbered_record(codec.ANSWER, number, told))
+                self._peers.post.send(peer, numbered_record(codec.ANSWER, number, told))
 
         try:
             self._here.ask(question, answer)
         except errors.RelayError as error:
             answer(error)
 
-    def _answer(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _answer(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
         answer: Any
         if flags & ERROR:
@@ -224,25 +224,25 @@ class InboundDispatcher:
             answer = _read(ANSWERS[what], text)
             if isinstance(answer, Members):
                 answer = Members(answer.count, tuple(map(as_kept, answer.members)))
-        self._queries.answered(neighbour.known.bit, number, answer)
+        self._queries.answered(peer.known.bit, number, answer)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
-    def _pull(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _pull(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, message, packed = self._origins.read(frame, at, end)
-        self._source.node = neighbour.known.bit
+        self._source.node = peer.known.bit
         target = self._target(packed)
         if target.way:
             _follow(message, target.way)
-        self._calls.call_received(neighbour, number, realm, target, message)
+        self._calls.call_received(peer, number, realm, target, message)
 
-    def _reply(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _reply(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, _, reply, _ = self._origins.read(frame, at, end)
-        self._calls.reply_received(neighbour, number, reply)
+        self._calls.reply_received(peer, number, reply)
 
-    def _further(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _further(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, _, message, _ = self._origins.read(frame, at, end)
-        self._calls.further_received(neighbour, number, message)
+        self._calls.further_received(peer, number, message)
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
@@ -254,18 +254,18 @@ class InboundDispatcher:
             told: Called with the node, session and message, for responses from a queue's leader.
         """
 
-        def ask(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        def ask(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
             _, realm, message, packed = self._origins.read(frame, at, end)
             try:
-                asked(neighbour.node, realm, packed, message)
+                asked(peer.node, realm, packed, message)
             except RemoteProtocolError:
                 raise
             except Exception as error:  # noqa: BLE001 - one request fails, and not the link
                 self._fail(message, error)
 
-        def tell(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        def tell(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
             _, _, message, session = self._origins.read(frame, at, end)
-            told(neighbour.node, session.decode("ascii", "replace"), message)
+            told(peer.node, session.decode("ascii", "replace"), message)
 
         self._table |= {codec.QUEUE_ASK: ask, codec.QUEUE_TELL: tell}
 
@@ -274,22 +274,22 @@ class InboundDispatcher:
     def share_work(self, op: int, taken: Callable[[int, int, memoryview], object]) -> None:
         """Register ``taken(node, number, content)`` as the handler for records of type ``op``."""
 
-        def take(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-            taken(neighbour.node, *codec.read_number(frame, at, end))
+        def take(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+            taken(peer.node, *codec.read_number(frame, at, end))
 
         self._table[op] = take
 
     # --- interest exchange ------------------------------------------------------------------------------------------
 
-    def _have(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _have(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         version, changes = codec.read_have(frame, at, end)
-        self._neighbours.interest_received(neighbour, version, changes, bool(flags & RESET))
+        self._peers.interest_received(peer, version, changes, bool(flags & RESET))
 
-    def _heard(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._neighbours.ack_received(neighbour, codec.read_heard(frame, at, end), bool(flags & BEGIN))
+    def _heard(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        self._peers.ack_received(peer, codec.read_heard(frame, at, end), bool(flags & BEGIN))
 
-    def _about(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._neighbours.info_received(neighbour, codec.read_about(frame, at, end))
+    def _about(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        self._peers.info_received(peer, codec.read_about(frame, at, end))
 
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:

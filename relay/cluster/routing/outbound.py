@@ -72,17 +72,17 @@ class RemoteNodes:
             node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
             neighbours.options.told_s,
         )  # fmt: skip
-        self.calls = RemoteCalls(here, neighbours.post, self._pulled)
+        self.calls = RemoteCalls(here, neighbours.post, self._call_ended)
         self.queries = PendingQueries(wheel, neighbours.options.answer_s)
         self.comparisons = PresenceResync(neighbours, self.queries, mirror)
         self.others = partial(_others, neighbours, self.comparisons)
         self.push = partial(_push, neighbours, directory)
         self.crowding = PeerBackpressure(neighbours.post, neighbours.options.queue_bytes_max, wheel)
-        self._neighbours = neighbours
-        self._post = neighbours.post
+        self._peers = neighbours
+        self._batcher = neighbours.post
         self._announcements = announcements
         self._directory = directory
-        self._mirror = mirror
+        self._presence = mirror
         self._wheel = wheel
         self._realms: dict[str, bytes] = {}
 
@@ -90,20 +90,20 @@ class RemoteNodes:
 
     def publish(self, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
         """Send ``event`` to the nodes with subscribers of its channel, and return how many nodes there are."""
-        place = self._directory.places.get(realm)
-        if place is None:
+        table = self._directory.places.get(realm)
+        if table is None:
             return 0
-        nodes = place.members.find(event.name) & self._neighbours.usable
+        nodes = table.members.find(event.name) & self._peers.usable
         return self._send(nodes, realm, event, mark.encode(), sender, done, EVENT) if nodes else 0
 
     def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
         if target.what == internode.WATCHERS:
-            nodes = self._directory.watchers(realm, message.name) & self._neighbours.usable
+            nodes = self._directory.watchers(realm, message.name) & self._peers.usable
         elif target.what == internode.SESSION:
             # Include the node in the session's ID: a migrating session is on both, and each handles its own part.
-            nodes = self._directory.sessions.get(target.name) & self._neighbours.usable
-            nodes |= self._neighbours.owner(target.name)
+            nodes = self._directory.sessions.get(target.name) & self._peers.usable
+            nodes |= self._peers.owner(target.name)
         else:
             nodes = self.find(realm, target)
         return self._send(nodes, realm, message, encode(target), sender, done) if nodes else 0
@@ -115,26 +115,26 @@ class RemoteNodes:
 
     def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
         """Return the shared subscriptions that match the channel ``name``, each with the bits of its nodes."""
-        place = self._directory.places.get(realm)
+        table = self._directory.places.get(realm)
         found: dict[str, tuple[int, ...]] = {}
-        for group, bit in () if place is None else place.groups.match(name):
-            if bit & self._neighbours.usable:
+        for group, bit in () if table is None else table.groups.match(name):
+            if bit & self._peers.usable:
                 found[group] = (*found.get(group, ()), bit)
         return found
 
     def find(self, realm: str, target: Target, passed: int = 0) -> int:
         """Return the bitmask of the nodes that host ``target``, excluding those in ``passed``."""
-        nodes = self._neighbours.usable & ~passed
+        nodes = self._peers.usable & ~passed
         if target.what in (internode.SESSION, internode.COMMANDS):
             moved = self._directory.sessions.get(target.name) & nodes
-            return moved & -moved or self._neighbours.owner(target.name) & nodes
+            return moved & -moved or self._peers.owner(target.name) & nodes
         if target.what in (internode.USER, internode.OLDER):
             nodes &= self._directory.users(realm, target.name)
         elif target.what in internode.TO_NODES or target.node:
             nodes &= target.node
         elif target.what == internode.CHOSEN:
-            place = self._directory.places.get(realm)
-            nodes &= 0 if place is None else place.members.find(target.name)
+            table = self._directory.places.get(realm)
+            nodes &= 0 if table is None else table.members.find(target.name)
         return nodes
 
     def _send(
@@ -145,18 +145,18 @@ class RemoteNodes:
         record = told_record(name, message, target, number, op)
         if done is not None:
             self.queries.begin(number, nodes, lambda found: done(_tally(found)))
-        there = self._neighbours.of(nodes)
-        for each in there:
+        recipients = self._peers.of(nodes)
+        for each in recipients:
             # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < each.frame_bytes_max and (
                 not each.busy or self.crowding.has_room(each, message, record, sender)
             ):
-                self._post.send(each, record)
+                self._batcher.send(each, record)
             else:
                 each.dropped += 1
                 if number:
                     self._wheel.after(0, partial(self._refuse, each, number, message.kind == PUSH))
-        return len(there)
+        return len(recipients)
 
     def _realm(self, realm: str) -> bytes:
         name = self._realms.get(realm)
@@ -166,13 +166,13 @@ class RemoteNodes:
             name = self._realms[realm] = realm.encode()
         return name
 
-    def _refuse(self, neighbour: PeerNode, number: int, push: bool) -> None:
+    def _refuse(self, peer: PeerNode, number: int, push: bool) -> None:
         """Account for a dropped message. A push fails, while a publication counts no recipients on that node."""
         if push:
-            error = errors.Unavailable(f"node {neighbour.node} cannot accept more messages now; try again later")
-            self.queries.answered(neighbour.known.bit, number, error)
+            error = errors.Unavailable(f"node {peer.node} cannot accept more messages now; try again later")
+            self.queries.answered(peer.known.bit, number, error)
         else:
-            self.queries.counted(neighbour.known.bit, number, 0, 0)
+            self.queries.counted(peer.known.bit, number, 0, 0)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
@@ -180,23 +180,23 @@ class RemoteNodes:
         self, node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[..., object]
     ) -> Callable[..., None]:
         """Send a call to the node with the bit ``node``. ``heard`` gets each reply, or None if the node is lost."""
-        (neighbour,) = self._neighbours.of(node & -node)
-        if neighbour.busy:
-            self.crowding.has_room(neighbour, message, b"", sender)  # only pauses the sender; calls are never dropped
+        (peer,) = self._peers.of(node & -node)
+        if peer.busy:
+            self.crowding.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
         key = self.providers.key_of(realm, target.name)
-        self.providers.under_way[neighbour.known.bit, key] += 1
-        go_on = self.calls.call(neighbour, self._realm(realm), key, encode(target), message, heard)
+        self.providers.under_way[peer.known.bit, key] += 1
+        send_further = self.calls.call(peer, self._realm(realm), key, encode(target), message, heard)
         if not message.flags & MORE:
-            return go_on
+            return send_further
 
         def slowly(part: Message | None = None) -> None:
-            if part is not None and neighbour.busy:
-                self.crowding.has_room(neighbour, part, b"", sender)
-            go_on(part)
+            if part is not None and peer.busy:
+                self.crowding.has_room(peer, part, b"", sender)
+            send_further(part)
 
         return slowly
 
-    def _pulled(self, node: int, name: str) -> None:
+    def _call_ended(self, node: int, name: str) -> None:
         """Decrement the number of calls in flight to a node."""
         under_way = self.providers.under_way
         under_way[node, name] -= 1
@@ -211,14 +211,14 @@ class RemoteNodes:
         Unless that is 0, ``done`` is called with a function that returns the results, and the number of nodes that did
         not respond.
         """
-        nodes = self._neighbours.usable
+        nodes = self._peers.usable
         if question.what == internode.MEMBERS:
             nodes &= self._directory.occupied(question.realm, question.name)
-        known = self._mirror.others(question.realm, question.name, nodes) if question.watch else {}
+        known = self._presence.others(question.realm, question.name, nodes) if question.watch else {}
         if not nodes:
             if known:
                 # Read the members only when the list is built, because their node may be removed before then.
-                self._wheel.after(0, lambda: done(partial(self._mirror.members, question.realm, question.name), 0))
+                self._wheel.after(0, lambda: done(partial(self._presence.members, question.realm, question.name), 0))
             return len(known)
         number = self.queries.next_number()
         if question.what == internode.MEMBERS:
@@ -226,10 +226,10 @@ class RemoteNodes:
         else:
             self.queries.begin(number, nodes, lambda found: done(lambda: list(found.answers.values()), found.unsure))
         record = numbered_record(ASK, number, question)
-        there = self._neighbours.of(nodes)
-        for each in there:
-            self._post.send(each, record)
-        return len(there)
+        recipients = self._peers.of(nodes)
+        for each in recipients:
+            self._batcher.send(each, record)
+        return len(recipients)
 
     def _ask_members(
         self,
@@ -238,7 +238,7 @@ class RemoteNodes:
         question: internode.PresenceQuery,
         done: Callable[[Callable[[], Sequence[Any]], int], object],
     ) -> None:
-        mirror, realm, name = self._mirror, question.realm, question.name
+        mirror, realm, name = self._presence, question.realm, question.name
 
         def heard(bit: int, answer: Any) -> None:
             mirror.listed(bit, realm, name, answer)
@@ -262,14 +262,14 @@ class RemoteNodes:
 
     def knows(self, what: str) -> bool:
         """Return whether all usable peers support the feature ``what``."""
-        others = self._neighbours.of(self._neighbours.usable)
+        others = self._peers.of(self._peers.usable)
         return all(each.about is not None and what in each.about.knows for each in others)
 
     def crowded(self, node: int) -> bool:
         """Return whether the queue for ``node`` is more than half full, so that non-urgent sends should wait."""
         return any(
-            self._post.waiting_bytes(each) * 2 > self._neighbours.options.queue_bytes_max
-            for each in self._neighbours.of(node)
+            self._batcher.waiting_bytes(each) * 2 > self._peers.options.queue_bytes_max
+            for each in self._peers.of(node)
         )
 
     def expect(
@@ -305,7 +305,7 @@ class RemoteNodes:
     def watched(self, realm: str, name: str, watched: bool) -> None:
         """Start or stop receiving the ``joined`` and ``left`` events of a channel or pattern."""
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
-        self._mirror.watch(realm, name, watched)
+        self._presence.watch(realm, name, watched)
         if watched and not is_pattern(name):
             self.when_told(partial(self.comparisons.unheard, self._announcements.version, realm, name))
 
@@ -317,7 +317,7 @@ class RemoteNodes:
     @property
     def reports(self) -> bool:
         """Whether this node should report cluster-wide events, because no peer with a lower number does."""
-        others = self._neighbours.of(self._neighbours.usable)
+        others = self._peers.of(self._peers.usable)
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
 
 
@@ -325,14 +325,14 @@ def _push(
     neighbours: PeerNodes, directory: InterestDirectory, realm: str, user: str, stamp: bytes, frame: bytes
 ) -> bool:
     """Send a push from the C fast path. Return False, having sent nothing, if it needs the general path."""
-    there = neighbours.of(directory.users(realm, user) & neighbours.usable)
-    if not there:
+    recipients = neighbours.of(directory.users(realm, user) & neighbours.usable)
+    if not recipients:
         return False
     record = tell_record(realm.encode(), stamp, encode(Target(internode.USER, user)), frame)
-    for each in there:
+    for each in recipients:
         if each.busy or len(record) >= each.frame_bytes_max:
             return False
-    for each in there:
+    for each in recipients:
         neighbours.post.send(each, record)
     return True
 

@@ -23,9 +23,9 @@ class PresenceResync:
     """Tracks the resynchronization queries in flight. Nodes are identified by their bits."""
 
     def __init__(self, neighbours: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
-        self._neighbours = neighbours
+        self._peers = neighbours
         self._queries = queries
-        self._mirror = mirror
+        self._presence = mirror
         self._open: dict[int, dict[Name, bool]] = {}
         """For each node, the channels being queried and whether each needs a follow-up query."""
 
@@ -35,8 +35,8 @@ class PresenceResync:
 
     def begin(self, nodes: int, realm: str, name: str) -> None:
         """Query the usable nodes in ``nodes`` for a channel's members, if it is watched here."""
-        neighbours = self._neighbours
-        for each in neighbours.of(nodes & neighbours.usable) if self._mirror.watches(realm, name) else ():
+        neighbours = self._peers
+        for each in neighbours.of(nodes & neighbours.usable) if self._presence.watches(realm, name) else ():
             bit = each.known.bit
             names = self._open.setdefault(bit, {})
             again = names[realm, name] = (realm, name) in names
@@ -48,13 +48,13 @@ class PresenceResync:
 
     def unheard(self, version: int, realm: str, name: str) -> None:
         """Query the nodes that have not acknowledged ``version``, because they may not have reported joins."""
-        self.begin(sum(each.known.bit for each in self._neighbours.all if each.heard < version), realm, name)
+        self.begin(sum(each.known.bit for each in self._peers.all if each.heard < version), realm, name)
 
     def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:
         again = self._open[bit].pop((realm, name))
         if not self._open[bit]:
             del self._open[bit]
         if bit in found.answers:
-            self._mirror.compare(bit, realm, name, found.answers[bit])
+            self._presence.compare(bit, realm, name, found.answers[bit])
         if again:
             self.begin(bit, realm, name)

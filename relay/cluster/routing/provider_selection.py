@@ -54,28 +54,28 @@ class ProviderSelector:
         """The number of outgoing calls in flight, by node bit and procedure key."""
         self._node = node
         self._directory = directory
-        self._neighbours = neighbours
+        self._peers = neighbours
         self._random = random
         self._turns: dict[tuple[str, str], dict[int, int]] = {}
 
     def policy(self, realm: str, name: str) -> str:
         """Return the policy of a procedure's remote providers, or '' if there are none."""
-        place = self._directory.places.get(realm)
-        there = {} if place is None else self._usable(place, name, 0)
+        table = self._directory.places.get(realm)
+        there = {} if table is None else self._usable(table, name, 0)
         return policy_of(there) if there else ""
 
     def prevails(self, realm: str, name: str) -> bool:
         """Return whether a node with a higher number provides the procedure with the key ``name``."""
-        place = self._directory.places.get(realm)
-        there = 0 if place is None else sum(self._usable(place, name, 0))
-        return any(each.node > self._node for each in self._neighbours.of(there))
+        table = self._directory.places.get(realm)
+        there = 0 if table is None else sum(self._usable(table, name, 0))
+        return any(each.node > self._node for each in self._peers.of(there))
 
     def key_of(self, realm: str, name: str) -> str:
         """Return the procedure key under which ``under_way`` counts a call to ``name``."""
-        place = self._directory.places.get(realm)
-        if place is None or not len(place.provider_patterns):
+        table = self._directory.places.get(realm)
+        if table is None or not len(table.provider_patterns):
             return name
-        return self._best(place, name, 0)[0]
+        return self._best(table, name, 0)[0]
 
     def choose(self, realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
         """Return the bit of the node to call, or 0 to handle the call locally.
@@ -84,20 +84,20 @@ class ProviderSelector:
             own: The key, weight and in-flight calls of the best local match, if any.
             passed: Bitmask of nodes to skip because they reported having no provider.
         """
-        place = self._directory.places.get(realm)
-        if place is None or not place.providers:
+        table = self._directory.places.get(realm)
+        if table is None or not table.providers:
             return HERE
-        best, there = self._best(place, name, passed)
+        best, there = self._best(table, name, passed)
         if not there or (own is not None and width(plain_key(own[0])) < width(best)):
             return HERE
         if message.fields is not None:
-            best = self._narrowed(place, best, own, message)
-            there = self._usable(place, best, passed)
+            best = self._narrowed(table, best, own, message)
+            there = self._usable(table, best, passed)
             if not there:
                 return HERE
         wanted = message.get(kinds.PROVIDER)
         if wanted is not None:
-            return self._neighbours.owner(wanted) & sum(there)
+            return self._peers.owner(wanted) & sum(there)
         shares = {bit: value >> 8 for bit, value in there.items()}
         if own is not None and own[0] == best:
             shares[HERE] = own[1]
@@ -120,29 +120,29 @@ class ProviderSelector:
             case _:
                 return self._next((realm, best), shares)
 
-    def _narrowed(self, place: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
+    def _narrowed(self, table: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
         """Narrow a procedure key by ordering key or label, like ``relay.core.rpc.load_balancing.narrowed``."""
         key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
         if key is not None and message.get(kinds.PROVIDER) is None:
             bound = variant(BOUND, key, best)
-            if self._usable(place, bound, 0) or (own is not None and own[0] == bound):
+            if self._usable(table, bound, 0) or (own is not None and own[0] == bound):
                 return bound
         return best if label is None else variant(LABELLED, label, best)
 
-    def _best(self, place: RealmDirectory, name: str, passed: int) -> tuple[str, dict[int, int]]:
+    def _best(self, table: RealmDirectory, name: str, passed: int) -> tuple[str, dict[int, int]]:
         """Return the narrowest matching name or pattern that has remote providers, and their nodes."""
-        there = self._usable(place, name, passed)
-        if not there and len(place.provider_patterns):
-            found = (key for key in place.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
+        there = self._usable(table, name, passed)
+        if not there and len(table.provider_patterns):
+            found = (key for key in table.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
             for pattern in sorted(found, key=width):
-                there = self._usable(place, pattern, passed)
+                there = self._usable(table, pattern, passed)
                 if there:
                     return pattern, there
         return name, there
 
-    def _usable(self, place: RealmDirectory, name: str, passed: int) -> dict[int, int]:
-        nodes = self._neighbours.usable & ~passed
-        return {bit: value for bit, value in place.providers.get(name, {}).items() if bit & nodes}
+    def _usable(self, table: RealmDirectory, name: str, passed: int) -> dict[int, int]:
+        nodes = self._peers.usable & ~passed
+        return {bit: value for bit, value in table.providers.get(name, {}).items() if bit & nodes}
 
     # --- policies -------------------------------------------------------------------------------------------------
 
@@ -178,7 +178,7 @@ class ProviderSelector:
         """Choose by weighted rendezvous hashing, so that every caller picks the same node."""
 
         def score(bit: int) -> float:
-            node = self._neighbours.of(bit)[0].node if bit else self._node
+            node = self._peers.of(bit)[0].node if bit else self._node
             drawn = int.from_bytes(hashlib.blake2b(f"{node}\0{key}".encode(), digest_size=8).digest())
             return -max(shares[bit], 1) / math.log((drawn + 1) / (2**64 + 1))
 

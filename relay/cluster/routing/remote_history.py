@@ -141,7 +141,7 @@ class HistoryServer:
         when_known: Callable[[int, int, Callable[[], None]], object],
     ) -> None:
         self._store = store
-        self._tell = tell
+        self._fan_out = tell
         self._when_known = when_known
         self.read = store.read
         self.purge = store.purge
@@ -150,7 +150,7 @@ class HistoryServer:
         """Store publications."""
 
         def stored(batch: Sequence[HistoryAppend]) -> None:
-            self._tell([each for each in batch if each.error is None and not each.repeated], lambda: done(batch))
+            self._fan_out([each for each in batch if each.error is None and not each.repeated], lambda: done(batch))
 
         self._store.append(batch, stored)
 

@@ -34,7 +34,7 @@ from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 BUSY_S: Final = 0.02
 """The interval between reports of queue sizes while data is queued."""
 SILENT_S: Final = 5.0
@@ -119,20 +119,20 @@ class PrimaryWorkerTransport:
         self._links: dict[int, int] = {}
         """The linked nodes, each with a number that identifies its current link."""
         self._crews: dict[int, tuple[float, Table]] = {}
-        self._lives: dict[int, int] = {}
+        self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
         self._ways: dict[int, tuple[int, int, int]] = {}
         """For each remote process: its way number, and the link and incarnation that the way depends on."""
         self._told: Table = {}
         self._crew: Table = {}
         self._next: IDelayedCall | None = None
-        self._looks_soon = False
-        self._said_s = 0.0
+        self._poll_scheduled = False
+        self._reported_at_s = 0.0
 
     def start(self, upper: IRaftReceiver) -> None:
         """Start reporting frames and link events for all processes to ``upper``."""
         self._upper = upper
-        self._look()
+        self._poll()
 
     def join(self, inner: IRaftTransport) -> IRaftReceiver:
         """Attach the links to the local workers, numbered 2, 3, …, and return the receiver for them."""
@@ -162,8 +162,8 @@ class PrimaryWorkerTransport:
         worker, node = worker_of(node), node_of(node)
         if node == self._node:
             return 0 if self._inner is None else self._inner.waiting_bytes(worker + 1, lane)
-        there = self._crews[node][1].get(worker, (0, 0))[1] if worker and node in self._crews else 0
-        return self._outer.waiting_bytes(node, lane) + there
+        remote_bytes = self._crews[node][1].get(worker, (0, 0))[1] if worker and node in self._crews else 0
+        return self._outer.waiting_bytes(node, lane) + remote_bytes
 
     def drop(self, node: int) -> None:
         """End the link to a node."""
@@ -192,30 +192,30 @@ class PrimaryWorkerTransport:
         elif op != HANDED:
             self._upper.received(node, frame)
         else:
-            source, to, life, content = read_handed(frame)
+            source, to, incarnation, content = read_handed(frame)
             worker = worker_of(to)
             if node_of(source) != node or worker_of(source) >= WORKERS_MAX:
                 raise RemoteProtocolError(f"node {node} sent a frame for a process of node {node_of(source)}")
             if not worker:
                 self._upper.received(source, bytes(content))
-            elif self._inner is not None and self._lives.get(worker) == life:
+            elif self._inner is not None and self._incarnations.get(worker) == incarnation:
                 if not self._inner.send(worker + 1, LANE, frame):
-                    self._lives[worker] = self._number()
-                self._look_soon()
+                    self._incarnations[worker] = self._number()
+                self._poll_soon()
 
     # --- this node's workers ----------------------------------------------------------------------------------------
 
     def _worker_linked(self, number: int) -> None:
         assert self._inner is not None
-        self._lives[number - 1] = self._number()
+        self._incarnations[number - 1] = self._number()
         self._inner.send(number, LANE, _told(WAYS, self._told))
         self._upper.linked(process_of(self._node, number - 1))
-        self._look_soon()
+        self._poll_soon()
 
     def _worker_unlinked(self, number: int) -> None:
-        self._lives.pop(number - 1, None)
+        self._incarnations.pop(number - 1, None)
         self._upper.unlinked(process_of(self._node, number - 1))
-        self._look_soon()
+        self._poll_soon()
 
     def _from_worker(self, number: int, frame: bytes) -> None:
         source = process_of(self._node, number - 1)
@@ -223,12 +223,12 @@ class PrimaryWorkerTransport:
             self._upper.received(source, frame)
             return
         _, to, asked, content = read_handed(frame)
-        way, link, life = self._ways.get(to, (-1, 0, 0))
+        way, link, incarnation = self._ways.get(to, (-1, 0, 0))
         if way != asked:
             return
-        if not self._outer.send(node_of(to), LANE, handed(source, to, life, content)):
-            self._ways[to] = self._number(), link, life
-        self._look_soon()
+        if not self._outer.send(node_of(to), LANE, handed(source, to, incarnation, content)):
+            self._ways[to] = self._number(), link, incarnation
+        self._poll_soon()
 
     # --- reachability reports ---------------------------------------------------------------------------------------
 
@@ -236,43 +236,46 @@ class PrimaryWorkerTransport:
         self._count = (self._count + 1) % NUMBERS
         return self._count
 
-    def _look_soon(self) -> None:
-        if not self._looks_soon and self._next is not None:
-            self._looks_soon = True
+    def _poll_soon(self) -> None:
+        if not self._poll_scheduled and self._next is not None:
+            self._poll_scheduled = True
             self._next.reset(BUSY_S)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Send changed tables, and repeat the list of workers to other nodes once a second."""
-        self._looks_soon = False
-        self._next = self._clock.callLater(LOOK_S, self._look)
+        self._poll_scheduled = False
+        self._next = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         now_s, inner = self._clock.seconds(), self._inner
         self._crews = {node: each for node, each in self._crews.items() if now_s - each[0] < SILENT_S}
         self._find_ways()
         if inner is None:
             return
-        crew = {worker: (life, inner.waiting_bytes(worker + 1, LANE)) for worker, life in self._lives.items()}
-        if crew != self._crew or now_s - self._said_s >= LOOK_S / 2:
-            self._crew, self._said_s = crew, now_s
+        crew = {
+            worker: (incarnation, inner.waiting_bytes(worker + 1, LANE))
+            for worker, incarnation in self._incarnations.items()
+        }
+        if crew != self._crew or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
+            self._crew, self._reported_at_s = crew, now_s
             for node in self._links:
                 self._outer.send(node, LANE, _told(CREW, crew))
-            for worker in self._lives:  # resent in case a worker's queue was full last time
+            for worker in self._incarnations:  # resent in case a worker's queue was full last time
                 inner.send(worker + 1, LANE, _told(WAYS, self._told))
         if any(waiting for _, waiting in (*crew.values(), *self._told.values())):
-            self._look_soon()
+            self._poll_soon()
 
     def _find_ways(self) -> None:
         """Recompute the ways. Each lasts until its link or its destination's incarnation changes."""
         ways = {}
         for node, link in self._links.items():
-            for worker, (life, _) in {0: (0, 0), **self._crews.get(node, (0.0, {}))[1]}.items():
+            for worker, (incarnation, _) in {0: (0, 0), **self._crews.get(node, (0.0, {}))[1]}.items():
                 known = self._ways.get(process_of(node, worker))
-                stands = known is not None and known[1:] == (link, life)
-                ways[process_of(node, worker)] = known if known and stands else (self._number(), link, life)
+                unchanged = known is not None and known[1:] == (link, incarnation)
+                ways[process_of(node, worker)] = known if known and unchanged else (self._number(), link, incarnation)
         before, self._ways = self._told, ways
         self._told = {process: (way, self.waiting_bytes(process, LANE)) for process, (way, *_) in ways.items()}
         if self._told == before:
             return
-        for worker in self._lives:
+        for worker in self._incarnations:
             self.send(process_of(self._node, worker), LANE, _told(WAYS, self._told))
         workers = ({each: row for each, row in table.items() if worker_of(each)} for table in (before, self._told))
         _compare(self._upper, *workers)

@@ -28,7 +28,7 @@ class SlotHistory:
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
-        self._pieces = CommandBatcher(slots, command_bytes_max, _place, appends_of, _take)
+        self._pieces = CommandBatcher(slots, command_bytes_max, _routing_key, appends_of, _take)
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
@@ -42,7 +42,7 @@ class SlotHistory:
             done(HistoryResult("", 1, 0, error=error))
             return
 
-        def look(error: RelayError | None) -> None:
+        def caught_up(error: RelayError | None) -> None:
             def found(page: HistoryResult) -> None:
                 if error is not None and page.error is None and page.last < wanted.after:
                     # The client has seen more than this node has, or its position is from another epoch.
@@ -55,9 +55,9 @@ class SlotHistory:
 
         if wanted.limit:
             # Include everything acknowledged on any node. Without a majority, fall back to the local data.
-            slot.catch_up(look)
+            slot.catch_up(caught_up)
         else:
-            look(None)
+            caught_up(None)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
@@ -69,7 +69,7 @@ class SlotHistory:
         slot.line.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
 
 
-def _place(append: HistoryAppend) -> tuple[str, str, int]:
+def _routing_key(append: HistoryAppend) -> tuple[str, str, int]:
     names = len(append.realm) + len(append.channel) + len(append.key)
     return append.realm, append.channel, len(append.frame) + 4 * names + ROW_BYTES
 

@@ -29,7 +29,7 @@ ROW_BYTES: Final = 64
 
 log = Logger()
 
-Heard = Callable[[Sequence[LastValue]], None]
+OnValues = Callable[[Sequence[LastValue]], None]
 Found = Callable[[Sequence[LastValue], Callable[[], None]], None]
 Key = tuple[str, str]
 
@@ -44,7 +44,7 @@ class SlotLastValues:
         self._early: dict[Key, LastValue] | None = {}
         """Values buffered until the cluster starts, and None afterwards."""
 
-    def begin(self, learn: Heard, found: Found, known: Callable[[], object]) -> None:
+    def begin(self, learn: OnValues, found: Found, known: Callable[[], object]) -> None:
         """Start following the groups, before they have applied any entries.
 
         Args:
@@ -55,7 +55,7 @@ class SlotLastValues:
         slots = list(self._slots)
         left = len(slots)
 
-        def looked() -> None:
+        def processed() -> None:
             nonlocal left
             left -= 1
             if not left:
@@ -64,10 +64,10 @@ class SlotLastValues:
         for slot in slots:
             read = slot.view.last_values.read
             slot.follow(learn, partial(read, lambda values: found(values, _nothing)))
-            read(lambda values: found(values, looked))
+            read(lambda values: found(values, processed))
         early, self._early = self._early, None
         if early:
-            self.keep(list(early.values()), _told)
+            self.keep(list(early.values()), _log_failure)
 
     def take(self) -> Sequence[LastValue]:
         """Return nothing, because stored values are reported through ``begin``."""
@@ -100,7 +100,7 @@ class SlotLastValues:
                 continue
             parts.setdefault(slot.number, (slot, []))[1].append((each, size))
         for slot, values in expired.values():
-            slot.view.last_values.keep(values, _told)
+            slot.view.last_values.keep(values, _log_failure)
         limit = min(PIECE_BYTES, self._bytes_max)
         pieces = [(slot, piece) for slot, part in parts.values() for piece in cut(part, limit)]
         left = len(pieces)
@@ -123,7 +123,7 @@ def _nothing() -> None:
     """Do nothing."""
 
 
-def _told(error: RelayError | None) -> None:
+def _log_failure(error: RelayError | None) -> None:
     if error is not None:
         log.warn("last values are in memory, but not in the cluster's log: {error}", error=error)
 

@@ -29,11 +29,11 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
         own = group.status()
         if not group.leading or own.outgoing:
             continue
-        there = {*own.voters, *own.learners}
+        current = {*own.voters, *own.learners}
         done = partial(_done, groups, number)
         # Non-voting members go last, so that their churn cannot delay the replacement of a voter.
-        coming = sorted(wanted - there, key=lambda node: (node in MEMBERS, node))
-        going = sorted(there - wanted, key=lambda node: (node in MEMBERS, node))
+        coming = sorted(wanted - current, key=lambda node: (node in MEMBERS, node))
+        going = sorted(current - wanted, key=lambda node: (node in MEMBERS, node))
         waiting = sorted(set(own.learners) & set(first.voters))
         if coming and coming[0] not in MEMBERS:
             group.add_learner(coming[0], done)

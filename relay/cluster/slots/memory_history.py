@@ -26,7 +26,7 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import LED
 
-LOOK_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 WAIT_S: Final = 2.0
 """The time for which a request waits for a leader. An election takes less."""
 FIRST_WAIT_S: Final = 10.0
@@ -78,16 +78,16 @@ class GroupRequests:
         self._now_s = now_s
         self._reaches = reaches
         self._waiting: deque[Request] = deque()
-        self._under_way: dict[Request, None] = {}
+        self._in_flight: dict[Request, None] = {}
         self._again: list[Request] = []
         self._count = 0
         self._to = (0, 0)
-        self._over = (0, 0)
+        self._rejected_by = (0, 0)
         """The leader and term that last rejected a request."""
         self._alone_s: float | None = None
         """The time since which every attempt has found no reachable leader."""
         self._tried_s = 0.0
-        self._looks = False
+        self._poll_scheduled = False
         self._sends = False
 
     def send(self, request: Request) -> None:
@@ -95,9 +95,9 @@ class GroupRequests:
         self._count += 1
         request.place, request.since_s = self._count, self._now_s()
         self._waiting.append(request)
-        self._go_on()
+        self._resume()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         if self._sends:
             return
         self._sends = True
@@ -106,21 +106,21 @@ class GroupRequests:
                 pass
         finally:
             self._sends = False
-        if not self._looks and (self._waiting or self._again or self._under_way):
-            self._looks = True
-            self._wheel.after(LOOK_S, self._look)
+        if not self._poll_scheduled and (self._waiting or self._again or self._in_flight):
+            self._poll_scheduled = True
+            self._wheel.after(POLL_INTERVAL_S, self._poll)
 
     def _step(self) -> bool:
         """Send or fail the next request. Return False if it must wait."""
         to, now_s = self._leaders.leader(self._group), self._now_s()
-        if self._under_way and (self._again or to != self._to):
+        if self._in_flight and (self._again or to != self._to):
             return False
         self._waiting.extendleft(sorted(self._again, key=lambda each: -each.place))
         self._again = []
-        if to[0] and to != self._over and self._reaches(to[0]):
+        if to[0] and to != self._rejected_by and self._reaches(to[0]):
             request = self._waiting.popleft()
             self._to, self._alone_s = to, None
-            self._under_way[request] = None
+            self._in_flight[request] = None
             request.since_s = now_s
             content = (self._group, to[1], request.content())
             request.number = self._work.ask(to[0], request.what, content, request.reply, partial(self._ended, request))
@@ -135,26 +135,26 @@ class GroupRequests:
         return True
 
     def _ended(self, request: Request, found: object, error: RelayError | None) -> None:
-        del self._under_way[request]
+        del self._in_flight[request]
         if isinstance(error, Conflict):
-            self._over = self._to
+            self._rejected_by = self._to
             self._again.append(request)
-        elif isinstance(error, Unavailable) and request.what == "read" and not self._stands():
+        elif isinstance(error, Unavailable) and request.what == "read" and not self._leader_unchanged():
             self._again.append(request)
         else:
             request.done(found, error)
-        self._go_on()
+        self._resume()
 
-    def _stands(self) -> bool:
+    def _leader_unchanged(self) -> bool:
         """Return whether the node last used is still the leader, and reachable."""
         return self._leaders.leader(self._group) == self._to and self._reaches(self._to[0])
 
-    def _look(self) -> None:
-        self._looks = False
-        oldest_s = self._now_s() - (ANSWER_S if self._stands() else FORMER_S)
-        for each in [each for each in self._under_way if each.since_s <= oldest_s]:
+    def _poll(self) -> None:
+        self._poll_scheduled = False
+        oldest_s = self._now_s() - (ANSWER_S if self._leader_unchanged() else FORMER_S)
+        for each in [each for each in self._in_flight if each.since_s <= oldest_s]:
             self._work.give_up(each.number)
-        self._go_on()
+        self._resume()
 
 
 @implementer(ISharedHistory)
@@ -229,26 +229,26 @@ class LeaderHostedHistory:
         if node == self._exchange.delivery.node:
             return True
         neighbours = self._exchange.neighbours
-        there = neighbours.by_node.get(node)
-        return bool(there and there.known.bit & neighbours.usable and there.about and LED in there.about.knows)
+        peer = neighbours.by_node.get(node)
+        return bool(peer and peer.known.bit & neighbours.usable and peer.about and LED in peer.about.knows)
 
-    def _when_begun(self, go_on: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
-        """Call ``go_on`` once the slot map is known, because a node accepts clients before then."""
+    def _when_begun(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
+        """Call ``proceed`` once the slot map is known, because a node accepts clients before then."""
         if not self._early and self._leaders.group("", "") != STARTING:
-            go_on()
+            proceed()
             return
         if not self._early:
-            self._wheel.after(LOOK_S, self._look)
-        self._early.append((self._now_s() + FIRST_WAIT_S, go_on, failed))
+            self._wheel.after(POLL_INTERVAL_S, self._poll)
+        self._early.append((self._now_s() + FIRST_WAIT_S, proceed, failed))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         begun = self._leaders.group("", "") != STARTING
         while self._early and (begun or self._early[0][0] <= self._now_s()):
-            _, go_on, failed = self._early[0]
+            _, proceed, failed = self._early[0]
             if begun:
-                go_on()
+                proceed()
             else:
                 failed(Unavailable("the cluster has not started yet: this node is waiting for the others"))
             self._early.popleft()
         if self._early:
-            self._wheel.after(LOOK_S, self._look)
+            self._wheel.after(POLL_INTERVAL_S, self._poll)

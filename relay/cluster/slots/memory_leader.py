@@ -34,7 +34,7 @@ log = Logger()
 
 STEP_S: Final = 1.0
 HAND_OVER_S: Final = 0.05
-UNLED_LOOKS: Final = 10
+LEADERLESS_POLLS: Final = 10
 """A handover is abandoned after this many polls without a leader, which means that the other nodes have stopped. A
 normal leader change takes only a moment.
 """
@@ -121,7 +121,7 @@ class MemoryLeader:
         self.held: dict[int, GroupHistoryState] = {}
         self._slots = slots
         self._work = work
-        self._telling = telling
+        self._fanout = telling
         self._clock = clock
         self._new = new
         self._others = others
@@ -149,10 +149,10 @@ class MemoryLeader:
 
     async def hand_over(self) -> None:
         """Before shutdown, transfer leadership and wait until the new leaders have fetched the histories."""
-        unled = 0
-        while unled < UNLED_LOOKS and (numbers := [number for number, each in self.held.items() if each.store]):
+        leaderless = 0
+        while leaderless < LEADERLESS_POLLS and (numbers := [group for group, each in self.held.items() if each.store]):
             groups = [self._slots.numbered[number].group for number in numbers]
-            unled = 0 if any(each.leader for each in groups) else unled + 1
+            leaderless = 0 if any(each.leader for each in groups) else leaderless + 1
             for each in groups:
                 if each.leading:
                     each.transfer(0, lambda result, error: None)
@@ -247,17 +247,17 @@ class MemoryLeader:
         self, slot: SlotGroup, held: GroupHistoryState, term: int, store: TransferableStore | None, giver: int
     ) -> None:
         """Start serving. The node ``giver`` must discard its copy before any new offset is assigned."""
-        kept = self._new() if store is None else store
-        held.keep(kept, term)
+        serving_store = self._new() if store is None else store
+        held.keep(serving_store, term)
         held.served = term
 
         def tell(batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
             held.stored_s = self._clock.seconds()
-            self._telling.tell(batch, done)
+            self._fanout.tell(batch, done)
 
         def serve(_: object = None, error: RelayError | None = None) -> None:
             if self._leads(slot.number, term):
-                held.open = HistoryServer(kept, tell, self._telling.when_known)
+                held.open = HistoryServer(serving_store, tell, self._fanout.when_known)
                 held.release()
 
         for node in self._others():

@@ -57,7 +57,7 @@ class MemoryNode:
         self._histories = histories
         self._clock = clock
         work = self._work = InternalRpc(exchange, int, int, (LED_WORK, LED_WORKED), early=False)
-        self._telling = HistoryFanout(exchange, work, wheel, histories.told)
+        self._fanout = HistoryFanout(exchange, work, wheel, histories.told)
         self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
@@ -69,7 +69,7 @@ class MemoryNode:
 
     def lead(self, slots: SlotManager, new: Callable[[], TransferableStore]) -> MemoryLeader:
         """Set up the leader side, on a process that runs the slot groups. ``new`` creates an empty history."""
-        self.leader = MemoryLeader(slots, self._work, self._telling, self._clock, new, self._members, self.settle)
+        self.leader = MemoryLeader(slots, self._work, self._fanout, self._clock, new, self._members, self.settle)
         return self.leader
 
     def settle(self, then: Callable[[], object]) -> None:
@@ -101,11 +101,11 @@ class MemoryNode:
     def _gone(self, node: int) -> None:
         self._work.lost(node)
         neighbours = self._exchange.neighbours
-        there = neighbours.by_node[node]
+        peer = neighbours.by_node[node]
         # Drop the entries of nodes that never returned.
         self._lost = {each: since for each, since in self._lost.items() if each in neighbours.by_node}
-        if there.about is not None and self._lost.get(node, (0,))[0] != there.about.boot:
-            self._lost[node] = there.about.boot, self._clock.seconds() - neighbours.options.silent_s
+        if peer.about is not None and self._lost.get(node, (0,))[0] != peer.about.boot:
+            self._lost[node] = peer.about.boot, self._clock.seconds() - neighbours.options.silent_s
 
     def _back(self, node: int) -> None:
         """Notify a returning node if it missed publications, so that its clients reconnect and recover."""

@@ -31,7 +31,7 @@ UNKNOWN_S: Final = 2.0
 """The delay for a holder that was never seen, because this node may have just started and still be connecting."""
 AFTER_S: Final = 2.0
 """The time after the last adoption for which other nodes may not know where the session is."""
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 HURRY_S: Final = 0.1
 """The poll interval while there are orphans."""
 STEP: Final = 100
@@ -56,7 +56,7 @@ class OrphanAdopter:
         self.any_held = False
         """Whether a session has ever been seen in any group."""
         self._slots = slots
-        self._neighbours = exchange.neighbours
+        self._peers = exchange.neighbours
         self._clock = clock
         self._holder = holder
         self._adopted = adopted
@@ -64,7 +64,7 @@ class OrphanAdopter:
         """For each group, the unreachable holders and when their sessions will be adopted."""
         self._seen: dict[int, set[str]] = {}
         """For each group, the holders that were reachable at the last poll."""
-        self._unlooked: set[int] = set()
+        self._unchecked: set[int] = set()
         """The groups that have not been checked since a node was lost."""
         self._working: set[int] = set()
         self._adopting: set[int] = set()
@@ -76,11 +76,11 @@ class OrphanAdopter:
     @property
     def troubled(self) -> bool:
         """Whether there may be orphaned sessions."""
-        return bool(self._unlooked) or self._clock.seconds() < self._troubled_until_s
+        return bool(self._unchecked) or self._clock.seconds() < self._troubled_until_s
 
     def start(self) -> None:
         """Start polling, once the slot groups are running."""
-        self._next = self._clock.callLater(0, self._look)
+        self._next = self._clock.callLater(0, self._poll)
 
     def stop(self) -> None:
         """Stop adopting sessions."""
@@ -88,22 +88,22 @@ class OrphanAdopter:
             self._next.cancel()
             self._next = None
 
-    def _there(self, holder: str) -> bool:
-        return holder == self._holder or bool(self._neighbours.owner(f"{holder}-"))
+    def _is_reachable(self, holder: str) -> bool:
+        return holder == self._holder or bool(self._peers.owner(f"{holder}-"))
 
     # --- adoption by the leader -------------------------------------------------------------------------------------
 
     def _lost(self, node: int) -> None:
-        about = self._neighbours.by_node[node].about
+        about = self._peers.by_node[node].about
         if self._next is None or about is None:
             return
         for slot in self._slots:
-            self._unlooked.add(slot.number)
+            self._unchecked.add(slot.number)
             self._seen.setdefault(slot.number, set()).add(about.prefix)
         self._next.reset(0)
 
-    def _look(self) -> None:
-        self._next = self._clock.callLater(HURRY_S if self.troubled else LOOK_S, self._look)
+    def _poll(self) -> None:
+        self._next = self._clock.callLater(HURRY_S if self.troubled else POLL_INTERVAL_S, self._poll)
         for slot in self._slots:
             slot.view.held_sessions.holders(partial(self._holders, slot))
 
@@ -113,12 +113,12 @@ class OrphanAdopter:
         self.any_held = self.any_held or bool(holders)
         now_s, number = self._clock.seconds(), slot.number
         seen, before = self._seen.get(number, ()), self._due.get(number, {})
-        there = self._seen[number] = set(filter(self._there, holders))
+        reachable = self._seen[number] = set(filter(self._is_reachable, holders))
         due = self._due[number] = {
             each: before.get(each, now_s + (GONE_S if each in seen else UNKNOWN_S))
-            for each in holders if each not in there
+            for each in holders if each not in reachable
         }  # fmt: skip
-        self._unlooked.discard(number)
+        self._unchecked.discard(number)
         if due:
             self._troubled_until_s = now_s + AFTER_S
         gone = next((each for each, at_s in due.items() if at_s <= now_s), None)
@@ -129,7 +129,7 @@ class OrphanAdopter:
     def _step(self, slot: SlotGroup, gone: str) -> None:
         def found(numbers: list[int] | RelayError) -> None:
             free = [] if isinstance(numbers, RelayError) else [each for each in numbers if each not in self._adopting]
-            if free and self._next is not None and slot.group.leading and not self._there(gone):
+            if free and self._next is not None and slot.group.leading and not self._is_reachable(gone):
                 self._adopt(slot, gone, free, lambda: self._step(slot, gone))
             else:
                 self._working.discard(slot.number)
@@ -165,7 +165,7 @@ class OrphanAdopter:
             elif self._next is not None:
                 log.warn("reading {count} sessions that this node has adopted: {error}", count=len(numbers),
                          error=str(found))  # fmt: skip
-                self._clock.callLater(LOOK_S, self._read, slot, numbers, lambda: None)
+                self._clock.callLater(POLL_INTERVAL_S, self._read, slot, numbers, lambda: None)
             then()
 
         slot.view.held_sessions.read(numbers, self._holder, read)
@@ -180,19 +180,19 @@ class OrphanAdopter:
             done(error)
             return
 
-        def look(behind: RelayError | None) -> None:
+        def caught_up(lag_error: RelayError | None) -> None:
             def found(held: list[OwnedSession] | RelayError) -> None:
                 if isinstance(held, RelayError):
                     done(held)
                 elif not held:
                     done(None)
-                elif self._there(held[0].holder) or held[0].number in self._adopting:
+                elif self._is_reachable(held[0].holder) or held[0].number in self._adopting:
                     done(held[0])
-                elif behind is not None:
-                    done(behind)
+                elif lag_error is not None:
+                    done(lag_error)
                 else:
                     self._adopt(slot, held[0].holder, [held[0].number], lambda: done(held[0]))
 
             slot.view.held_sessions.of_device(device, found)
 
-        slot.catch_up(look)
+        slot.catch_up(caught_up)

@@ -20,7 +20,7 @@ from relay.interfaces.slot_commands import Pause, Puts, Settles
 
 log = Logger(namespace="relay.cluster.slots.leading")
 
-AGAIN_S = 0.1
+RETRY_S = 0.1
 """The delay before retrying if the store cannot catch up."""
 
 
@@ -86,7 +86,7 @@ class LedQueues:
                 return
             if isinstance(states, RelayError):
                 log.info("queues of group {group} are not available yet: {error}", group=slot.number, error=str(states))
-                self._clock.callLater(AGAIN_S, self._changed, slot.number)
+                self._clock.callLater(RETRY_S, self._changed, slot.number)
                 return
             self.open.add(slot.number)
             self._runs.take_over(states)

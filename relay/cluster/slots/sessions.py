@@ -59,7 +59,7 @@ class _Commands:
         self.size = 0
         self._limit = limit
         self._frame_bytes_max = frame_bytes_max
-        self._room = limit
+        self._bytes_left = limit
         self._frames: dict[int, int] = {}
 
     def add(self, change: SessionChange, first: bool) -> None:
@@ -76,7 +76,7 @@ class _Commands:
             if self._take(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
                 row = SessionRow(change.number, messages=[], ends_ms=change.ends_ms)
                 self.all[-1].rows.append(row)
-                self._room = self._limit - ROW_BYTES - len(frame)
+                self._bytes_left = self._limit - ROW_BYTES - len(frame)
             frames = self.all[-1].frames
             at = self._frames.setdefault(id(frame), len(frames))
             if at == len(frames):
@@ -86,11 +86,11 @@ class _Commands:
     def _take(self, size: int) -> bool:
         """Reserve ``size`` bytes, and return whether that started a new command."""
         last = self.all[-1]
-        full = bool(last.rows) and (size > self._room or len(last.rows) >= PIECE_ITEMS)
+        full = bool(last.rows) and (size > self._bytes_left or len(last.rows) >= PIECE_ITEMS)
         if full:
             self.all.append(UpdateSessions(last.holder, [], []))
-            self._room, self._frames = self._limit, {}
-        self._room -= size
+            self._bytes_left, self._frames = self._limit, {}
+        self._bytes_left -= size
         self.size += size
         return full
 

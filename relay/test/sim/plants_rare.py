@@ -86,7 +86,7 @@ GROUPS: Final = (
         "        else:\n"
         "            replica.reads.add(done, host.ticks)\n",
         "        elif replica.quiet:\n"
-        "            self._tell(done, None)\n"
+        "            self._complete(done, None)\n"
         "        else:\n"
         "            replica.reads.add(done, host.ticks)\n",
     ),

@@ -60,7 +60,7 @@ class SnapshotReceiver:
         receiving = self._receiving
         if frame.number == 0:
             if receiving is not None:
-                self._give_up(receiving)
+                self._abort(receiving)
             receiving = self._begin(node, frame)
         if receiving is None or receiving.ended or receiving.node != node:
             return
@@ -148,9 +148,9 @@ class SnapshotReceiver:
         self._host.out.send_chunk_back(
             receiving.node, SnapshotChunkResponse(number, snapshot.index, snapshot.term, 0, False)
         )
-        self._give_up(receiving)
+        self._abort(receiving)
 
-    def _give_up(self, receiving: _Receiving) -> None:
+    def _abort(self, receiving: _Receiving) -> None:
         self._host.counters.snapshots_unreceived += 1
         self._stop_receiving(receiving)
 
@@ -169,13 +169,13 @@ class SnapshotReceiver:
     def unlinked(self, node: int) -> None:
         """Abort the transfer from ``node``, whose link was lost."""
         if self._receiving is not None and self._receiving.node == node:
-            self._give_up(self._receiving)
+            self._abort(self._receiving)
 
     def tick(self) -> None:
         """Abort the transfer if it has stalled."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         if self._receiving is not None and self._receiving.tick < before:
-            self._give_up(self._receiving)
+            self._abort(self._receiving)
 
 
 def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:

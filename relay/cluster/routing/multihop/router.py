@@ -40,12 +40,12 @@ from relay.interfaces import IRaftReceiver, IRaftTransport
 
 log = Logger(namespace="relay.cluster.messages.routes")
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 SOON_S: Final = 0.02
 """The delay before paths are recomputed, because link changes come in bursts."""
-PATIENCE_LOOKS: Final = 3
+DIRECT_WAIT_POLLS: Final = 3
 """The number of polls to wait for a direct link before routing around it. Most links recover immediately."""
-FORGET_LOOKS: Final = 60
+FORGET_POLLS: Final = 60
 
 
 @implementer(IRaftTransport, IRaftReceiver)
@@ -87,18 +87,18 @@ class MultiHopRouter:
         self._paths: list[PathAdvertisement] = []
         self._version = 1
         self._soon: Any = None
-        self._looks = LoopingCall(self._look)
-        self._looks.clock = clock
+        self._poller = LoopingCall(self._poll)
+        self._poller.clock = clock
 
     def start(self, upper: IRaftReceiver) -> None:
         """Start reporting frames and link events to ``upper``. Call this before the links start."""
         self._upper = upper
-        self._looks.start(LOOK_S, now=False)
+        self._poller.start(POLL_INTERVAL_S, now=False)
 
     def stop(self) -> None:
         """Stop probing and recomputing paths."""
-        if self._looks.running:
-            self._looks.stop()
+        if self._poller.running:
+            self._poller.stop()
         if self._soon is not None and self._soon.active():
             self._soon.cancel()
 
@@ -140,7 +140,7 @@ class MultiHopRouter:
         peer.stands = True
         peer.silent = peer.deaf = peer.down = peer.told = 0
         peer.samples.clear()
-        self._take(node, peer, (node,))
+        self._switch_path(node, peer, (node,))
         self._decide_soon()
 
     def unlinked(self, node: int) -> None:
@@ -148,7 +148,7 @@ class MultiHopRouter:
         self.peers.setdefault(node, HopPeer()).stands = False
         for other, peer in list(self.peers.items()):
             if peer.hops[:1] == (node,):
-                self._take(other, peer, ())
+                self._switch_path(other, peer, ())
         self._decide_soon()
 
     def unreachable(self, node: int) -> None:
@@ -164,12 +164,12 @@ class MultiHopRouter:
             if peer.coming:
                 self._upper.received(node, frame)
         elif op == codec.PASSED:
-            self._pass(node, codec.read_passed(frame), frame)
+            self._forward(node, codec.read_passed(frame), frame)
         elif op == PROBE:
             self._probed(node, peer, codec.read(codec.PROBES, frame))
         elif op == codec.ECHO:
             took_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
-            if 0 <= took_s < FORGET_LOOKS * LOOK_S:  # otherwise the clock was changed in the meantime
+            if 0 <= took_s < FORGET_POLLS * POLL_INTERVAL_S:  # otherwise the clock was changed in the meantime
                 if not peer.samples:
                     self._decide_soon()
                 peer.samples.append(max(1, round(took_s * 1e6)))
@@ -194,7 +194,7 @@ class MultiHopRouter:
         else:  # a delayed frame from the peer's previous process has displaced this way
             self._links.send(node, LANE, codec.passed(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN))
 
-    def _pass(self, source: int, head: ForwardedHeader, frame: bytes) -> None:
+    def _forward(self, source: int, head: ForwardedHeader, frame: bytes) -> None:
         path = head.path
         at = path.index(self._node) if self._node in path else 0
         if not at or path[at - 1] != source:
@@ -209,7 +209,7 @@ class MultiHopRouter:
         peer = self.peers.setdefault(origin, HopPeer())
         if head.flags & codec.BROKEN:
             if (head.boot, head.way) == (self._boot, peer.way) and peer.hops:
-                self._take(origin, peer, peer.hops)
+                self._switch_path(origin, peer, peer.hops)
             return
         if head.boot == peer.boot and head.way < peer.their_way:
             return
@@ -225,7 +225,7 @@ class MultiHopRouter:
 
     # --- path selection ---------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for node, peer in list(self.peers.items()):
             peer.silent = 0 if peer.heard else peer.silent + 1
             peer.deaf += peer.deaf > 0
@@ -233,7 +233,7 @@ class MultiHopRouter:
             peer.heard = peer.complained = False
             if peer.stands:
                 self._probe(node, peer, begins=False)
-            elif not peer.hops and not peer.down and peer.silent > FORGET_LOOKS:
+            elif not peer.hops and not peer.down and peer.silent > FORGET_POLLS:
                 del self.peers[node]
                 if not peer.way:  # it was seen but never reached, so its loss has not been reported yet
                     self._upper.unlinked(node)
@@ -245,7 +245,7 @@ class MultiHopRouter:
         self._links.send(node, LANE, codec.said(PROBE, probe))
 
     def _decide_soon(self) -> None:
-        if self._looks.running and (self._soon is None or not self._soon.active()):
+        if self._poller.running and (self._soon is None or not self._soon.active()):
             self._soon = self._clock.callLater(SOON_S, self._decide)
 
     def _decide(self) -> None:
@@ -263,7 +263,7 @@ class MultiHopRouter:
             self.peers[node] = HopPeer()
         paths = []
         for node, peer in sorted(self.peers.items()):
-            waits = not peer.stands and not peer.hops and peer.down < PATIENCE_LOOKS and self.address(node)
+            waits = not peer.stands and not peer.hops and peer.down < DIRECT_WAIT_POLLS and self.address(node)
             if node in offered and not waits and not peer.carries(SILENT_LOOKS):
                 hops = chosen(peer.hops, offered[node])
             else:
@@ -271,24 +271,24 @@ class MultiHopRouter:
             if hops != peer.hops:
                 if len(hops) > 1 and self.address(node):
                     log.warn("no direct link to node {node}: messages go through node {via}", node=node, via=hops[0])
-                self._take(node, peer, hops)
+                self._switch_path(node, peer, hops)
             if node in direct:
                 paths.append(direct[node])
             elif len(hops) == 2 and self.address(node):
                 paths.append(PathAdvertisement(node, hops[0], self.route(node).cost_us))
-        self._tell(paths)
+        self._advertise(paths)
 
-    def _tell(self, paths: list[PathAdvertisement]) -> None:
+    def _advertise(self, paths: list[PathAdvertisement]) -> None:
         if differ(self._paths, paths):
             self._paths = paths
             self._version += 1
-        untold = [(node, peer) for node, peer in self.peers.items() if peer.stands and peer.told != self._version]
-        frame = codec.said(codec.PATHS, self._paths) if untold else b""
-        for node, peer in untold:
+        outdated = [(node, peer) for node, peer in self.peers.items() if peer.stands and peer.told != self._version]
+        frame = codec.said(codec.PATHS, self._paths) if outdated else b""
+        for node, peer in outdated:
             if self._links.send(node, LANE, frame):
                 peer.told = self._version
 
-    def _take(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
+    def _switch_path(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
         """End the current way to ``node``, and start a new one along ``hops`` unless that is empty."""
         if peer.hops:
             peer.hops = ()

@@ -127,7 +127,7 @@ class Finding(ReactorTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(mesh_module, "LOOK_S", LOOK_S)
+        self.patch(mesh_module, "POLL_INTERVAL_S", LOOK_S)
         self.patch(reactor, "LIMIT_S", 120.0)
         self.away_s = 0.0  # passes only when a test wants it: nobody is forgotten for a slow handshake
         self.patch(peer_finder, "AbsenceTracker", lambda now_s, forget_s: AbsenceTracker(lambda: self.away_s, forget_s))

@@ -48,7 +48,7 @@ class UvEnds(ReactorTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(transport_module, "LOOK_S", LOOK_S)
+        self.patch(transport_module, "POLL_INTERVAL_S", LOOK_S)
 
     async def until(self, true: Any) -> None:
         """Wait; the test's limit is the fixture's."""

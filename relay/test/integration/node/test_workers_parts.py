@@ -168,7 +168,7 @@ class TellingTests(SynchronousTestCase):
         self.telling.when_known(1, 1_000_000, lambda: known.append(1))
         self.cluster.settle(0.1)
         self.assertEqual(known, [])
-        self.telling._neighbours.by_node[2].known.boot += 1
+        self.telling._peers.by_node[2].known.boot += 1
         self.cluster.settle(0.1)
         self.assertEqual(known, [1])
 

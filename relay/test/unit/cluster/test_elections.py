@@ -13,7 +13,7 @@ from zope.interface.verify import verifyObject
 from relay.cluster.coordination import heartbeat_elections
 from relay.cluster.coordination.candidacy import BUSY, ON_DUTY, OUT, STANDBY
 from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
-from relay.cluster.coordination.raft_elections import LOOK_S, RaftElections
+from relay.cluster.coordination.raft_elections import POLL_INTERVAL_S, RaftElections
 from relay.cluster.kv.commands import CloseSession
 from relay.errors import BadName, Conflict, LimitExceeded, RelayError, RemoteProtocolError
 from relay.interfaces import ICandidacy, IElections, IRaftGroup
@@ -164,7 +164,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.3)
         self.assertEqual(candidacy.state, ON_DUTY)
         slept_s[0] = 3600.0
-        self.clock.advance(LOOK_S)
+        self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(candidacy.state, BUSY)
         self.cluster.run(1.0)
         self.assertEqual(candidacy.state, ON_DUTY)
@@ -343,7 +343,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         for number in range(5):
             beat = heartbeat_elections.CandidateHeartbeat(1, "job", f"other{number}", 0, "busy")
             self.elections["a"].receive(msgspec.msgpack.encode(beat))
-        self.assertEqual(len(self.elections["a"]._races["job"].others), 2)
+        self.assertEqual(len(self.elections["a"]._elections["job"].others), 2)
         self.assertEqual(candidacy.state, BUSY)
 
     def test_stop(self) -> None:

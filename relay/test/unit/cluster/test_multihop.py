@@ -15,7 +15,7 @@ from zope.interface.verify import verifyObject
 
 from relay.cluster.routing.codec import frame_of, plain_record, records_of
 from relay.cluster.routing.multihop import codec
-from relay.cluster.routing.multihop.router import FORGET_LOOKS, MultiHopRouter
+from relay.cluster.routing.multihop.router import FORGET_POLLS, MultiHopRouter
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 
@@ -198,7 +198,7 @@ class Ways(SynchronousTestCase):
         world.cut(*both(3, 4))
         world.run(1)
         self.assertEqual([world.hops(node, 4) for node in (1, 2, 3)], [()] * 3)
-        world.run(FORGET_LOOKS + 5, 0.25)
+        world.run(FORGET_POLLS + 5, 0.25)
         self.assertEqual(sorted(world.nodes[1].routes.peers), [2, 3])
 
     def test_never_reached(self):
@@ -207,7 +207,7 @@ class Ways(SynchronousTestCase):
         world.link((2, 1))
         self.assertTrue(world.reaches(2, 1))
         world.cut((2, 1))
-        world.run(FORGET_LOOKS + 5, 0.25)
+        world.run(FORGET_POLLS + 5, 0.25)
         self.assertEqual((world.nodes[1].lost, world.nodes[1].routes.peers), ([2], {}))
 
     def test_leaves(self):
