@@ -64,10 +64,36 @@ class Anonymous(Section, frozen=True, kw_only=True):
         ),
     ] = True
     names: Annotated[
-        bool,
-        Meta(description="accept the user name that an anonymous client gives; false: refuse clients that give one"),
-    ] = True
+        bool | None,
+        Meta(
+            description="accept the user name that an anonymous client gives, without proof; false: refuse clients "
+            "that give one; null: accept it only if the node has no other way to authenticate"
+        ),
+    ] = None
     permissions: Annotated[Permit, Meta(description="permissions of anonymous sessions")] = EVERYTHING
+
+
+class ListenerAnonymous(Section, frozen=True, kw_only=True):
+    """Sessions without credentials on one listener."""
+
+    access: Annotated[
+        Literal["off", "local", "public"],
+        Meta(description="who may connect without credentials: nobody, this machine (not through a proxy), or anybody"),
+    ]
+    names: Annotated[
+        bool | None, Meta(description="accept the user name that a client gives; null: as in `auth.anonymous.names`")
+    ] = None
+    permissions: Annotated[
+        Permit | None, Meta(description="permissions of anonymous sessions; null: `auth.anonymous.permissions`")
+    ] = None
+
+    def applied_to(self, node: Anonymous) -> Anonymous:
+        """Return the listener's effective settings, taking those that it omits from ``node``."""
+        return Anonymous(
+            enabled=self.access != "off",
+            names=node.names if self.names is None else self.names,
+            permissions=node.permissions if self.permissions is None else self.permissions,
+        )
 
 
 class StaticUser(Section, frozen=True, kw_only=True):

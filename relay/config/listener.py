@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from relay.config.auth import ListenerAnonymous
 from relay.config.cable import Cable
 from relay.config.centrifuge import Centrifuge
 from relay.config.due import Due
@@ -163,6 +164,13 @@ class Listener(Section, frozen=True, kw_only=True):
         False
     )
     realm: Annotated[Name, Meta(description="realm for sessions that specify none in their token or hello")] = "default"
+    anonymous: Annotated[
+        ListenerAnonymous | None,
+        Meta(
+            description="anonymous access on this listener; overrides `auth.anonymous`, `auth.allow_anonymous` and "
+            "whether `auth.order` has `anonymous`"
+        ),
+    ] = None
     allow: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that may connect; empty: all")] = ()
     deny: Annotated[
         tuple[Text, ...], Meta(description="networks (CIDR) that may not connect, even if `allow` has them")

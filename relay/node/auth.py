@@ -84,7 +84,7 @@ class AuthService(NodeService):
         return AuthenticatorChain(
             config.auth, self._node.reactor, core.http_client() if asks else None, self._threads, plugins,
             core.hub.clock_watch.look, self.revocations.check, not elsewhere(config),
-            ProcedureCaller(core.hub, core.router),
+            ProcedureCaller(core.hub, core.router), config.listeners,
         )  # fmt: skip
 
 

@@ -1,12 +1,13 @@
-"""Anonymous authentication: allowed for local clients, and for remote ones only if configured."""
+"""Anonymous authentication: which listeners accept clients without credentials, and on what terms."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from zope.interface import implementer
 
+from relay.config import Listener
 from relay.config.auth import Anonymous
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.identity import Identity
@@ -25,34 +26,52 @@ class AnonymousAuthenticator:
     in.
 
     Args:
-        public: Whether to accept remote clients as well as local ones.
+        config: The node's settings. ``enabled`` applies only to listeners without an ``anonymous`` section.
+        public: Whether those listeners accept remote clients as well as local ones.
         reserved: User names that have credentials and so cannot be claimed anonymously.
+        listeners: The node's listeners.
+        has_credentials: Whether the node authenticates users. If so, clients may choose a name only where ``names`` is
+            set, because the name might be a real user's.
     """
 
     name = NAME
 
-    def __init__(self, config: Anonymous, public: bool, reserved: Collection[str]) -> None:
-        check_permit(config.permissions, "auth.anonymous.permissions")
-        self._config = config
-        self._public = public
+    def __init__(
+        self,
+        config: Anonymous,
+        public: bool,
+        reserved: Collection[str],
+        listeners: Iterable[Listener] = (),
+        has_credentials: bool = False,
+    ) -> None:
+        self._default = (config, public)
+        self._by_listener = {
+            each.label: (each.anonymous.applied_to(config), each.anonymous.access == "public")
+            for each in listeners
+            if each.anonymous is not None
+        }
         self._reserved = reserved
+        self._has_credentials = has_credentials
+        check_permit(config.permissions, "auth.anonymous.permissions")
+        for label, (settings, _) in self._by_listener.items():
+            check_permit(settings.permissions, f"listener {label}, anonymous.permissions")
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
         """Return an anonymous identity in the realm named by ``hello``, or by default in the listener's realm."""
-        if hello.token or hello.password:
+        settings, public = self._by_listener.get(peer.listener, self._default)
+        if hello.token or hello.password or not settings.enabled:
             return None
-        if not self._public and not peer.local:
+        if not public and not peer.local:
             raise Declined(
                 "a token or password is needed; without one the server accepts only clients on its own machine "
                 "(loopback, no proxy)"
             )
         if hello.user:
-            if not self._config.names:
-                raise Declined("logging in as a user needs a token or password; omit the user to connect anonymously")
-            if hello.user in self._reserved:
+            if hello.user in self._reserved and settings.names is not False:
                 raise Declined(f"user {hello.user} needs a password")
+            if not (settings.names or (settings.names is None and not self._has_credentials)):
+                raise Declined("logging in as a user needs a token or password; omit the user to connect anonymously")
         try:
-            grant = Grant(hello.user, hello.realm)
-            return identity_of(grant, method=NAME, permit=self._config.permissions)
+            return identity_of(Grant(hello.user, hello.realm), method=NAME, permit=settings.permissions)
         except BadName as error:
             raise Unauthenticated(str(error)) from None

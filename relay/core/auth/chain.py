@@ -16,18 +16,19 @@ anonymous clients can choose a different one that way.
 from __future__ import annotations
 
 import difflib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
 import attrs
+from msgspec import structs
 from twisted.internet.defer import CancelledError
 from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 from twisted.web.iweb import IAgent
 
-from relay.config import Config
-from relay.config.auth import Auth
+from relay.config import Config, Listener
+from relay.config.auth import Anonymous, Auth
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator
@@ -67,7 +68,7 @@ class Reactor(IReactorTime, IReactorFromThreads):
 
 
 def asks_anonymous(config: Auth, alone: bool = True) -> bool:
-    """Return whether anonymous sessions are allowed at all.
+    """Return whether listeners without an ``anonymous`` section accept anonymous sessions.
 
     Configuring any kind of credentials disables anonymous access, unless ``order`` or ``allow_anonymous`` explicitly
     enables it.
@@ -79,6 +80,14 @@ def asks_anonymous(config: Auth, alone: bool = True) -> bool:
         return False
     if_alone = IF_ALONE in config.order and (config.allow_anonymous or (alone and not proofs(config)))
     return ANONYMOUS in config.order or if_alone
+
+
+def anonymous_on(config: Config, listener: Listener) -> Anonymous:
+    """Return the effective settings for anonymous sessions on ``listener``."""
+    node = config.auth.anonymous
+    if listener.anonymous is not None:
+        return listener.anonymous.applied_to(node)
+    return structs.replace(node, enabled=asks_anonymous(config.auth, not elsewhere(config)))
 
 
 def proofs(config: Auth) -> tuple[str, ...]:
@@ -103,6 +112,7 @@ class AuthenticatorChain:
         check: Raises ``Unauthenticated`` if an identity has been revoked.
         alone: False if authentication is also configured outside ``config``.
         caller: Calls dynamic authenticator procedures.
+        listeners: The node's listeners, which may have their own settings for anonymous clients.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -119,6 +129,7 @@ class AuthenticatorChain:
         check: Callable[[Identity], None] = lambda identity: None,
         alone: bool = True,
         caller: ProcedureCaller | None = None,
+        listeners: Sequence[Listener] = (),
     ) -> None:
         self._pending_max = config.pending_max
         self._check = check
@@ -126,6 +137,7 @@ class AuthenticatorChain:
         self.pending = 0
         self.failures = 0
         self._chain: list[IAuthenticator] = [each for each in plugins if getattr(each, "authenticate", None)]
+        has_credentials = bool(self._chain or proofs(config)) or not alone
         procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
         wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
         if config.wamp:
@@ -134,7 +146,14 @@ class AuthenticatorChain:
             from relay.core.auth.janus import JanusAuthenticator
 
             self._chain.append(JanusAuthenticator(config.janus, unix_time))
-        known = _authenticators(config, reactor, agent, threads, unix_time, wamp.names, alone)
+        known = _authenticators(config, reactor, agent, threads, unix_time)
+        node_wide = asks_anonymous(config, alone)
+        anonymous = AnonymousAuthenticator(
+            structs.replace(config.anonymous, enabled=node_wide), config.allow_anonymous,
+            wamp.names | {user.name for user in config.static} | {user.name for user in config.keys}, listeners,
+            has_credentials,
+        )  # fmt: skip
+        known[ANONYMOUS] = known[IF_ALONE] = [anonymous] if node_wide else []
         if procedures is not None and caller is not None:
             known[PROCEDURE].append(ProcedureAuthenticator(procedures, caller, unix_time))
         for name in config.order:
@@ -143,6 +162,8 @@ class AuthenticatorChain:
                 hint = f", did you mean {close[0]!r}?" if close else f"; there are {', '.join(known)}"
                 raise ConfigError(f"auth.order: {name!r} is not an authenticator{hint}")
             self._chain += [each for each in known[name] if each not in self._chain]
+        if not node_wide and any(each.anonymous is not None and each.anonymous.access != "off" for each in listeners):
+            self._chain.append(anonymous)
         checks = " or ".join(PROOFS[each] for each in proofs(config))
         self._no_credentials = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
 
@@ -268,13 +289,8 @@ class AuthenticatorChain:
 
 def _authenticators(
     config: Auth, reactor: Reactor, agent: IAgent | None, threads: ThreadPool, unix_time: Callable[[], float],
-    reserved: frozenset[str], alone: bool,
 ) -> dict[str, list[IAuthenticator]]:
-    """Build the configured authenticators, keyed by kind. JWT and HTTP entries are also keyed by name.
-
-    Args:
-        reserved: User names that cannot be claimed anonymously.
-    """
+    """Build the authenticators for configured credentials, keyed by kind. JWT and HTTP entries also go by name."""
     static = StaticAuthenticator(config.static, PasswordCheckPool(reactor, threads, config.scrypt_threads_max))
     known: dict[str, list[IAuthenticator]] = {kind: [] for kind in KINDS}
     keyed = KeyAuthenticator(config.keys)
@@ -282,10 +298,6 @@ def _authenticators(
         known["key"].append(keyed)
     if config.static:
         known["static"].append(static)
-    if config.anonymous.enabled:
-        reserved |= static.names | keyed.names
-        known["anonymous"].append(AnonymousAuthenticator(config.anonymous, config.allow_anonymous, reserved=reserved))
-    known[IF_ALONE] = known[ANONYMOUS] if asks_anonymous(config, alone) else []
     for token in config.jwt:
         authenticator = jwt_authenticator(token, agent=agent, clock=reactor, unix_time=unix_time)
         _add(known, "jwt", authenticator)

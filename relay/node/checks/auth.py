@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from relay.config import Config
@@ -23,15 +24,18 @@ def check_anonymous(config: Config) -> Iterator[str]:
             found = endpoint(listener.address)
         except ConfigError:
             continue  # check_listeners reports it
+        if listener.anonymous is not None:
+            continue  # its own section says who may connect
         if not found.local and listener.protocols not in ((PROXY,), ("majula",)) and listener.transport != "stun":
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
-                "auth.allow_anonymous: true"
+                "auth.allow_anonymous: true, or for this listener alone with anonymous.access: public"
             )
 
 
 def check_authentication(config: Config) -> Iterator[str]:
     """Build the authenticators as the node would, to report bad keys and files before start-up."""
     nothing: Any = object()  # the reactor, HTTP client and thread pool are not used until a client connects
-    yield from errors_from("", AuthenticatorChain, config.auth, nothing, nothing, nothing, (), lambda: 0.0)
+    chain = partial(AuthenticatorChain, listeners=config.listeners)
+    yield from errors_from("", chain, config.auth, nothing, nothing, nothing, (), lambda: 0.0)

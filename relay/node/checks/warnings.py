@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from twisted.logger import Logger
 
 from relay.config import Config, Listener
-from relay.core.auth.chain import IF_ALONE, KINDS, asks_anonymous, elsewhere, proofs
+from relay.core.auth.chain import IF_ALONE, KINDS, anonymous_on, asks_anonymous, elsewhere, proofs
 from relay.node.endpoints import endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -25,17 +25,19 @@ def advise(config: Config) -> None:
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield each note's text, with True for a warning or False for information."""
-    for sentence in _refused(config):
+    for sentence in (*_refused(config), *_anonymous_names(config)):
         yield sentence, True
     # If every client must authenticate, only ``/metrics`` is exposed.
-    anonymous = asks_anonymous(config.auth, not elsewhere(config))
-    for sentence in _proxies(config, anonymous):
+    anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)
+    for sentence in _proxies(config):
         yield sentence, anonymous
 
 
 def _refused(config: Config) -> Iterator[str]:
     """Warn if anonymous access, which is on by default, was turned off by configuring another auth method."""
     auth = config.auth
+    if any(each.anonymous is not None for each in config.listeners):
+        return  # anonymous access was chosen listener by listener
     if IF_ALONE in auth.order and auth.anonymous.enabled and not asks_anonymous(auth, not elsewhere(config)):
         order = ", ".join(KINDS)
         yield (
@@ -45,14 +47,27 @@ def _refused(config: Config) -> Iterator[str]:
         )
 
 
+def _anonymous_names(config: Config) -> Iterator[str]:
+    """Warn if anonymous clients that give a user name are refused only because the node also authenticates users."""
+    settings = {each.label: anonymous_on(config, each) for each in config.listeners}
+    affected = [label for label, each in settings.items() if each.enabled and each.names is None]
+    if affected and _proofs(config):
+        yield (
+            f"anonymous clients that give a user name are refused on listener {', '.join(affected)}, because "
+            f"{_proofs(config)[0]} is configured and they could pose as its users. To accept them anyway, set "
+            "`names: true` in auth.anonymous or in a listener's anonymous section. To silence this warning, set "
+            "`names: false`"
+        )
+
+
 def _proofs(config: Config) -> list[str]:
     """Return the names of the configured settings that authenticate users."""
     return [f"auth.{each}" for each in proofs(config.auth)] + [each for each in (elsewhere(config),) if each]
 
 
-def _proxies(config: Config, anonymous: bool) -> Iterator[str]:
+def _proxies(config: Config) -> Iterator[str]:
     """Warn that a local proxy makes all clients look local unless it forwards their Host header or address."""
-    exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous)]
+    exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous_on(config, each).enabled)]
     if _proofs(config) and exposed:
         yield (
             f"listener {', '.join(exposed)} is reachable from this machine only. If a proxy forwards to it, all "

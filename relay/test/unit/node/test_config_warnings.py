@@ -8,7 +8,7 @@ from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener, Proxies
-from relay.config.auth import Anonymous, Auth, Jwt
+from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
 from relay.core.auth.chain import asks_anonymous
@@ -31,6 +31,20 @@ class AdviceTests(SynchronousTestCase):
     def test_defaults(self):
         """Nothing."""
         self.assertEqual(self.said(), [])
+
+    def test_anonymous_names_beside_credentials(self):
+        """The node says that it refuses names, until the configuration decides one way or the other."""
+        (line,) = self.said(listeners=ELSEWHERE, auth=Auth(jwt=TOKENS, allow_anonymous=True))
+        self.assertIn("anonymous clients that give a user name are refused on listener web", line)
+        self.assertIn("names: true", line)
+        self.assertEqual(self.levels, [LogLevel.warn])
+        for names in (True, False):
+            auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=Anonymous(names=names))
+            self.assertEqual(self.said(listeners=ELSEWHERE, auth=auth), [])
+
+    def test_anonymous_access_on_one_listener(self):
+        game = Listener(name="game", address="tcp:9000", anonymous=ListenerAnonymous(access="public", names=False))
+        self.assertEqual(self.said(listeners=(*ELSEWHERE, game), auth=Auth(jwt=TOKENS)), [])
 
     def test_anonymous_sessions(self):
         """Tokens are configured: others are refused; the line that the log names lets them in again."""

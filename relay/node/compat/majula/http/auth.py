@@ -27,7 +27,7 @@ from relay.admin.handlers.router_requests import METHOD
 from relay.admin.rest import problems
 from relay.admin.rest.csrf import browser_would_tell, from_other_page
 from relay.config import Config
-from relay.core.auth.chain import asks_anonymous, elsewhere
+from relay.core.auth.chain import anonymous_on
 from relay.core.authorization import is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -68,11 +68,13 @@ class ApiAccess:
         config = self._config()
         if not request.caller.local:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
-        if config.api.this_machine != "auto" or not asks_anonymous(config.auth, not elsewhere(config)):
+        listener = arrival_of(request).entrance.listener
+        anonymous = anonymous_on(config, listener)
+        if config.api.this_machine != "auto" or not anonymous.enabled:
             return self._keys.caller(request)
         return Caller(
-            who="a program", address=request.caller.address, realm=arrival_of(request).entrance.listener.realm,
-            permissions=PERMISSIONS["publish"], may=permissions_for(config.auth.anonymous.permissions, ""),
+            who="a program", address=request.caller.address, realm=listener.realm,
+            permissions=PERMISSIONS["publish"], may=permissions_for(anonymous.permissions, ""),
             source=ANONYMOUS,
         )  # fmt: skip
 

@@ -1,0 +1,84 @@
+"""Anonymous access is decided for each listener, and does not let a client pose as a user."""
+
+from types import SimpleNamespace
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Listener
+from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit
+from relay.core.auth.chain import AuthenticatorChain
+from relay.errors import Unauthenticated
+from relay.node.checks.auth import check_anonymous, check_authentication
+from relay.wire.handshake import Hello
+
+TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
+ROUTES = Permit(call=("due.*",))
+
+
+def listener(name, **anonymous):
+    return Listener(name=name, address="tcp:9000", anonymous=ListenerAnonymous(**anonymous) if anonymous else None)
+
+
+def log_in(auth, listeners, on, user="", local=False, plugins=(), alone=True):
+    clock = Clock()
+    chain = AuthenticatorChain(auth, clock, None, None, plugins, clock.seconds, alone=alone, listeners=listeners)
+    return chain.identify(Hello(user=user), SimpleNamespace(listener=on, local=local, key=""))
+
+
+class UserNameTests(SynchronousTestCase):
+    def test_refused_beside_any_kind_of_credential(self):
+        plugin = SimpleNamespace(name="directory", authenticate=lambda hello, peer: None)
+        for auth, more in (
+            (Auth(jwt=TOKENS, allow_anonymous=True), {}),
+            (Auth(jwt=TOKENS, order=("anonymous", "jwt")), {"local": True}),
+            (Auth(allow_anonymous=True), {"plugins": (plugin,)}),
+            (Auth(allow_anonymous=True), {"alone": False}),
+        ):
+            error = self.assertRaises(Unauthenticated, log_in, auth, (), "web", "ann", **more)
+            self.assertIn("needs a token or password", str(error))
+            self.assertEqual(log_in(auth, (), "web", **more).user, "")
+
+    def test_accepted_without_credentials(self):
+        self.assertEqual(log_in(Auth(allow_anonymous=True), (), "web", "ann").user, "ann")
+
+    def test_accepted_if_configured(self):
+        auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=Anonymous(names=True))
+        self.assertEqual(log_in(auth, (), "web", "ann").user, "ann")
+
+    def test_accepted_on_one_listener_only(self):
+        auth = Auth(jwt=TOKENS, allow_anonymous=True)
+        listeners = (listener("chat", access="public", names=True), listener("game", access="public"), listener("web"))
+        self.assertEqual(log_in(auth, listeners, "chat", "ann").user, "ann")
+        for other in ("game", "web"):
+            self.assertRaises(Unauthenticated, log_in, auth, listeners, other, "ann")
+
+
+class ListenerTests(SynchronousTestCase):
+    def test_opening_one_listener_leaves_the_others_closed(self):
+        auth, listeners = Auth(jwt=TOKENS), (listener("game", access="public", permissions=ROUTES), listener("web"))
+        self.assertEqual(log_in(auth, listeners, "game").permissions.permit, ROUTES)
+        self.assertRaises(Unauthenticated, log_in, auth, listeners, "web", local=True)
+
+    def test_closing_one_listener_leaves_the_others_open(self):
+        auth, listeners = Auth(allow_anonymous=True), (listener("back", access="off"), listener("web"))
+        self.assertRaises(Unauthenticated, log_in, auth, listeners, "back", local=True)
+        self.assertEqual(log_in(auth, listeners, "web").method, "anonymous")
+
+    def test_local_access(self):
+        auth, listeners = Auth(jwt=TOKENS, allow_anonymous=True), (listener("tools", access="local"),)
+        self.assertEqual(log_in(auth, listeners, "tools", local=True).method, "anonymous")
+        self.assertRaises(Unauthenticated, log_in, auth, listeners, "tools")
+
+    def test_permissions_default_to_those_of_the_node(self):
+        auth = Auth(anonymous=Anonymous(enabled=False, permissions=ROUTES))
+        self.assertEqual(log_in(auth, (listener("game", access="public"),), "game").permissions.permit, ROUTES)
+
+    def test_only_listeners_without_a_section_need_allow_anonymous(self):
+        (problem,) = check_anonymous(Config(listeners=(listener("game", access="public"), listener("web"))))
+        self.assertIn("listeners[1].address", problem)
+
+    def test_invalid_permissions_are_reported(self):
+        broken = listener("game", access="public", permissions=Permit(call=("**.a",)))
+        (problem,) = check_authentication(Config(listeners=(broken,)))
+        self.assertIn("listener game, anonymous.permissions", problem)
