@@ -34,6 +34,8 @@ TargetKind = Literal["channel", "procedure", "queue", "room", "tunnel", "message
 USER_KINDS: Final = frozenset(("user", "session"))
 """The kinds whose names are matched as plain user names, in which ``*`` is not a wildcard."""
 USER_CHANNEL_PREFIX: Final = "$user."
+RESPONSE_CHANNEL_PREFIX: Final = "%24answer."
+"""The prefix of MQTT's response topics. The next segment is a secret that belongs to one client."""
 
 
 class AccessRequest(NamedTuple):
@@ -156,17 +158,28 @@ def allows_anything(permissions: Permissions, action: Action) -> bool:
     return not permissions.rules[action].none
 
 
-def explicit_patterns(permissions: Permissions, action: Action, prefix: str) -> list[str]:
+def explicit_patterns(permissions: Permissions, action: Action, prefix: str = "") -> tuple[str, ...]:
     """Return the patterns for ``action`` that literally start with ``prefix``.
 
     Privileged names, such as ``$admin.…`` and ``wamp.session.kill``, are allowed only by these and never by ``**``.
     """
-    return [each for each in getattr(permissions.permit, action) if each.startswith(prefix)]
+    return tuple(each for each in getattr(permissions.permit, action) if each.startswith(prefix))
 
 
 def is_explicitly_allowed(permissions: Permissions, action: Action, name: str, prefix: str) -> bool:
     """Return whether one of the ``explicit_patterns`` for ``prefix`` matches ``name``."""
     return any(names.matches(each, name) for each in explicit_patterns(permissions, action, prefix))
+
+
+# --- what a pattern reaches -------------------------------------------------------------------------------------------
+
+
+def pattern_reaches(pattern: str, channel: str) -> bool:
+    """Return whether a subscription to ``pattern`` receives the messages of ``channel``, which it matches.
+
+    A response topic is private, so a pattern reaches it only by spelling out its secret.
+    """
+    return not channel.startswith(RESPONSE_CHANNEL_PREFIX) or pattern.split(".", 2)[:2] == channel.split(".", 2)[:2]
 
 
 # --- the targets of a frame -------------------------------------------------------------------------------------------

@@ -130,6 +130,11 @@ class Rule:
         return any(_covers(pattern, wanted, literal=True) for pattern in self._users)
 
 
+def matches_user(patterns: tuple[str, ...], user: str) -> bool:
+    """Return whether a list of user patterns in the configuration, such as that of a quota, includes ``user``."""
+    return Rule(patterns, "").allows_user(user)
+
+
 class Permissions:
     """A ``Permit`` compiled for one user. Sessions with the same permit may share an instance."""
 

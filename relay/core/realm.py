@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from zope.interface import implementer
 
+from relay.core.authorization import pattern_reaches
 from relay.interfaces import IDirectory
 from relay.wire import names
 from relay.wire.names import PatternTable
@@ -152,6 +153,13 @@ class IRealmObserver(Protocol):
         """Observe a subscription or registration starting or ending. A non-empty ``prefix`` restricts its names."""
 
 
+class ChannelPatterns(PatternTable[Channel]):
+    """The subscribed patterns of a realm. ``match`` leaves out those that may not reach the channel."""
+
+    def _find(self, name: str) -> list[Channel]:
+        return [each for each in super()._find(name) if pattern_reaches(each.name, name)]
+
+
 class Realm:
     """One tenant's sessions, users, channels and procedures. Entries are removed as soon as they become empty.
 
@@ -174,7 +182,7 @@ class Realm:
         self.users: dict[str, dict[Session, None]] = {}
         self.devices: dict[tuple[str, str], Session] = {}
         self.channels: dict[str, Channel] = {}
-        self.patterns: PatternTable[Channel] = PatternTable()
+        self.patterns: PatternTable[Channel] = ChannelPatterns()
         self.selective = 0
         """The number of subscriptions that do not receive every event (``relay.core.channels.event_filters``)."""
         self.procedures: dict[str, Procedure] = {}

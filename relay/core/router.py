@@ -148,7 +148,7 @@ class Router:
             if message.kind == kinds.PUBLISH:
                 plan = self.histories.plan(message.name)
                 if plan is not None:
-                    return HISTORY if plan.durable else ""
+                    return HISTORY if plan.durable and message.get(kinds.AUDIENCE) is None else ""
                 waits = message.seq and self.last_values.store is not None
                 return LAST_VALUES if waits and self.last_values.wanted(self._hub.rule(message.name), message) else ""
             if message.kind == kinds.PUSH and self.queues.puts.wanted(session, message) is not None:

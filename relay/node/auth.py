@@ -9,20 +9,24 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
 from relay.config import Config
-from relay.core.auth.chain import AuthenticatorChain, elsewhere
+from relay.core.auth.chain import AuthenticatorChain, elsewhere, proofs
 from relay.core.auth.dynamic import ProcedureAuthorizer, ProcedureCaller
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.interfaces import IPeer
+from relay.node.checks.warnings import anonymous_name_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.wire.handshake import Hello
 
 if TYPE_CHECKING:
     from relay.bridges.redis.users import RedisUserDirectory
+
+log = Logger()
 
 
 class AuthService(NodeService):
@@ -38,6 +42,7 @@ class AuthService(NodeService):
         self._users = _users_in_redis(node)
         self._authentication = self._made(config)
         self._realms = _realms(config)
+        self._warn_about_plugins(config)
         self._authorizes = False
         self._authorize(config)
 
@@ -69,6 +74,13 @@ class AuthService(NodeService):
         self._authentication = made
         self._realms = _realms(config)
 
+    def _warn_about_plugins(self, config: Config) -> None:
+        """Log the warning about anonymous names that the configuration check misses, because it loads no plugins."""
+        plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
+        if plugin is not None and not (proofs(config.auth) or elsewhere(config)):
+            for sentence in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
+                log.warn("{sentence}", sentence=sentence)
+
     def _authorize(self, config: Config) -> None:
         """Install the authorizer hook, once, if one is configured. The hook reads the current settings on each use."""
         procedures = config.auth.procedures
@@ -79,7 +91,7 @@ class AuthService(NodeService):
 
     def _made(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]
-        plugins = core.plugins if self._users is None else (*core.plugins, self._users)
+        plugins = core.plugins if self._users is None or not elsewhere(config) else (*core.plugins, self._users)
         asks = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
         return AuthenticatorChain(
             config.auth, self._node.reactor, core.http_client() if asks else None, self._threads, plugins,

@@ -72,8 +72,10 @@ class Channels:
                 self._publish_last(session, rule, event, message, skip)
                 return
         elif not self._histories.kept(session.realm.name, rule, event, message):
-            self._histories.publish(session.realm.name, rule, event, message, session, skip)
-            return
+            if event.get(kinds.AUDIENCE) is None:
+                self._histories.publish(session.realm.name, rule, event, message, session, skip)
+                return
+            rule = _without_history(rule)
         realm = session.realm
         wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
         kept = event.fields if rule.history is not None else None
@@ -119,9 +121,11 @@ class Channels:
         """
         rule = self._hub.rule(message.name)
         event, skip = self._event(rule, message, None)
-        if rule.history is not None and not self._histories.kept(realm, rule, event, message):
-            return self._histories.publish(realm, rule, event, message, None, skip, arrived)
         last = self._last_values.wanted(rule, message)
+        if rule.history is not None and not self._histories.kept(realm, rule, event, message):
+            if event.get(kinds.AUDIENCE) is None:
+                return self._histories.publish(realm, rule, event, message, None, skip, arrived)
+            rule = _without_history(rule)
         if last:
             self._last_values.publish(realm, event, arrived)
         if self._hub.elsewhere is not None and not arrived:
@@ -405,6 +409,12 @@ class Channels:
             for prefix in subscription.prefixes:
                 self._hub.watch.interest(session, channel, prefix, False)
         return True
+
+
+def _without_history(rule: ChannelRule) -> ChannelRule:
+    """Return the rule for an event with chosen receivers. It is not stored, because any subscriber can read a history.
+    """
+    return msgspec.structs.replace(rule, history=None)
 
 
 def check_info(info: Any, bytes_max: int) -> msgspec.Raw:

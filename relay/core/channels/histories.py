@@ -301,8 +301,6 @@ class HistoryManager:
     ) -> int | Deferred[int]:
         publisher = publishing.publisher
         publishing.shared = plan.shared
-        if plan.shared and publishing.event.get(kinds.AUDIENCE) is not None:
-            raise errors.Unsupported("a shared history cannot store a publication with chosen receivers")
         size = publishing.size = len(append.frame)
         limit = self._hub.config.history.waiting_bytes_max
         if self.waiting_bytes + size > limit:

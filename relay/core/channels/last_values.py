@@ -24,6 +24,7 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.authorization import pattern_reaches
 from relay.core.frame_order import LAST_VALUES
 from relay.core.sessions.session import kept_bytes
 from relay.interfaces.records import LastValue
@@ -302,7 +303,9 @@ class LastValueCache:
     def find(self, realm: str, pattern: str) -> list[LastValueEntry]:
         """Return the entries that match a name or pattern, unordered. They are live, so read them with ``event_of``."""
         table = self._realms.get(realm)
-        return [] if table is None else table.find(pattern)
+        if table is None:
+            return []
+        return [each for each in table.find(pattern) if pattern_reaches(pattern, each.name)]
 
     def get(self, realm: str, name: str) -> LastValueEntry | None:
         """Return a channel's entry, or None."""

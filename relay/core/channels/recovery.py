@@ -334,7 +334,8 @@ class Recovery:
             self._hub.clock.callLater(0, self._next)
             return
         session, subscription = self._session, self._subscription
-        live = [event for offset, event in self._live if offset > self._position]
+        # An event with chosen receivers has no offset, because it is not in the history.
+        live = [event for offset, event in self._live if offset > self._position or not offset]
         selector = subscription.selector
         policy = self._plan.rule.slow
         subscription.recovery = None

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.authorization import authorize
+from relay.core.authorization import authorize, pattern_reaches
 from relay.wire import internode, kinds, names
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -210,6 +210,8 @@ class SharedSubscriptions:
         return turn % count
 
     def _deliver(self, group: SharedSubscription, event: Message, skip: Session | None) -> int:
+        if not pattern_reaches(group.pattern, event.name):
+            return 0
         audience = event.get(kinds.AUDIENCE)
         session = group.next(skip, audience)
         if session is None:

@@ -153,7 +153,9 @@ class Subscriptions:
         if asked_by == SYSTEM:
             return self.grant(name)  # One core subscription covers all $SYS filters.
         entry = self._asked.get(asked_by)
-        return None if entry is None else grant_of([entry])
+        if entry is None or (entry.filter.wild and name.startswith(HIDDEN)):
+            return None
+        return grant_of([entry])
 
     def _clear_cache(self) -> None:
         self._grants.clear()

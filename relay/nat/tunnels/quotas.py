@@ -7,7 +7,7 @@ from typing import Final
 
 from relay.config.tunnels import OwnQuota, Quota, Tunnels, port_range
 from relay.core.identity import Identity
-from relay.core.permissions import Rule
+from relay.core.permissions import matches_user
 from relay.util.token_bucket import TokenBucket
 
 DAY_S: Final = 86_400
@@ -99,7 +99,7 @@ class Accounts:
         for quota in self.config.quotas:
             if quota.realm == realm and token in quota.tokens:
                 return (realm, user, token), quota
-            if quota.realm == realm and user and Rule(quota.users, "").allows_user(user):
+            if quota.realm == realm and user and matches_user(quota.users, user):
                 return (realm, user, ""), quota
         return (realm, user, ""), self.config.quota
 

@@ -25,8 +25,11 @@ def advise(config: Config) -> None:
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield each note's text, with True for a warning or False for information."""
-    for sentence in (*_refused(config), *_anonymous_names(config)):
+    for sentence in _refused(config):
         yield sentence, True
+    if _proofs(config):
+        for sentence in anonymous_name_warnings(config, _proofs(config)[0]):
+            yield sentence, True
     # If every client must authenticate, only ``/metrics`` is exposed.
     anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)
     for sentence in _proxies(config):
@@ -47,14 +50,14 @@ def _refused(config: Config) -> Iterator[str]:
         )
 
 
-def _anonymous_names(config: Config) -> Iterator[str]:
-    """Warn if anonymous clients that give a user name are refused only because the node also authenticates users."""
+def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]:
+    """Warn if anonymous clients that give a user name are refused only because of ``authenticator``."""
     settings = {each.label: anonymous_on(config, each) for each in config.listeners}
     affected = [label for label, each in settings.items() if each.enabled and each.names is None]
-    if affected and _proofs(config):
+    if affected:
         yield (
             f"anonymous clients that give a user name are refused on listener {', '.join(affected)}, because "
-            f"{_proofs(config)[0]} is configured and they could pose as its users. To accept them anyway, set "
+            f"{authenticator} authenticates users, whom they could pose as. To accept them anyway, set "
             "`names: true` in auth.anonymous or in a listener's anonymous section. To silence this warning, set "
             "`names: false`"
         )

@@ -13,6 +13,7 @@ from pathlib import Path
 import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.core.permissions import ACTIONS
 from relay.test.support.paths import PACKAGE, TESTS
 
 LAYERS = {
@@ -56,6 +57,10 @@ CLIENT_CORE = "relay.client.protocol.core"
 """This module is pure, and so is every module of ``relay.client`` that it imports, directly or not."""
 REACTOR = "relay.reactor"
 """Has no layer: it imports nothing from relay, and is only ever installed by name."""
+AUTHORIZATION = ("relay.core.authorization", "relay.core.permissions")
+"""The modules that may evaluate permissions."""
+EVALUATING = ("allows", "denied", "patterns", "rule", "rules")
+"""The attributes of ``Permissions`` that decide or explain a request."""
 FORBIDDEN = {
     "relay.client": ("relay.node", "relay.core"),
     "relay.http": ("relay.core",),
@@ -252,6 +257,20 @@ def wiring_violations(module):
                     yield f"{module.name} assigns {ast.unparse(target)}"
 
 
+def authorization_violations(module):
+    """Only ``relay.core.authorization`` evaluates permissions. Other modules may store them and pass them on."""
+    if module.name in AUTHORIZATION:
+        return
+    for node in ast.walk(module.tree):
+        if isinstance(node, ast.ImportFrom) and node.module == "relay.core.permissions":
+            yield from (f"{module.name} imports {each.name}" for each in node.names if each.name in ("Rule", "covers"))
+        elif isinstance(node, ast.Attribute):
+            holder = ast.unparse(node.value).rpartition(".")[2].lstrip("_")
+            evaluates = holder in ("permissions", "may") and node.attr in EVALUATING
+            if evaluates or node.attr == "allows_user" or (holder == "permit" and node.attr in ACTIONS):
+                yield f"{module.name} evaluates {ast.unparse(node)}"
+
+
 def import_cycle(sources):
     """Return a cycle of top-level units whose imports run, or None."""
     graph = {}
@@ -265,7 +284,10 @@ def import_cycle(sources):
     return None
 
 
-RULES = (layer_violations, purity_violations, package_violations, reactor_violations, wiring_violations)
+RULES = (
+    layer_violations, purity_violations, package_violations, reactor_violations, wiring_violations,
+    authorization_violations,
+)  # fmt: skip
 
 
 @functools.cache
@@ -368,6 +390,16 @@ class RuleTests(SynchronousTestCase):
             self.check(wiring_violations, "relay.core.new", source),
             [f"relay.core.new assigns {each}" for each in ("self.hub.tell", "hub.ask", "hub.rooms")],
         )
+
+    def test_permission_check_outside_authorization(self):
+        for source in (
+            "session.identity.permissions.allows('call', name)", "allows = self._may.allows", "who.allows_user(a, b)",
+            "caller.may.rule('push').all", "'**' in permissions.permit.call", "from relay.core.permissions import Rule",
+        ):  # fmt: skip
+            self.assertEqual(len(self.check(authorization_violations, "relay.core.new", source)), 1, source)
+            self.assertEqual(self.check(authorization_violations, "relay.core.authorization", source), [])
+        stored = "save(identity.permissions.permit); throttle.allows(key)"
+        self.assertEqual(self.check(authorization_violations, "relay.core.new", stored), [])
 
     def test_reactor_import(self):
         for source in ("from twisted.internet import reactor", "class A:\n    import twisted.internet.reactor"):

@@ -189,5 +189,5 @@ class TokenEchoTests(ExampleTestCase):
         answer = self.ann.answer(self.pull("demo.nothing.here"))
         self.assertEqual(self.body(answer)["asked"], "demo.nothing.here")
         self.assertEqual(self.code(self.ann.answer(self.pull("elsewhere"))), Denied.code)
-        other = self.guest("carl")
+        other = self.guest("")
         self.assertEqual(self.code(other.answer(other.send(kinds.PULL, "elsewhere"))), NoProvider.code)

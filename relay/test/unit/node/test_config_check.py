@@ -64,7 +64,8 @@ class SafeTests(SynchronousTestCase):
                 [
                     f"listeners[0].address: other machines can reach {address}, and anonymous sessions are allowed. "
                     "Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
-                    "auth.allow_anonymous: true"
+                    "auth.allow_anonymous: true, or for this listener alone with "
+                    "anonymous.access: public"
                 ],
             )
 

@@ -12,9 +12,10 @@ from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
 from relay.core.auth.chain import asks_anonymous
-from relay.node.checks.warnings import advise
+from relay.node.checks.warnings import advise, anonymous_name_warnings
 
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
+NAMELESS = Anonymous(names=False)
 ELSEWHERE = (Listener(name="web", address="tcp:8080", protocols=("http", "websocket")),)
 
 
@@ -42,6 +43,10 @@ class AdviceTests(SynchronousTestCase):
             auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=Anonymous(names=names))
             self.assertEqual(self.said(listeners=ELSEWHERE, auth=auth), [])
 
+    def test_anonymous_names_beside_a_plugin(self):
+        (line,) = anonymous_name_warnings(Config(), "the plugin directory")
+        self.assertIn("because the plugin directory authenticates users", line)
+
     def test_anonymous_access_on_one_listener(self):
         game = Listener(name="game", address="tcp:9000", anonymous=ListenerAnonymous(access="public", names=False))
         self.assertEqual(self.said(listeners=(*ELSEWHERE, game), auth=Auth(jwt=TOKENS)), [])
@@ -56,9 +61,9 @@ class AdviceTests(SynchronousTestCase):
         restored = load(str(file), {}).auth
         self.assertTrue(asks_anonymous(Auth(jwt=TOKENS, order=restored.order)))
         for auth in (
-            Auth(jwt=TOKENS, order=restored.order),
+            Auth(jwt=TOKENS, order=restored.order, anonymous=NAMELESS),
             Auth(jwt=TOKENS, order=("jwt",)),
-            Auth(jwt=TOKENS, allow_anonymous=True),
+            Auth(jwt=TOKENS, allow_anonymous=True, anonymous=NAMELESS),
             Auth(jwt=TOKENS, anonymous=Anonymous(enabled=False)),
         ):
             self.assertEqual(self.said(listeners=ELSEWHERE, auth=auth), [])
@@ -75,7 +80,7 @@ class AdviceTests(SynchronousTestCase):
         (line,) = self.said(auth=auth)
         self.assertIn("listener web is reachable from this machine only", line)
         self.assertEqual(self.levels, [LogLevel.info])
-        (line,) = self.said(auth=Auth(jwt=TOKENS, order=("jwt", "anonymous")))
+        (line,) = self.said(auth=Auth(jwt=TOKENS, order=("jwt", "anonymous"), anonymous=NAMELESS))
         self.assertIn("listener web, stream is", line)  # who comes without proof may do it over TCP, too
         self.assertEqual(self.levels, [LogLevel.warn])
         named = Listener(

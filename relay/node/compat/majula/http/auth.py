@@ -28,7 +28,7 @@ from relay.admin.rest import problems
 from relay.admin.rest.csrf import browser_would_tell, from_other_page
 from relay.config import Config
 from relay.core.auth.chain import anonymous_on
-from relay.core.authorization import is_allowed
+from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
@@ -102,8 +102,8 @@ def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
         raise errors.Denied(f"this needs a key with the role {needed}; `relay key api NAME --role {needed}` makes one")
     if user and not is_allowed(caller.may, "push", "user", user):
         raise errors.Denied(f"the id {user} is not among the names of {caller.who} (api.keys)")
-    permit = caller.may.permit
-    permit = msgspec.structs.replace(permit, register=permit.call, direct=permit.push)
+    calls, pushes = explicit_patterns(caller.may, "call"), explicit_patterns(caller.may, "push")
+    permit = msgspec.structs.replace(caller.may.permit, register=calls, direct=pushes)
     return Identity(user, caller.realm or "default", permissions_for(permit, user), METHOD), ""
 
 

@@ -10,6 +10,7 @@ from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import Unauthenticated
 from relay.node.checks.auth import check_anonymous, check_authentication
+from relay.test.support.fixtures.core import FakePeer
 from relay.wire.handshake import Hello
 
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
@@ -23,7 +24,9 @@ def listener(name, **anonymous):
 def log_in(auth, listeners, on, user="", local=False, plugins=(), alone=True):
     clock = Clock()
     chain = AuthenticatorChain(auth, clock, None, None, plugins, clock.seconds, alone=alone, listeners=listeners)
-    return chain.identify(Hello(user=user), SimpleNamespace(listener=on, local=local, key=""))
+    peer = FakePeer()
+    peer.listener, peer.local = on, local
+    return chain.identify(Hello(user=user), peer)
 
 
 class UserNameTests(SynchronousTestCase):

@@ -134,7 +134,7 @@ class AnonymousTests(AuthTestCase):
         """Whoever has a password must give it, also where anonymous is asked first."""
         users = (StaticUser(name="root", password_scrypt=CHEAP),)
         for order in [("static", "anonymous"), ("anonymous", "static"), ("anonymous",)]:
-            authentication = self.authentication(Auth(static=users, order=order))
+            authentication = self.authentication(Auth(static=users, order=order, anonymous=Anonymous(names=True)))
             self.assertRaises(Unauthenticated, authentication.identify, Hello(user="root"), self.peer)
             self.assertIsInstance(authentication.identify(Hello(user="ann"), self.peer), Identity)
 
@@ -281,7 +281,7 @@ class OrderTests(AuthTestCase):
     def test_next(self):
         """None and ``Declined`` ask the next one."""
         plugins = Scripted("a", None), Scripted("b", Declined("b does not know")), Scripted("c", None)
-        identity = self.authentication(None, *plugins).identify(Hello(user="ann"), self.peer)
+        identity = self.authentication(None, *plugins).identify(Hello(), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual(identity.method, "anonymous")
         self.assertEqual([len(each.asked) for each in plugins], [1, 1, 1])

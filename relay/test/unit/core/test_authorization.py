@@ -1,0 +1,212 @@
+"""The name that is authorized is the one that is acted on, and private messages reach only their receivers."""
+
+import json
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.config import ChannelHistory, ChannelRule, Config
+from relay.config.auth import EVERYTHING, Permit
+from relay.core.internode.outbound import addressed, target_of
+from relay.dialects.mqtt import codec
+from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.mqtt import V5, MqttNode, Published
+from relay.wire import kinds
+from relay.wire.message import Message
+
+SENDS = ((kinds.PULL, "call"), (kinds.PUSH, "push"))
+
+
+def guest(core, user, permit):
+    core.permit = permit
+    return core.guest(user)
+
+
+def denial(client, seq):
+    """Return the text of the error for ``seq`` if it was denied, and otherwise None."""
+    replies = [each for each in client.got if each.seq == seq and each.get(kinds.ERROR_CODE) == errors.Denied.code]
+    return replies[0].body.decode() if replies else None
+
+
+class ProcedureNameTests(SynchronousTestCase):
+    """Providers choose a handler by the message's name, so permission for another target must not be enough."""
+
+    def setUp(self):
+        self.core = Core()
+        self.shop = self.core.guest("shop")
+        for name in ("shop.price", "shop.refund", "bank.*"):
+            self.shop.send(kinds.REGISTER, name)
+        self.shop.take()
+        self.addresses = ({"user": "shop"}, {"session": self.shop.connection.session.id})
+
+    def test_procedure_field_does_not_authorize_the_name(self):
+        for kind, action in SENDS:
+            eve = guest(self.core, "eve", Permit(**{action: ("shop.price",)}))
+            self.assertIn("procedure shop.refund", denial(eve, eve.send(kind, "shop.refund", procedure="shop.price")))
+            self.assertIn("procedure shop.refund", denial(eve, eve.send(kind, "shop.price", procedure="shop.refund")))
+            self.assertEqual(self.shop.take(), [])
+
+    def test_permission_for_a_user_does_not_cover_its_procedures(self):
+        for kind, action in SENDS:
+            eve = guest(self.core, "eve", Permit(**{action: ("shop", "shop.price")}))
+            for address in self.addresses:
+                for name in ("shop.refund", "bank.pay"):
+                    self.assertIn(f"`{action}` for procedure {name}", denial(eve, eve.send(kind, name, **address)))
+                for name in ("shop.price", "hello"):
+                    eve.send(kind, name, **address)
+                self.assertEqual([each.name for each in self.shop.take()], ["shop.price", "hello"])
+
+    def test_the_receiving_node_checks_a_remote_sender(self):
+        realm = self.shop.connection.session.realm
+        for kind, action in SENDS:
+            eve = guest(self.core, "eve", Permit(**{action: ("shop",)})).connection.session
+            for address in self.addresses:
+                fields = {kinds.FIELD_NUMBERS[name]: value for name, value in address.items()}
+                target = target_of(eve, Message(kind, fields=fields), action)
+                self.assertEqual(len(addressed(self.core.hub, realm, target, action, "hello")), 1)
+                error = self.assertRaises(errors.Denied, addressed, self.core.hub, realm, target, action, "shop.refund")
+                self.assertIn(f"`{action}` for procedure shop.refund", str(error))
+
+    def test_a_denied_remote_call_names_the_call_permission(self):
+        shop = self.shop.connection.session
+        call = Message(kinds.PULL, "hello", fields={kinds.SESSION: shop.id})
+        target = target_of(guest(self.core, "eve", Permit(push=("shop",))).connection.session, call, "call")
+        error = self.assertRaises(errors.Denied, self.core.router.procedures.far.serve, shop.realm, target, call, print)
+        self.assertIn(f"no permission `call` for session {shop.id}", str(error))
+
+
+class ExternalAuthorizerTests(SynchronousTestCase):
+    def setUp(self):
+        self.core = Core(AUTHORIZED)
+        self.authorizer = Authorizer(self.core)
+        self.boss = guest(self.core, "boss", EVERYTHING)
+        self.boss.send(kinds.SUBSCRIBE, "door")
+        self.boss.take()
+        self.eve = self.core.guest("")
+
+    def test_query_describes_the_target(self):
+        for kind, name, fields, expected in (
+            (kinds.PUSH, "job", {"queue": "in"}, ("in", "call", {"queue": "in"})),
+            (kinds.CONSUME, "out", {}, ("out", "consume", {"queue": "out"})),
+            (kinds.PUSH, "note", {"user": "boss"}, ("note", "call", {"user": "boss"})),
+            (kinds.PRESENCE, "decoy", {"user": "boss"}, ("boss", "subscribe", {"user": "boss"})),
+            (kinds.SUBSCRIBE, "$group.g.door", {}, ("door", "subscribe", {})),
+            (kinds.SUBSCRIBE, "a.*.c", {}, ("a..c", "subscribe", {"match": "wildcard"})),
+            (kinds.WILL, "door", {}, ("door", "publish", {})),
+        ):
+            seq = self.eve.send(kind, name, **fields)
+            self.assertEqual(self.authorizer.answer(False), [expected])
+            self.assertIn("the authorizer does not allow", denial(self.eve, seq))
+
+    def test_will_is_authorized_again_after_its_session_has_ended(self):
+        for allow in (False, True):
+            client = self.core.guest("")
+            client.send(kinds.WILL, "door", b"gone")
+            self.authorizer.answer(True)
+            session = client.connection.session
+            client.vanish()
+            self.assertTrue(session.ended)
+            self.assertEqual(self.authorizer.answer(allow), [("door", "publish", {})])
+            self.assertEqual([each.body for each in self.boss.take(kinds.EVENT)], [b"gone"] * allow)
+
+    def test_cached_results_end_with_the_identity(self):
+        for expected in (1, 0):
+            self.eve.send(kinds.PUBLISH, "door")
+            self.assertEqual(len(self.authorizer.answer({"allow": True, "cache": True})), expected)
+        self.eve.send(kinds.REFRESH, "", {"token": "another"})
+        seq = self.eve.send(kinds.PUBLISH, "door")
+        self.assertEqual(len(self.authorizer.answer(False)), 1)
+        self.assertIsNotNone(denial(self.eve, seq))
+
+
+class WillHookTests(SynchronousTestCase):
+    def test_will_passes_through_hooks_that_suspend(self):
+        core, waiting = Core(), Deferred()
+        boss, eve = core.guest("boss"), core.guest("eve")
+        boss.send(kinds.SUBSCRIBE, "door")
+        eve.send(kinds.WILL, "door", b"gone")
+        core.hooks.before_message = lambda session, message: Message(message.kind, message.name, b"seen")
+        core.hooks.before_publish = lambda session, message: waiting.addCallback(lambda _: message)
+        eve.vanish()
+        self.assertEqual(boss.take(kinds.EVENT), [])
+        waiting.callback(None)
+        self.assertEqual([each.body for each in boss.take(kinds.EVENT)], [b"seen"])
+
+
+class ChosenReceiverTests(SynchronousTestCase):
+    """An event for chosen receivers is delivered, but not stored in the channel's history."""
+
+    def publish_to_bob(self, client):
+        fields = {kinds.AUDIENCE: lambda session: session.user == "bob"}
+        client.connection.receive(Message(kinds.PUBLISH, "news", b"private", flags=kinds.RETAINED, fields=fields))
+
+    def core(self, kind):
+        return Core(Config(channels=(ChannelRule(pattern="news", history=ChannelHistory(kind=kind)),)))
+
+    def test_others_cannot_read_it_later(self):
+        for kind in ("memory", "durable"):
+            core = self.core(kind)
+            ann, bob, eve = (core.guest(user) for user in ("ann", "bob", "eve"))
+            bob.send(kinds.SUBSCRIBE, "news")
+            core.store()
+            ann.send(kinds.PUBLISH, "news", b"public")
+            self.publish_to_bob(ann)
+            core.store()
+            self.assertEqual([each.body for each in bob.take(kinds.EVENT)], [b"public", b"private"])
+            eve.send(kinds.HISTORY, "news")
+            eve.send(kinds.LAST_VALUES, "news")
+            eve.send(kinds.SUBSCRIBE, "news", {"last": 10})
+            core.store()
+            core.pass_time(0.2)
+            seen = b"".join(each.body for each in eve.take())
+            self.assertIn(b"public", seen)
+            self.assertNotIn(b"private", seen)
+
+    def test_receiver_that_is_still_recovering_gets_it(self):
+        core = self.core("durable")
+        ann, bob = core.guest("ann"), core.guest("bob")
+        bob.send(kinds.SUBSCRIBE, "news", {"last": 10})
+        self.publish_to_bob(ann)
+        self.assertEqual(bob.take(kinds.EVENT), [])
+        core.store()
+        self.assertEqual([each.body for each in bob.take(kinds.EVENT)], [b"private"])
+
+
+class ResponseTopicTests(SynchronousTestCase):
+    """Wildcards do not reach another client's MQTT response topics."""
+
+    def setUp(self):
+        self.node = MqttNode()
+        self.owner = self.node.connected("owner", V5, properties={codec.WANTS_RESPONSES: 1})
+        self.topic = self.owner.welcome[3][codec.RESPONSES] + "x"
+        self.owner.subscribe(self.topic.removesuffix("x") + "#")
+
+    def respond(self):
+        self.node.connected("service", V5).publish(self.topic, b"secret", retain=True)
+        self.assertEqual(self.owner.heard(), [Published(self.topic, b"secret")])
+
+    def test_patterns_of_the_native_protocol(self):
+        eve = self.node.core.guest("eve")
+        patterns = ("**", "*.*.x", "%24answer.**", "%24answer.*.x")
+        for pattern in patterns:
+            eve.send(kinds.SUBSCRIBE, pattern)
+            eve.send(kinds.SUBSCRIBE, f"$group.g.{pattern}")
+        self.respond()
+        for pattern in patterns:
+            eve.send(kinds.LAST_VALUES, pattern)
+            eve.send(kinds.SUBSCRIBE, pattern, {"retained": True})
+        self.node.core.pass_time(0.2)
+        got = eve.take()
+        self.assertEqual({each.kind for each in got}, {kinds.REPLY})
+        self.assertNotIn("secret", json.dumps([each.body.decode("latin-1") for each in got]))
+
+    def test_shared_mqtt_subscriptions(self):
+        eve = self.node.connected("eve", V5)
+        eve.subscribe("$share/g/#")
+        self.respond()
+        service = self.node.connected("other", V5)
+        service.publish("$private/x", b"hidden from wildcards")
+        service.publish("public", b"1")
+        self.assertEqual(eve.heard(), [Published("public", b"1")])
