@@ -158,7 +158,7 @@ class SignalingService:
         """Return the session's leg of an established call. Raises ``NoReceiver``."""
         leg = self._of.get(session, {}).get(call)
         if leg is None or not leg.other:
-            raise errors.NoReceiver(f"there is no call {call!r}: it has ended, or nobody has accepted it yet")
+            raise errors.NoReceiver(f"there is no call {call!r}: it has ended or has not been accepted yet")
         return leg
 
     def leave(self, session: Session, call: str) -> None:
@@ -349,9 +349,9 @@ def _why(refusals: list[BaseException | None]) -> errors.RelayError:
     if known and not there:
         return known[0]
     if there and all(isinstance(each, errors.NoProvider) for each in there):
-        return errors.Refused("none of the user's clients takes direct paths")
+        return errors.Refused("none of the user's clients accepts direct connections")
     if any(isinstance(each, errors.DeadlineExceeded) for each in there):
-        return errors.Refused("nobody accepted the call in time", temporary=True)
+        return errors.Refused("no client accepted the call in time", temporary=True)
     told = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
     return next((each for each in there if isinstance(each, told)), errors.Refused("the call was declined"))
 

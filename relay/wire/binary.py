@@ -72,7 +72,7 @@ def _write_bytes(value: bytes) -> bytes:
 
 def _read_present(value: bytes) -> bool:
     if value:
-        raise RemoteProtocolError("a field that is only present has a value")
+        raise RemoteProtocolError("a presence-only field must not have a value")
     return True
 
 

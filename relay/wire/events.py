@@ -157,7 +157,7 @@ def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:
         return body_of(value)
     number = kinds.CODEC_NUMBERS.get(codec) if isinstance(codec, str) else codec
     if number is None or not 0 <= number <= 255:
-        raise BadBody(f"{codec!r} is no codec; use {', '.join(kinds.CODEC_NUMBERS)} or a number from 0 to 255")
+        raise BadBody(f"{codec!r} is not a valid codec; use {', '.join(kinds.CODEC_NUMBERS)} or a number from 0 to 255")
     if number not in _READABLE and isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), number
     return encode_body(value, number), number
@@ -193,7 +193,7 @@ def compose(
     bits = 0
     for flag in flags:
         if flag not in kinds.FLAG_NUMBERS:
-            raise BadBody(f"{flag!r} is no flag; there are {', '.join(kinds.FLAG_NUMBERS)}")
+            raise BadBody(f"{flag!r} is not a valid flag; use one of {', '.join(kinds.FLAG_NUMBERS)}")
         bits |= kinds.FLAG_NUMBERS[flag]
     chosen = tuple(filters)
     if chosen:
@@ -202,7 +202,7 @@ def compose(
         numbers = known()
         for each in chosen:
             if each not in numbers:
-                raise BadBody(f"{each!r} is no filter; there are {', '.join(numbers)}")
+                raise BadBody(f"{each!r} is not a valid filter; use one of {', '.join(numbers)}")
         applied = tuple(numbers[each] for each in chosen)
         body = wrap(body, applied)
         fields = {**(fields or {}), kinds.FILTERS: applied}

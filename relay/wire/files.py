@@ -116,7 +116,7 @@ def write_piece(piece: ChunkPart) -> bytes:
 def read_piece(body: bytes) -> ChunkPart:
     """Decode the body of a ``data`` call. Raises ``BadBody``."""
     if len(body) <= HEAD.size:
-        raise BadBody(f"a piece of a file has a head of {HEAD.size} bytes, and data")
+        raise BadBody(f"a file piece must have a {HEAD.size}-byte header followed by data")
     transfer, chunk, offset, digest = HEAD.unpack_from(body)
     return ChunkPart(transfer.hex(), chunk, offset, digest, memoryview(body)[HEAD.size :])
 
@@ -124,7 +124,7 @@ def read_piece(body: bytes) -> ChunkPart:
 def check_file_name(name: str) -> None:
     """Raise ``BadName`` unless ``name`` is a safe file name on every platform and cannot disguise itself on screen."""
     if "/" in name or "\\" in name or ":" in name or name in ("", ".."):
-        why = "a name without folders, drives or `..` is expected"
+        why = "it must not contain a directory, a drive or `..`"
     elif name.startswith((".", "-", " ")) or name.endswith((".", " ")):
         why = "it may not begin with `.`, `-` or a space, nor end with `.` or a space"
     elif any(each in _REORDERING or unicodedata.category(each) in ("Cc", "Cs", "Zl", "Zp") for each in name):
@@ -132,7 +132,7 @@ def check_file_name(name: str) -> None:
     elif len(name.encode()) > NAME_BYTES_MAX:
         why = f"it is longer than {NAME_BYTES_MAX} bytes"
     elif _RESERVED.fullmatch(name):
-        why = "Windows has a device of that name"
+        why = "it is a reserved device name on Windows"
     else:
         return
     raise BadName(f"the file's name {name[:NAME_BYTES_MAX]!r} is refused: {why}; send it under another name")

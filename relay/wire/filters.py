@@ -119,7 +119,7 @@ class Md5Filter:
 
 
 def _too_large(bytes_max: int) -> FilterError:
-    return FilterError(f"the body grows over {bytes_max} bytes when it is unwrapped")
+    return FilterError(f"the unwrapped body would exceed {bytes_max} bytes")
 
 
 _own: Final[tuple[Filter, ...]] = (GzipFilter(), ZstdFilter(), Crc32cFilter(), Md5Filter())
@@ -131,7 +131,7 @@ def register(filter_: Filter) -> None:
     if filter_.number not in APPLICATION_NUMBERS:
         raise ValueError(f"filter {filter_.name}: number {filter_.number} is not in 64-127")
     if filter_.number in _by_number or any(filter_.name == each.name for each in _by_number.values()):
-        raise ValueError(f"filter {filter_.name} ({filter_.number}) is there already")
+        raise ValueError(f"filter {filter_.name} ({filter_.number}) is already registered")
     _by_number[filter_.number] = filter_
 
 

@@ -28,7 +28,7 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * place
         if byte < 0x80:
             return value & ALL_BITS, at + place + 1
-    raise Malformed("a number without end")
+    raise Malformed("an unterminated varint")
 
 
 def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
@@ -49,7 +49,7 @@ def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
             raise Malformed(f"a field of the type {kind}")
         at += size
         if at > len(data):
-            raise Malformed("a field that ends behind its message")
+            raise Malformed("a field extends past the end of its message")
         yield key >> 3, data[at - size : at]
 
 

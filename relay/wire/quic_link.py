@@ -112,7 +112,7 @@ class QuicLink:
 
     def _datagram(self, data: bytes) -> None:
         if len(data) < DATAGRAM_HEAD.size:
-            self.fail("a DATAGRAM frame without its head")
+            self.fail("a DATAGRAM frame is too short for its header")
             return
         number, key = DATAGRAM_HEAD.unpack_from(data)
         if key and not self._is_latest(number, key):
@@ -136,7 +136,7 @@ class QuicLink:
             self.fail(str(error))
             return
         if not is_loose(message, APART):
-            self.fail("a frame that has to be counted came apart from the session's stream")
+            self.fail("a session frame arrived outside the session's stream")
             return
         self._sink.apart(message)
 

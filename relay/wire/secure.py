@@ -112,7 +112,7 @@ def agree(private: bytes, public: bytes, salt: bytes) -> bytes:
     try:
         shared = X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError:
-        raise RemoteProtocolError("secure channel: an ephemeral key that no key exchange gives") from None
+        raise RemoteProtocolError("secure channel: invalid ephemeral key") from None
     return hmac.digest(salt, shared, "sha256")
 
 
@@ -137,7 +137,7 @@ class _Schedule:
         try:
             plain = self._cipher(label).decrypt(_ONCE, sealed, self.transcript)
         except InvalidTag:
-            raise RemoteProtocolError("secure channel: the handshake was changed on its way") from None
+            raise RemoteProtocolError("secure channel: the handshake was modified in transit") from None
         self._said(sealed)
         return plain
 
@@ -163,7 +163,7 @@ def _proved(proof: bytes, context: bytes, transcript: bytes) -> bytes:
     try:
         Ed25519PublicKey.from_public_bytes(identity).verify(signature, context + transcript)
     except (InvalidSignature, ValueError):
-        raise RemoteProtocolError("secure channel: a proof of identity that is none") from None
+        raise RemoteProtocolError("secure channel: invalid identity signature") from None
     return identity
 
 
@@ -230,14 +230,14 @@ class ServerHandshake:
     def receive(self, hello: bytes) -> bytes:
         """Return the reply to a client's hello. Raises ``RemoteProtocolError``."""
         if not 2 <= len(hello) <= MESSAGE_BYTES_MAX or hello[0] < VERSION:
-            raise RemoteProtocolError("secure channel: no hello of a version that is spoken here")
+            raise RemoteProtocolError("secure channel: invalid hello or unsupported version")
         key_at = 2 + hello[1]
         offered, public = hello[2:key_at], hello[key_at : key_at + KEY_BYTES]
         if len(public) != KEY_BYTES:
             raise RemoteProtocolError("secure channel: a hello without its key")
         suite = next((each for each in self._suites if each in offered), 0)
         if not suite:
-            raise RemoteProtocolError("secure channel: none of the client's suites is spoken here")
+            raise RemoteProtocolError("secure channel: none of the client's cipher suites is supported")
         clear = bytes((VERSION, suite)) + ephemeral_public(self._ephemeral)
         schedule = self._schedule = _Schedule(suite, self._ephemeral, public, hello, clear)
         return clear + schedule.seal(b"server proof", _prove(self._private, _SERVER_PROOF, schedule.transcript))
@@ -249,7 +249,7 @@ class ServerHandshake:
         said = schedule.transcript
         proof = schedule.open(b"client proof", message)
         if proof and len(proof) != PROOF_BYTES:
-            raise RemoteProtocolError(f"secure channel: a proof of {len(proof)} bytes")
+            raise RemoteProtocolError(f"secure channel: an identity signature of {len(proof)} bytes")
         peer = _proved(proof, _CLIENT_PROOF, said) if proof else b""
         return ChannelKeys(
             schedule.suite, schedule.records(b"server records"), schedule.records(b"client records"), peer

@@ -137,7 +137,7 @@ class StreamOpener:
             try:
                 plain = keys.cipher.decrypt(nonce, held[at + LENGTH_BYTES : next_at], head)
             except InvalidTag:
-                raise RemoteProtocolError("secure channel: a record was changed on its way") from None
+                raise RemoteProtocolError("secure channel: a record was modified in transit") from None
             self._number += 1
             at = next_at
             if word & _CONTROL:

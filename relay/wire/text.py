@@ -59,7 +59,7 @@ def _read_uint(raw: Raw) -> int:
 
 def _write_uint(value: int) -> bytes:
     if type(value) is not int or not 0 <= value <= UINT_MAX:
-        raise ValueError(f"{value!r} is no unsigned integer of 64 bits")
+        raise ValueError(f"{value!r} is not an unsigned 64-bit integer")
     return b"%d" % value
 
 
@@ -75,7 +75,7 @@ def _write_bytes(value: bytes) -> bytes:
 
 def _read_present(raw: Raw) -> bool:
     if bytes(raw) != b"true":
-        raise RemoteProtocolError("a field that is only present is not true")
+        raise RemoteProtocolError("a presence-only field must be true")
     return True
 
 
@@ -94,7 +94,7 @@ def _read_outcome(raw: Raw) -> str:
 
 def _write_outcome(value: str) -> bytes:
     if value not in OUTCOMES:
-        raise ValueError(f"{value!r} is no outcome")
+        raise ValueError(f"{value!r} is not a valid outcome")
     return _to_json(value)
 
 

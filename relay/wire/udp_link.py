@@ -326,7 +326,7 @@ class UdpLink:
             raise RemoteProtocolError("a packet that is cut off")
         number, ack, acks, kind, place = CONTENT.unpack_from(content)
         if kind > END or not number or ack > self._number:
-            raise RemoteProtocolError("a packet of no known kind, or that acknowledges what was not sent")
+            raise RemoteProtocolError("a packet has an unknown kind or acknowledges a packet that was never sent")
         self.heard_at = now
         if self.under_way or self._earlier.by_number:
             self._acknowledged(ack, acks, now)

@@ -255,7 +255,7 @@ class WebSocketMachine:
         elif opcode > BINARY:
             raise RemoteProtocolError(f"the reserved opcode {opcode}")
         elif (opcode == CONTINUATION) is not (self._type != 0):
-            raise RemoteProtocolError("a continuation of nothing, or a message inside another")
+            raise RemoteProtocolError("unexpected continuation frame, or a new message before the previous one ended")
 
     def _long_length(self, data: bytes, at: int, form: int) -> int:
         """Read an extended payload length of two bytes (``form`` 126) or eight (127)."""

@@ -280,7 +280,7 @@ class Receiver {
     if (kept.length < chunksOf(size)) throw failure("badBody", `not all of the ${size} bytes that were offered have come`, true);
     if ((await rootOf(kept.map((each) => each.hash))) !== root) {
       await this.cancel(user, mark);
-      throw failure("refused", "the chunks are not those of the file that was offered: their hashes give another root");
+      throw failure("refused", "the received chunks do not match the root hash of the offered file");
     }
     this.transfers.delete(mark);
     await this.options.onFile(new File(kept.map((each) => each.blob), name), user);

@@ -81,7 +81,7 @@ class FileHttpApi:
         common = [*TUS, *self._shared(request), (b"Access-Control-Expose-Headers", EXPOSED)]
         try:
             if request.method not in ("GET", "HEAD", "OPTIONS") and request.get(b"tus-resumable") != VERSION:
-                raise HttpError(412, "uploads go by tus: Tus-Resumable: 1.0.0 is expected", [(b"Tus-Version", VERSION)])
+                raise HttpError(412, "uploads use tus; send Tus-Resumable: 1.0.0", [(b"Tus-Version", VERSION)])
             response = await handler(request)
         except HttpError as refused:
             raise HttpError(refused.status, refused.sentence, [*refused.headers, *common]) from None
@@ -123,7 +123,7 @@ class FileHttpApi:
         methods = {b"PATCH": self._patch, b"DELETE": self._delete}
         handler = methods.get(request.all(b"x-http-method-override")) if request.rest else self._create
         if handler is None:
-            raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"an upload begins with POST {PATH}, and goes on with PATCH")
+            raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"start an upload with POST {PATH}, then use PATCH")
         return await handler(request)
 
     async def _head(self, request: Request) -> Response:

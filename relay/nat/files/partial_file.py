@@ -36,10 +36,10 @@ def disk() -> Iterator[None]:
 
 def _of_disk(error: OSError) -> RelayError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-        return LimitExceeded("the receiver's disk is full; when there is room, sending again goes on", temporary=False)
+        return LimitExceeded("the receiver's disk is full; free some space, then send again to resume", temporary=False)
     if error.errno == errno.ELOOP:
-        return Refused("there is a symbolic link in the file's place at the receiver, and none is followed")
-    return Refused(f"the receiver's disk refuses the file: {error.strerror}")
+        return Refused("the receiver's destination is a symbolic link, which relay does not follow")
+    return Refused(f"the receiver cannot write the file: {error.strerror}")
 
 
 def check_room(folder: Path, size: int) -> None:
@@ -54,7 +54,7 @@ def open_plain(path: Path, flags: int) -> int:
     descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise OSError(errno.EINVAL, "it is no regular file")
+        raise OSError(errno.EINVAL, "it is not a regular file")
     return descriptor
 
 
@@ -124,7 +124,7 @@ class PartialFile:
             return
         digest = running.digest()
         if piece.digest not in (None, digest):
-            raise BadBody(f"chunk {chunk} is not what its hash says; has the file changed meanwhile?", temporary=True)
+            raise BadBody(f"chunk {chunk} does not match its hash; the file may have changed", temporary=True)
         self._put(digest, self.size + chunk * HASH_BYTES)
         self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
         self.done += end
@@ -165,7 +165,7 @@ class PartialFile:
         found = root_of(self._hashes)
         if root and found != root:
             self.discard()
-            raise Refused("the chunks are not those of the file that was offered: their hashes give another root")
+            raise Refused("the received chunks do not match the root hash of the offered file")
         self.sync()
         return found
 
@@ -189,7 +189,7 @@ class PartialFile:
 
     def _verified(self) -> bytearray:
         if os.fstat(self._descriptor).st_nlink > 1:
-            raise OSError(errno.EMLINK, "the partial file has a second name")
+            raise OSError(errno.EMLINK, "the partial file has another hard link")
         count = chunks_of(self.size)
         noted = os.pread(self._descriptor, count * HASH_BYTES, self.size)
         hashes = bytearray(count * HASH_BYTES)

@@ -35,7 +35,7 @@ IDLE_S: Final = 60.0
 """An unfinished file is closed after this long without a write."""
 LIST_MAX: Final = 1000
 DELETED: Final = "the file was deleted meanwhile"
-WHOLE: Final = "the file is whole already"
+WHOLE: Final = "the file is already complete"
 
 InThread = Callable[[Callable[[], Any]], Deferred[Any]]
 
@@ -118,7 +118,7 @@ class FileRepository:
         """Start an upload. If ``root`` is given and ``who`` already offered the same file, return that one."""
         check_file_name(name)
         if not to:
-            raise errors.BadBody("a stored file needs the user that it is for: to")
+            raise errors.BadBody("a stored file needs a recipient; set `to`")
         require(who.permissions, "push", "user", to)
         own = [each for each in self.files.values() if (each.record.realm, each.record.sender) == (who.realm, who.user)]
         for each in own:

@@ -108,7 +108,7 @@ def answer(head: bytes) -> ResponseHeaders:
 def _answer(head: bytes) -> ResponseHeaders:
     match = _ANSWER.fullmatch(head)
     if match is None:
-        raise BadBackendResponse("the head of its answer is not HTTP/1.1")
+        raise BadBackendResponse("its response is not valid HTTP/1.1")
     lines: list[bytes] = []
     ours: dict[bytes, bytes] = {}
     for line in match[4].split(b"\r\n")[:-1]:
@@ -135,13 +135,13 @@ def _length(length: bytes | None, coding: bytes | None) -> int:
     if coding is not None:
         if length is not None or coding.lower() != b"chunked":
             raise BadBackendResponse(
-                "its answer has a Transfer-Encoding other than chunked, or a Content-Length beside it"
+                "its response has a Transfer-Encoding that is not chunked or is combined with Content-Length"
             )
         return CHUNKED
     if length is None:
         return UNTIL_CLOSED
     if not length.isdigit() or len(length) > 18:
-        raise BadBackendResponse("the Content-Length of its answer is not one number")
+        raise BadBackendResponse("its response has an invalid Content-Length")
     return int(length)
 
 

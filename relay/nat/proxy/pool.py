@@ -91,7 +91,7 @@ class Pool:
         if options.fails_max and backend.in_a_row >= options.fails_max and not backend.rests_until:
             backend.rests_until = self._now() + options.rest_s
             log.warn(
-                "backend {backend} of pool {pool} rests for {seconds:g} s: {why}",
+                "backend {backend} of pool {pool} is suspended for {seconds:g} s: {why}",
                 backend=backend.way.name, pool=self.name, seconds=options.rest_s, why=why,
             )  # fmt: skip
             self.review()

@@ -275,10 +275,10 @@ class RequestForwarder:
             if end < len(HEAD_END):
                 if len(data) >= limit:
                     raise BadBackendResponse(
-                        f"the head of its answer has more than {limit} bytes (proxy.answer_head_bytes_max)"
+                        f"its response headers exceed {limit} bytes (proxy.answer_head_bytes_max)"
                     )
                 if not b"HTTP/1.".startswith(data[:7]) or b"\n\n" in data:
-                    raise BadBackendResponse("the head of its answer is not HTTP/1.1")
+                    raise BadBackendResponse("its response is not valid HTTP/1.1")
                 self._held = data
                 return
             answer, data = headers.answer(data[:end]), data[end:]
@@ -339,7 +339,7 @@ class RequestForwarder:
     def _switch(self, answer: ResponseHeaders, early: bytes) -> None:
         """Splice the two connections together after a protocol upgrade."""
         if not self._upgrading or answer.upgrade.lower() != self._asked.upgrade.lower():
-            raise BadBackendResponse("it switched to a protocol that nobody asked for")
+            raise BadBackendResponse("it switched to a protocol that the client did not request")
         self._status = answer.status
         self._pool.answers[1] += 1
         link = self._let_go(False)

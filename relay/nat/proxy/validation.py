@@ -71,7 +71,7 @@ def place_of(route: Route) -> tuple[str, str]:
 def of_route(route: Route) -> Iterator[str]:
     """Yield an error message for each invalid field of ``route``."""
     if route.host and (len(route.host) > HOST_LETTERS_MAX or not _HOST.fullmatch(route.host)):
-        yield f"host: expected a name in small letters without a port, or *. and such a name, got {route.host[:80]!r}"
+        yield f"host: expected a lower-case name without a port, optionally after *., got {route.host[:80]!r}"
     if len(route.path) > PATH_LETTERS_MAX or not _PATH.fullmatch(route.path):
         yield f"path: expected a path such as /api/v1, of letters, digits and _.~@:+=,- only, got {route.path[:80]!r}"
     for name, networks in (("allow", route.allow), ("deny", route.deny)):
@@ -103,7 +103,7 @@ def of_address(address: str) -> str:
             check_name(rest)
         except BadName as error:
             return str(error)
-        return "procedures that begin with $ are the node's own" if rest.startswith("$") else ""
+        return "procedures that begin with $ are reserved for the node" if rest.startswith("$") else ""
     try:
         host, _ = host_and_port(address)
     except ValueError:

@@ -46,7 +46,7 @@ class TableHistory:
             try:
                 self.kept = msgspec.json.decode(file.read_bytes(), type=SavedVersions)
             except (OSError, msgspec.DecodeError) as error:
-                raise errors.ConfigError(f"{file}: {error}; remove it to go by the configuration alone") from None
+                raise errors.ConfigError(f"{file}: {error}; remove it to use only the configuration") from None
 
     @property
     def newest(self) -> Version:

@@ -135,7 +135,7 @@ class TunnelEndpoint:
                 raise Denied("this address may not use this tunnel")
             usable = self.usable()
             if not usable:
-                raise Unavailable("no service behind this tunnel answers")
+                raise Unavailable("the service behind this tunnel is not responding")
         except RelayError:
             self.refused += 1
             raise

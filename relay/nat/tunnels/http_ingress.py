@@ -116,7 +116,7 @@ class StreamTransport:
         self.closed("")
 
     def abortConnection(self) -> None:
-        self._passage.reset("the visitor has gone")
+        self._passage.reset("the external client disconnected")
         self.closed("the connection was aborted")
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:

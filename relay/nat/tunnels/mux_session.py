@@ -115,7 +115,7 @@ class ServerMuxSession:
         now = self._now()
         if self._line is None:
             if now - self._lost_at > self.lease.away_s:
-                self.close("the client was away for too long (tunnels.away_s)")
+                self.close("the client was disconnected for too long (tunnels.away_s)")
         elif now - self.mux.heard_at > SILENCE_S:
             self.cut()
         elif now - self._pinged_at >= PING_S:

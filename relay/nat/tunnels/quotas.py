@@ -46,7 +46,7 @@ class Account:
     def spent(self) -> str:
         """An error message if the daily quota is exhausted, and otherwise ''."""
         most = self.quota.bytes_per_day_max
-        return f"the {most} bytes of the day are used up (bytes_per_day_max)" if 0 < most <= self.today else ""
+        return f"the daily quota of {most} bytes is used up (bytes_per_day_max)" if 0 < most <= self.today else ""
 
 
 class Accounts:

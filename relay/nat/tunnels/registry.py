@@ -70,7 +70,7 @@ class TunnelRegistry:
         if not allows_anything(session.identity.permissions, "expose"):
             raise errors.Denied("no permission `expose`")
         if self._stopping():
-            raise errors.Unavailable("the node takes no tunnels: it is sending its clients away")
+            raise errors.Unavailable("the node is draining and accepts no new tunnels")
         config, carrier, before = self.accounts.config, self.carriers.get(ticket), self._of.get(session)
         if carrier is not None and (carrier.owner[0], carrier.identity.user) != (session.realm.name, session.user):
             carrier = None
@@ -182,7 +182,7 @@ class TunnelRegistry:
     def _check(self, carrier: ServerMuxSession, session: Session) -> None:
         """Close whatever the session may no longer use after its user or permissions changed."""
         if session.user != carrier.identity.user:
-            carrier.close("the session has become another user's")
+            carrier.close("the session now belongs to another user")
             return
         carrier.identity = session.identity
         for tunnel in list(carrier.tunnels.values()):
@@ -224,7 +224,7 @@ class TunnelRegistry:
         leaving = [] if name is None else name.tunnels
         if wanted.balance != "alone" and (fits or any(each.carrier.attached for each in leaving)):
             if not fits:
-                raise errors.Conflict(f"the tunnels of {wanted.name} have another kind, place, balance or address list")
+                raise errors.Conflict(f"the tunnels of {wanted.name} differ in kind, address, balance or networks")
             leaving = []
         if account.tunnels - sum(each.account is account for each in leaving) >= account.quota.tunnels_max:
             raise errors.LimitExceeded(f"at most {account.quota.tunnels_max} tunnels (tunnels_max of the quota)")
@@ -237,7 +237,7 @@ class TunnelRegistry:
             # The new tunnel may need the same port, which is not free until the next reactor iteration.
             for each in list(name.tunnels):
                 self.close(each, "another client of this user has taken the name")
-            raise errors.Unavailable(f"the former tunnel {wanted.name} is being closed; ask again", temporary=True)
+            raise errors.Unavailable(f"the former tunnel {wanted.name} is being closed; try again", temporary=True)
         # Start at a random port. The lowest free one may still get traffic meant for its previous user.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]

@@ -103,7 +103,7 @@ class Mux:
         if len(self.streams) >= self._windows.streams_max:
             raise Full(f"the client has {len(self.streams)} connections, its limit (tunnels.streams_max)")
         if self.over or self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX // 2:
-            raise Full("the tunnel's client takes nothing at present")
+            raise Full("the tunnel's client is not accepting connections; try again later")
         self._last_id = self._last_id % IDS + 1
         while self._last_id in self.streams:
             self._last_id = self._last_id % IDS + 1
@@ -173,10 +173,10 @@ class Mux:
         if self.received - self._confirmed >= CONFIRM_BYTES:
             self._confirm()
         if self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX:
-            raise RemoteProtocolError("the other side asks for answers and confirms none")
+            raise RemoteProtocolError("the peer keeps sending requests without acknowledging the replies")
         # Acknowledgements can be forged, so they do not show that the connection's buffer is draining.
         if self.pipe.surplus_bytes > CONTROL_BYTES_MAX:
-            raise RemoteProtocolError("the other side asks for answers and reads none")
+            raise RemoteProtocolError("the peer keeps sending requests without reading the replies")
 
     # --- for streams ------------------------------------------------------------------------------------------------
 

@@ -92,7 +92,7 @@ class ResumablePipe:
         """Attach a connection and resend from offset ``received``. Raises ``RemoteProtocolError``."""
         self.detach()
         if received < self._confirmed:
-            raise RemoteProtocolError("the other side asks for bytes that it has confirmed")
+            raise RemoteProtocolError("the peer requested bytes that it has already acknowledged")
         self.confirm(received)
         self._write, self._full, self.surplus_bytes = write, False, 0
         again = b"".join(self._kept)[received - self._confirmed :]

@@ -170,7 +170,7 @@ class Stream:
         """Handle part of a DATA frame. Raises ``RemoteProtocolError``."""
         self._allowed -= len(data)
         if self._allowed < 0 or self._their_last:
-            raise RemoteProtocolError("more data than a stream's window allows, or behind its end")
+            raise RemoteProtocolError("a stream received data beyond its window or after its end")
         held = self._held
         if not (self._paused or held):
             self._deliver(data)

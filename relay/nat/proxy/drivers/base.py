@@ -190,7 +190,7 @@ class ExternalProxyDriver:
 
     def _fail(self, error: str) -> None:
         if error != self.error:
-            log.error("{name} does not go by the proxy's table: {error}", name=self.name, error=error)
+            log.error("{name} is out of sync with the proxy's table: {error}", name=self.name, error=error)
         self.error = error
         self._again = self._reactor.seconds() + AGAIN_S
 

@@ -205,7 +205,7 @@ class HAProxy(ExternalProxyDriver):
     async def _say(self, command: str, expected: str = "") -> str:
         answer = await self._ask(command)
         if expected not in answer or (answer and not expected):
-            raise DriverFailed(f"to `{command.partition(chr(10))[0]}` it says: {answer or 'nothing'}")
+            raise DriverFailed(f"`{command.partition(chr(10))[0]}` returned: {answer or 'nothing'}")
         return answer
 
     async def _ask(self, command: str) -> str:

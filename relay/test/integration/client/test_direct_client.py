@@ -189,7 +189,7 @@ class Scenes:
         ann, bob = await self.client("ann"), await self.client("bob")
         with self.case.assertRaisesRegex(errors.NoReceiver, "user nobody is not connected"):
             await ann.direct("nobody")
-        with self.case.assertRaisesRegex(errors.Refused, "takes direct paths"):
+        with self.case.assertRaisesRegex(errors.Refused, "accepts direct connections"):
             await ann.direct("bob")
         stop = bob.on_direct(lambda direct: None, accept=lambda ring: ring.info == "please")
         with self.case.assertRaisesRegex(errors.Refused, "declined"):
@@ -198,7 +198,7 @@ class Scenes:
         with self.case.assertRaises(errors.ConfigError):
             bob.on_direct(lambda direct: None)
         stop()
-        with self.case.assertRaisesRegex(errors.Refused, "takes direct paths"):
+        with self.case.assertRaisesRegex(errors.Refused, "accepts direct connections"):
             await ann.direct("bob", info="please")
 
     async def bad_signals(self) -> None:

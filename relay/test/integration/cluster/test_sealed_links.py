@@ -223,7 +223,7 @@ class Sealing(SynchronousTestCase):
 class Tampering(SynchronousTestCase):
     """Somebody is on the wire, and changes what passes there."""
 
-    def ends(self, pair: Pair, *data: bytes, got: list[bytes], why: str = "was changed on its way") -> None:
+    def ends(self, pair: Pair, *data: bytes, got: list[bytes], why: str = "was modified in transit") -> None:
         """The acceptor took ``got`` only of what came, and ended the link with a reason of one line."""
         for each in data:
             pair.incoming.dataReceived(each)

@@ -223,11 +223,11 @@ class Liars(Transfers):
     async def test_hashes(self) -> None:
         """A chunk against its hash; hashes against the root, which deletes all; a piece from another user."""
         say = await self.offer("a", 5, root_of(sha(b"12345")), "l3")
-        await self.refused(errors.BadBody, "not what its hash says", say(0, 0, sha(b"12345"), b"54321"))
+        await self.refused(errors.BadBody, "does not match its hash", say(0, 0, sha(b"12345"), b"54321"))
         other = await self.client("mallory")
         await self.refused(errors.NotFound, "does not know", say(0, 0, sha(b"54321"), b"54321", other))
         await say(0, 0, sha(b"54321"), b"54321")
-        await self.refused(errors.Refused, "another root", say())
+        await self.refused(errors.Refused, "do not match the root hash", say())
         self.assertEqual(self.names(), [])
 
     @scene
@@ -268,7 +268,7 @@ class Liars(Transfers):
         """The sender gives up, and says what may be the cause."""
         path = self.file()
         await self.receiver("l6", lambda _: bool(self.file(content=bytes(len(CONTENT)))))
-        await self.refused(errors.BadBody, "has the file changed", send(await self.client("ann"), path, "l6"))
+        await self.refused(errors.BadBody, "the file may have changed", send(await self.client("ann"), path, "l6"))
 
     @scene
     async def test_transfers_max(self) -> None:

@@ -329,7 +329,7 @@ class Balancing(Scene):
         rounds = [[await self.first(sticky, f"127.0.3.{n}") for n in range(1, 41)] for _ in range(2)]
         self.assertEqual((rounds[0], set(rounds[0])), (rounds[1], {b"a", b"b"}))
         other = self.expose(await self.tunnels("ann"), name="sticky", balance="weighted")
-        await self.refused(errors.Conflict, "another kind, place, balance", other)
+        await self.refused(errors.Conflict, "differ in kind, address, balance", other)
 
     @scene
     async def test_health(self) -> None:

@@ -145,7 +145,7 @@ class SignalingTests(CallTestCase):
         """Not connected, without handler, declined and unanswered are told apart, and leave nothing."""
         seq = self.call(self.ann, user="joe")
         self.assertEqual(self.refused(self.ann, seq, NoReceiver), "user joe is not connected")
-        for code, text in ((31, "takes direct paths"), (1000, "declined")):
+        for code, text in ((31, "accepts direct connections"), (1000, "declined")):
             seq = self.call(self.ann, user="bob")
             pull, _ = self.rung(self.bob)
             self.bob.send(kinds.ERROR, seq=pull.seq, error=code)

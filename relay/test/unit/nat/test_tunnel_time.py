@@ -119,7 +119,7 @@ class Timed(SynchronousTestCase):
         _, visitor, _ = self.visit()
         self.carrier.cut()
         self.run_for(46)
-        self.assertEqual(visitor.events, ["closed the client was away for too long (tunnels.away_s)"])
+        self.assertEqual(visitor.events, ["closed the client was disconnected for too long (tunnels.away_s)"])
         self.assertEqual((self.registry.names, self.registry.carriers, self.tunnel.account.streams), ({}, {}, 0))
 
     def test_clients_of_one_user(self) -> None:

@@ -293,7 +293,7 @@ class Lies(SynchronousTestCase):
         """Each is refused with what is wrong."""
         full = HEAD.pack(frames.DATA, 1, PAYLOAD_BYTES_MAX) + bytes(PAYLOAD_BYTES_MAX)
         self.refused(full * 5, "window")
-        self.refused(HEAD.pack(frames.END, 1, 0) + full, "behind its end")
+        self.refused(HEAD.pack(frames.END, 1, 0) + full, "after its end")
         self.refused(HEAD.pack(frames.RESET, 1, 2**31), "at most 65536")
         self.refused(HEAD.pack(99, 0, 0), "unknown kind")
         self.refused(HEAD.pack(frames.RECEIVED, 1, 0), "more than was sent")
@@ -326,7 +326,7 @@ class Lies(SynchronousTestCase):
             node.mux.writable(False)
             ask()
         ask()
-        self.assertIn("reads none", str(self.assertRaises(RemoteProtocolError, ask)))
+        self.assertIn("without reading the replies", str(self.assertRaises(RemoteProtocolError, ask)))
 
     @settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 2), st.integers(0, 9), st.binary(max_size=9))))

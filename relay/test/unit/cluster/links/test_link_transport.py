@@ -373,7 +373,7 @@ class TransportTests(SynchronousTestCase):
         self.assertTrue(wire.disconnecting)
         protocol.connectionLost(Failure(ConnectionDone()))
         self.assertEqual(self.receiver.told, [])
-        line = "the link from node 3 at 192.168.1.1 ended: secure channel: a record was changed on its way"
+        line = "the link from node 3 at 192.168.1.1 ended: secure channel: a record was modified in transit"
         self.assertEqual(lines, [line])
 
     # --- the log ----------------------------------------------------------------------------------------------------
