@@ -121,7 +121,7 @@ class SignalingService:
         wanted = CallTarget(ring, user, session, device, Delegation.of(caller, "direct").patterns)
         nodes = self._nodes(realm, Target(internode.SESSION, session) if session else Target(internode.USER, user))
         ask = Message(kinds.PULL, RING, msgspec.json.encode(wanted), kinds.JSON)
-        asked = [self._far(node, realm, "", ask).addCallback(handshake.read, CallInvite) for node in nodes]
+        asked = [self._call_remote(node, realm, "", ask).addCallback(handshake.read, CallInvite) for node in nodes]
         try:
             accepted = await _first([Deferred.fromCoroutine(self._ring(realm, wanted)), *asked])
             leg.other = accepted.session
@@ -129,10 +129,10 @@ class SignalingService:
             spared = leg.other if leg.call in self._of.get(caller, ()) else ""
             self._ended(_end(leg.call), spared)
             for node in nodes:
-                self._far(node, realm, spared, _end(leg.call)).addErrback(_known)
+                self._call_remote(node, realm, spared, _end(leg.call)).addErrback(_known)
             if not leg.other:
-                self._forget(leg)
-        return self._for_here(accepted)
+                self._remove_leg(leg)
+        return self._with_local_servers(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
         """Forward ``CALL payload`` to the call's other party. Raises ``NoReceiver``, or fails with a ``RelayError``."""
@@ -142,17 +142,17 @@ class SignalingService:
         def gone(failure: Failure) -> Failure:
             """Drop the leg if the other party is gone. A lost node sends no end, so the leg would otherwise leak."""
             if failure.check(errors.NoReceiver):
-                self._forget(leg)
+                self._remove_leg(leg)
             return failure
 
         if leg.other not in self._calls[leg.call]:
             for node in self._nodes(sender.realm.name, Target(internode.SESSION, leg.other)):
-                return self._far(node, sender.realm.name, leg.other, message).addErrback(gone)
-        return execute(self._hand, leg.other, message).addErrback(gone)
+                return self._call_remote(node, sender.realm.name, leg.other, message).addErrback(gone)
+        return execute(self._deliver, leg.other, message).addErrback(gone)
 
     def describe(self, session: Session) -> CallInvite:
         """Return the description of ``session`` that the other party of a call would receive."""
-        return self._for_here(_described(session, "", ()))
+        return self._with_local_servers(_described(session, "", ()))
 
     def leg(self, session: Session, call: str) -> CallLeg:
         """Return the session's leg of an established call. Raises ``NoReceiver``."""
@@ -166,12 +166,12 @@ class SignalingService:
         leg = self._of.get(session, {}).get(call)
         if leg is None:
             return
-        self._forget(leg)
+        self._remove_leg(leg)
         if leg.other:
             realm, end = session.realm.name, _end(call, session)
             self._ended(end, "")
             for node in self._nodes(realm, Target(internode.SESSION, leg.other)):
-                self._far(node, realm, "", end).addErrback(_known)
+                self._call_remote(node, realm, "", end).addErrback(_known)
 
     def session_ended(self, session: Session, text: str) -> None:
         """End all calls of a session that has ended (plugin hook)."""
@@ -192,7 +192,7 @@ class SignalingService:
         if message.name == END:
             self._ended(message, session)
         else:
-            self._hand(session, msgspec.structs.replace(message, kind=kinds.PUSH, seq=0))
+            self._deliver(session, msgspec.structs.replace(message, kind=kinds.PUSH, seq=0))
         reply(Message(kinds.REPLY))
         return lambda: None
 
@@ -201,7 +201,7 @@ class SignalingService:
     async def _ring(self, realm: str, wanted: CallTarget) -> CallInvite:
         """Invite the matching local sessions, and return a description of the first that accepts."""
         call = wanted.ring.call
-        message = handshake.write(kinds.PULL, self._for_here(wanted.ring), name=RING)
+        message = handshake.write(kinds.PULL, self._with_local_servers(wanted.ring), name=RING)
 
         async def ask(leg: CallLeg) -> CallInvite:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
@@ -209,16 +209,16 @@ class SignalingService:
             leg.other = wanted.ring.session  # set now, because its very next frame may use the call
             return _described(leg.session, call, ways)
 
-        legs = [self._join(call, each) for each in _willing(self._hub, realm, wanted)]
+        legs = [self._join(call, each) for each in _eligible_sessions(self._hub, realm, wanted)]
         try:
             return await _first([Deferred.fromCoroutine(ask(leg)) for leg in legs])
         finally:
             for leg in legs:
                 if not leg.other:
-                    self._forget(leg)
-                    self._tell_end(leg)
+                    self._remove_leg(leg)
+                    self._notify_end(leg)
 
-    def _hand(self, session: str, message: Message) -> None:
+    def _deliver(self, session: str, message: Message) -> None:
         call = _call_in(message.body)
         leg = self._calls.get(call, {}).get(session)
         if leg is None or message.sender is None or leg.other != message.sender.session:
@@ -230,14 +230,14 @@ class SignalingService:
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
             passed_over = not leg.calling and leg.session.id != spared
             if passed_over if end.sender is None else leg.other == end.sender.session:
-                self._forget(leg)
-                self._tell_end(leg)
+                self._remove_leg(leg)
+                self._notify_end(leg)
 
-    def _tell_end(self, leg: CallLeg) -> None:
+    def _notify_end(self, leg: CallLeg) -> None:
         if not leg.session.ended:
             self._node.push_session(leg.session, _end(leg.call))
 
-    def _for_here(self, ring: CallInvite) -> CallInvite:
+    def _with_local_servers(self, ring: CallInvite) -> CallInvite:
         """Add this node's STUN and TURN details to an invitation for a local client."""
         stun, turn = self._servers()
         address = ring.address if self.config.guess_ports else ""
@@ -251,7 +251,7 @@ class SignalingService:
         self._of.setdefault(session, {})[call] = leg
         return leg
 
-    def _forget(self, leg: CallLeg) -> None:
+    def _remove_leg(self, leg: CallLeg) -> None:
         legs, own = self._calls.get(leg.call, {}), self._of.get(leg.session, {})
         if legs.pop(leg.session.id, None) and not legs:
             del self._calls[leg.call]
@@ -270,7 +270,7 @@ class SignalingService:
         nodes = elsewhere.find(realm, target)
         return [1 << at for at in range(nodes.bit_length()) if nodes >> at & 1]
 
-    def _far(self, node: int, realm: str, session: str, message: Message) -> Deferred[Message]:
+    def _call_remote(self, node: int, realm: str, session: str, message: Message) -> Deferred[Message]:
         """Send a signaling request to the ``pull`` method of another node."""
         elsewhere = self._hub.elsewhere
         assert elsewhere is not None
@@ -279,7 +279,7 @@ class SignalingService:
             answered.errback(errors.Unavailable(_LOST))
             return answered
 
-        def heard(reply: Message | None) -> None:
+        def on_reply(reply: Message | None) -> None:
             if answered.called:
                 return
             if reply is not None and reply.kind == kinds.REPLY:
@@ -288,7 +288,7 @@ class SignalingService:
                 answered.errback(errors.Unavailable(_LOST) if reply is None else error_of(reply))
 
         asked = msgspec.structs.replace(message, kind=kinds.PULL)
-        stop = elsewhere.pull(node, realm, Target(internode.DIRECT, text=session), asked, None, heard)
+        stop = elsewhere.pull(node, realm, Target(internode.DIRECT, text=session), asked, None, on_reply)
         return answered
 
 
@@ -302,7 +302,7 @@ def _described(session: Session, call: str, ways: tuple[str, ...]) -> CallInvite
     )
 
 
-def _willing(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
+def _eligible_sessions(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
     """Return the local sessions to invite, newest first. Raises ``Denied`` or ``NoReceiver``."""
     place, caller = hub.realms.get(realm), wanted.ring
     here = [hub.sessions.get(wanted.session)] if place is None or wanted.session else place.users.get(wanted.user, ())

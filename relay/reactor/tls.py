@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 #: An object that creates TLS connections.
 ContextFactory = IOpenSSLClientConnectionCreator | IOpenSSLServerConnectionCreator
 
-_twins: dict[type, type[Stream]] = {}  # by plain class
+_tls_classes: dict[type, type[Stream]] = {}  # by plain class
 
 
 def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) -> None:
@@ -42,7 +42,7 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
     tls = factory.protocol(factory, stream.protocol, False)
     beneath = TlsBypass(stream, type(stream))
     stream.protocol = tls
-    stream.__class__ = twin(type(stream))
+    stream.__class__ = tls_class(type(stream))
     tls.makeConnection(beneath)
     if producer is not None:
         stream.registerProducer(producer, streaming)
@@ -94,12 +94,12 @@ class TlsMixin:
         return None if self.protocol is None else self.protocol.getPeerCertificate()
 
 
-def twin(plain: type[Stream]) -> type[Stream]:
+def tls_class(plain: type[Stream]) -> type[Stream]:
     """Return the TLS subclass of the stream class ``plain``, which has the same memory layout."""
-    if plain not in _twins:
+    if plain not in _tls_classes:
         made = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
-        _twins[plain] = implementer(ISSLTransport)(made)
-    return _twins[plain]
+        _tls_classes[plain] = implementer(ISSLTransport)(made)
+    return _tls_classes[plain]
 
 
 class TlsBypass:

@@ -43,10 +43,10 @@ from relay.reactor.tls import ContextFactory, start_tls
 _DESCRIPTORS_QUEUED_MAX = 64
 
 #: The most bytes and descriptors per peek. The latter is Linux's limit for one message (SCM_MAX_FD).
-_LOOK_BYTES = 64 * 1024
+_PEEK_BYTES = 64 * 1024
 _DESCRIPTORS_PER_MESSAGE_MAX = 253
 _ANCILLARY_BYTES = socket.CMSG_SPACE(_DESCRIPTORS_PER_MESSAGE_MAX * array.array("i").itemsize)
-_LOOK = socket.MSG_PEEK | getattr(socket, "MSG_CMSG_CLOEXEC", 0)
+_PEEK_FLAGS = socket.MSG_PEEK | getattr(socket, "MSG_CMSG_CLOEXEC", 0)
 
 
 @implementer(IUNIXTransport, ITCPTransport, ITLSTransport)
@@ -244,7 +244,7 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
         seen = 0
         try:
             if handle is not None:
-                data, ancillary, _, _ = handle.recvmsg(_LOOK_BYTES, _ANCILLARY_BYTES, _LOOK)
+                data, ancillary, _, _ = handle.recvmsg(_PEEK_BYTES, _ANCILLARY_BYTES, _PEEK_FLAGS)
                 seen = len(data)
                 for level, kind, content in ancillary:
                     if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:

@@ -39,20 +39,20 @@ class GzipFilter:
 
     def wrap(self, body: bytes) -> bytes:
         """Compress ``body``."""
-        machine = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW)
-        return machine.compress(body) + machine.flush()
+        codec = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW)
+        return codec.compress(body) + codec.flush()
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
-        machine = zlib.decompressobj(GZIP_WINDOW)
+        codec = zlib.decompressobj(GZIP_WINDOW)
         try:
             # One extra byte reveals that the limit is exceeded, and avoids 0, which means "no limit".
-            found = machine.decompress(body, bytes_max + 1)
+            found = codec.decompress(body, bytes_max + 1)
         except zlib.error as error:
             raise FilterError(f"gzip: {error}") from None
         if len(found) > bytes_max:
             raise _too_large(bytes_max)
-        if not machine.eof or machine.unused_data:
+        if not codec.eof or codec.unused_data:
             raise FilterError("gzip: not exactly one whole member")
         return found
 
@@ -69,14 +69,14 @@ class ZstdFilter:
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
-        machine = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
+        codec = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
         try:
-            found = machine.decompress(body, bytes_max + 1)
+            found = codec.decompress(body, bytes_max + 1)
         except zstd.ZstdError as error:
             raise FilterError(f"zstd: {error}") from None
         if len(found) > bytes_max:
             raise _too_large(bytes_max)
-        if not machine.eof or machine.unused_data:
+        if not codec.eof or codec.unused_data:
             raise FilterError("zstd: not exactly one whole frame")
         return found
 

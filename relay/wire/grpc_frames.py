@@ -35,29 +35,29 @@ _STAMPED: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEV
 
 def write(message: Message) -> bytes:
     """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
-    said: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     sender, fields, body, codec = message.sender, message.fields, message.body, message.codec
     if sender is not None:
         for name, of_sender in _FROM:
             if value := getattr(sender, of_sender):
-                said[name] = value
+                values[name] = value
     if fields is not None:
         for number, value in fields.items():
             if number in OFF_WIRE or (sender is not None and number in _STAMPED):
                 continue
             if number not in FIELDS:
                 raise BadBody(f"there is no field {number}")
-            said[FIELDS[number][0]] = value
+            values[FIELDS[number][0]] = value
     if message.flags:
-        said.update((name, True) for flag, name in FLAGS.items() if message.flags & flag)
+        values.update((name, True) for flag, name in FLAGS.items() if message.flags & flag)
     if body or codec:
         readable = codec in (kinds.JSON, kinds.TEXT) and not (fields is not None and fields.get(kinds.FILTERS))
         try:
-            said["body" if codec == kinds.JSON else "text"] = body.decode() if readable else _unreadable()
+            values["body" if codec == kinds.JSON else "text"] = body.decode() if readable else _unreadable()
         except UnicodeDecodeError:
-            said.update(data=body, codec=codec)
+            values.update(data=body, codec=codec)
     try:
-        data: bytes = Frame(kind=message.kind, seq=message.seq, name=message.name, **said).SerializeToString()
+        data: bytes = Frame(kind=message.kind, seq=message.seq, name=message.name, **values).SerializeToString()
     except UnicodeEncodeError:
         raise BadName("the name is not UTF-8") from None
     except (TypeError, ValueError) as error:

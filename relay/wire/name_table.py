@@ -47,7 +47,7 @@ class NameTable(Generic[T]):
         """Set or replace the value for ``name``, which the caller must have validated."""
         self._all[name] = value
         node = self._root
-        for segment in _way(name):
+        for segment in _index_segments(name):
             found = node.below.get(segment)
             if found is None:
                 found = node.below[segment] = _Node()
@@ -60,13 +60,13 @@ class NameTable(Generic[T]):
         if value is None:
             return None
         path = [self._root]
-        way = _way(name)
-        for segment in way:
+        segments = _index_segments(name)
+        for segment in segments:
             path.append(path[-1].below[segment])
         del path[-1].values[name]
-        while way and not (path[-1].values or path[-1].below):
+        while segments and not (path[-1].values or path[-1].below):
             path.pop()
-            del path[-1].below[way.pop()]
+            del path[-1].below[segments.pop()]
         return value
 
     def find(self, pattern: str) -> list[T]:
@@ -76,7 +76,7 @@ class NameTable(Generic[T]):
             return [] if value is None else [value]
         found: list[T] = []
         nodes = [("", self._root)]
-        for segment in _way(pattern):
+        for segment in _index_segments(pattern):
             if segment == "*":
                 nodes = [(f"{begin}{key}.", each) for begin, node in nodes for key, each in node.below.items()]
             else:
@@ -104,6 +104,6 @@ class NameTable(Generic[T]):
 _WILD: Final = {"*": r"[^.]*", "**": r".*"}
 
 
-def _way(name: str) -> list[str]:
+def _index_segments(name: str) -> list[str]:
     """Return the segments under which ``name`` is indexed."""
     return name.split(".", DEPTH)[:-1]

@@ -230,7 +230,7 @@ class PatternTable(Generic[T]):
             return False
         values[value] = None
         self._size += 1
-        self._forget()
+        self._clear_cache()
         return True
 
     def remove(self, pattern: str, value: T) -> bool:
@@ -252,7 +252,7 @@ class PatternTable(Generic[T]):
         del values[value]
         self._prune(path)
         self._size -= 1
-        self._forget()
+        self._clear_cache()
         return True
 
     def _prune(self, path: list[_Node[T]]) -> None:
@@ -274,7 +274,7 @@ class PatternTable(Generic[T]):
             if not self._names_max:
                 return found
             if len(self._cache) >= self._names_max or self._cached_values + len(found) > CACHED_VALUES_MAX:
-                self._forget()
+                self._clear_cache()
             self._cache[name] = found
             self._cached_values += len(found)
         return found
@@ -304,16 +304,16 @@ class PatternTable(Generic[T]):
                         nodes.append(found)
         return values
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         if self._cache:
             self._cache = {}
             self._cached_values = 0
 
 
-def _common(way: list[str], segments: list[str], start: int) -> int:
+def _common(edge: list[str], segments: list[str], start: int) -> int:
     """Return the length of the common prefix of an edge and ``segments[start:]``."""
-    length = min(len(way), len(segments) - start)
-    return next((place for place in range(length) if way[place] != segments[start + place]), length)
+    length = min(len(edge), len(segments) - start)
+    return next((place for place in range(length) if edge[place] != segments[start + place]), length)
 
 
 def _split(node: _Node[T], length: int) -> _Node[T]:

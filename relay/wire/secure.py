@@ -129,7 +129,7 @@ class _Schedule:
     def seal(self, label: bytes, plain: bytes) -> bytes:
         """Encrypt ``plain`` with a single-use key bound to the transcript, and add the result to the transcript."""
         sealed = self._cipher(label).encrypt(_ONCE, plain, self.transcript)
-        self._said(sealed)
+        self._absorb(sealed)
         return sealed
 
     def open(self, label: bytes, sealed: bytes) -> bytes:
@@ -138,13 +138,13 @@ class _Schedule:
             plain = self._cipher(label).decrypt(_ONCE, sealed, self.transcript)
         except InvalidTag:
             raise RemoteProtocolError("secure channel: the handshake was modified in transit") from None
-        self._said(sealed)
+        self._absorb(sealed)
         return plain
 
     def _cipher(self, label: bytes) -> Suite:
         return SUITES[self.suite](expand(self.secret, label + self.transcript, KEY_BYTES))
 
-    def _said(self, sealed: bytes) -> None:
+    def _absorb(self, sealed: bytes) -> None:
         self.transcript = hashlib.sha256(self.transcript + sealed).digest()
 
     def records(self, label: bytes) -> bytes:
@@ -152,12 +152,12 @@ class _Schedule:
         return expand(self.secret, label + self.transcript, KEY_BYTES)
 
 
-def _prove(private: bytes, context: bytes, transcript: bytes) -> bytes:
+def _sign_identity(private: bytes, context: bytes, transcript: bytes) -> bytes:
     key = Ed25519PrivateKey.from_private_bytes(private)
     return public_identity(private) + key.sign(context + transcript)
 
 
-def _proved(proof: bytes, context: bytes, transcript: bytes) -> bytes:
+def _verify_identity(proof: bytes, context: bytes, transcript: bytes) -> bytes:
     """Verify an identity and its signature, and return the identity. Raises ``RemoteProtocolError``."""
     identity, signature = proof[:KEY_BYTES], proof[KEY_BYTES:]
     try:
@@ -200,11 +200,11 @@ class ClientHandshake:
             raise RemoteProtocolError(f"secure channel: version {version} and suite {suite} were not offered")
         clear = 2 + KEY_BYTES
         schedule = _Schedule(suite, self._ephemeral, answer[2:clear], self.hello, answer[:clear])
-        said = schedule.transcript
-        peer = _proved(schedule.open(b"server proof", answer[clear:]), _SERVER_PROOF, said)
+        transcript = schedule.transcript
+        peer = _verify_identity(schedule.open(b"server proof", answer[clear:]), _SERVER_PROOF, transcript)
         if not self._trust(peer):
             raise WrongIdentity(f"the server's key is {fingerprint(peer)}, which is not the one expected")
-        proof = _prove(self._private, _CLIENT_PROOF, schedule.transcript) if self._private else b""
+        proof = _sign_identity(self._private, _CLIENT_PROOF, schedule.transcript) if self._private else b""
         finish = schedule.seal(b"client proof", proof)
         self.keys = ChannelKeys(suite, schedule.records(b"client records"), schedule.records(b"server records"), peer)
         return finish
@@ -240,17 +240,17 @@ class ServerHandshake:
             raise RemoteProtocolError("secure channel: none of the client's cipher suites is supported")
         clear = bytes((VERSION, suite)) + ephemeral_public(self._ephemeral)
         schedule = self._schedule = _Schedule(suite, self._ephemeral, public, hello, clear)
-        return clear + schedule.seal(b"server proof", _prove(self._private, _SERVER_PROOF, schedule.transcript))
+        return clear + schedule.seal(b"server proof", _sign_identity(self._private, _SERVER_PROOF, schedule.transcript))
 
     def finish(self, message: bytes) -> ChannelKeys:
         """Verify the client's final message and return the keys. Raises ``RemoteProtocolError``."""
         schedule = self._schedule
         assert schedule is not None
-        said = schedule.transcript
+        transcript = schedule.transcript
         proof = schedule.open(b"client proof", message)
         if proof and len(proof) != PROOF_BYTES:
             raise RemoteProtocolError(f"secure channel: an identity signature of {len(proof)} bytes")
-        peer = _proved(proof, _CLIENT_PROOF, said) if proof else b""
+        peer = _verify_identity(proof, _CLIENT_PROOF, transcript) if proof else b""
         return ChannelKeys(
             schedule.suite, schedule.records(b"server records"), schedule.records(b"client records"), peer
         )

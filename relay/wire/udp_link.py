@@ -177,9 +177,10 @@ class UdpLink:
     """
 
     __slots__ = (
-        "_earlier", "_halved_at", "_heard", "_late_at", "_latest_sent", "_number", "_owed", "_owed_at", "_place",
-        "_prepared", "_small", "_urgent", "content_bytes_max", "ended", "heard_at", "lost_packets", "proved",
-        "received", "round_trip", "sent_again", "under_way", "waiting", "waiting_bytes", "window", "window_max",
+        "_earlier", "_halved_at", "_highest_acked", "_late_at", "_latest_sent", "_number", "_owed", "_owed_at",
+        "_place", "_prepared", "_unreliable_queue", "_urgent", "content_bytes_max", "ended", "heard_at", "lost_packets",
+        "proved", "received", "round_trip", "sent_again", "under_way", "waiting", "waiting_bytes", "window",
+        "window_max",
     )  # fmt: skip
 
     def __init__(self, content_bytes_max: int, window_max: int = WINDOW_MAX) -> None:
@@ -201,11 +202,11 @@ class UdpLink:
         self.under_way: dict[int, InflightFrame] = {}
         self._number = 0
         self._place = 0
-        self._small: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
+        self._unreliable_queue: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
         self._latest_sent = 0
         self._earlier = RetransmitHistory()
         self._halved_at = 0  # losses up to this packet number count as one congestion event
-        self._heard = 0  # the highest number acknowledged
+        self._highest_acked = 0  # the highest number acknowledged
         self._late_at: float | None = None  # when the oldest earlier packet will count as lost
         # Receiving.
         self.received = ReceiveState()
@@ -231,21 +232,21 @@ class UdpLink:
     def send_once(self, frame: bytes) -> None:
         """Queue a frame for unreliable delivery. Raises ``FrameTooLarge``."""
         self._check(frame)
-        self._small.append((UNRELIABLE, 0, frame))
+        self._unreliable_queue.append((UNRELIABLE, 0, frame))
 
     def send_latest(self, frame: bytes, stream: int) -> None:
         """Queue an unreliable frame that supersedes earlier ones of ``stream`` (16 bits). Raises ``FrameTooLarge``."""
         self._check(frame)
         self._latest_sent = (self._latest_sent + 1) & 0xFFFF
-        self._small.append((LATEST, stream << 16 | self._latest_sent, frame))
+        self._unreliable_queue.append((LATEST, stream << 16 | self._latest_sent, frame))
 
     def acknowledge_now(self, now: float) -> None:
         """Make the next ``transmit`` send an acknowledgement even if none is due."""
-        self._owe(now, True)
+        self._schedule_ack(now, True)
 
     def challenge(self, token: bytes, answer: bool = False) -> None:
         """Queue an address validation challenge with an 8-byte ``token`` or, if ``answer`` is set, its response."""
-        self._small.append((RESPONSE if answer else CHALLENGE, 0, token))
+        self._unreliable_queue.append((RESPONSE if answer else CHALLENGE, 0, token))
 
     def end(self) -> bytes:
         """Return the payload that ends the connection. Send it immediately; it is not retransmitted."""
@@ -258,7 +259,7 @@ class UdpLink:
     def transmit(self, now: float) -> list[bytes]:
         """Return the datagram payloads to send now: frames that the window allows, and due acknowledgements."""
         out, self._prepared = self._prepared, []
-        small = self._small
+        small = self._unreliable_queue
         while small:
             out.append(self._content(*small.popleft()))
         waiting, under_way = self.waiting, self.under_way
@@ -296,7 +297,7 @@ class UdpLink:
         received = self.received
         if not received.fresh(number):
             # Acknowledge again, in case the first acknowledgement was lost.
-            self._owe(now, True)
+            self._schedule_ack(now, True)
             return []
         frame = content[CONTENT_BYTES:]
         if kind == RELIABLE:
@@ -304,7 +305,7 @@ class UdpLink:
             if in_order is None:
                 return []  # not acknowledged, so the peer will resend it
             received.mark(number)
-            self._owe(now, not in_order or len(in_order) > 1)
+            self._schedule_ack(now, not in_order or len(in_order) > 1)
             return [(each, True) for each in in_order]
         received.mark(number)
         if kind == UNRELIABLE or (kind == LATEST and received.is_latest(place)):
@@ -332,7 +333,7 @@ class UdpLink:
             self._acknowledged(ack, acks, now)
         return number, kind, place
 
-    def _owe(self, now: float, urgent: bool) -> None:
+    def _schedule_ack(self, now: float, urgent: bool) -> None:
         if not self._owed:
             self._owed_at = now + ACK_DELAY_S
         self._owed += 1
@@ -370,13 +371,13 @@ class UdpLink:
                     self.waiting_bytes -= len(late.frame)
                 # The retransmission was spurious, so restore the window.
                 self.window = max(self.window, self._earlier.window)
-        if ack > self._heard:
-            self._heard = ack
+        if ack > self._highest_acked:
+            self._highest_acked = ack
         if under_way:
             self._find_lost(now)
 
     def _find_lost(self, now: float) -> None:
-        heard, late_s = self._heard, self.round_trip.late_s
+        heard, late_s = self._highest_acked, self.round_trip.late_s
         self._late_at = None
         lost = []
         # Packet number order is also send time order.
@@ -387,9 +388,9 @@ class UdpLink:
                 break
             lost.append(number)
         if lost:
-            self._again(lost)
+            self._retransmit(lost)
 
-    def _again(self, numbers: list[int]) -> None:
+    def _retransmit(self, numbers: list[int]) -> None:
         """Mark packets as lost, and put their frames at the front of the send queue in order."""
         if numbers[-1] > self._halved_at:
             self._earlier.window = max(self.window, self._earlier.window)
@@ -424,7 +425,7 @@ class UdpLink:
         if under_way and now >= next(iter(under_way.values())).at + self.round_trip.rto_s - TIMER_SLACK_S:
             # Resend only the packets that have timed out; newer ones may still be acknowledged.
             limit = now - self.round_trip.rto_s + TIMER_SLACK_S
-            self._again([number for number, sent in under_way.items() if sent.at <= limit])
+            self._retransmit([number for number, sent in under_way.items() if sent.at <= limit])
             self.window = float(WINDOW_MIN)
             self.round_trip.backed_off()
 

@@ -59,11 +59,11 @@ class FileHttpApi:
 
     def __init__(
         self,
-        shelf: FileRepository,
+        repository: FileRepository,
         identify: Callable[[str], Awaitable[Identity]],
         shared: Callable[[Request], Headers],
     ) -> None:
-        self._shelf = shelf
+        self._store = repository
         self._identify = identify
         self._shared = shared
 
@@ -93,7 +93,7 @@ class FileHttpApi:
         response.headers = [*response.headers, *common]
         return response
 
-    async def _who(self, request: Request) -> Identity:
+    async def _authenticate(self, request: Request) -> Identity:
         scheme, _, token = (request.get(b"authorization") or b"").partition(b" ")
         if scheme.lower() != b"bearer":
             raise errors.Unauthenticated("a client's token is needed: Authorization: Bearer TOKEN")
@@ -102,22 +102,22 @@ class FileHttpApi:
     async def _options(self, request: Request) -> Response:
         headers = [
             (b"Tus-Version", VERSION), (b"Tus-Extension", b"creation,expiration,termination"),
-            (b"Tus-Max-Size", b"%d" % self._shelf.config.user_bytes_max),
+            (b"Tus-Max-Size", b"%d" % self._store.config.user_bytes_max),
             (b"Access-Control-Allow-Methods", b"GET, HEAD, POST, PATCH, DELETE"),
             (b"Access-Control-Allow-Headers", request.all(b"access-control-request-headers")),
         ]  # fmt: skip
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _create(self, request: Request) -> Response:
-        who, shelf, said = await self._who(request), self._shelf, _metadata(request)
-        size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), said.get("keep_s", "0").encode()
-        name = said.get("filename") or said.get("name", "")
-        kept = await shelf.begin(who, said.get("to", who.user), name, size, "", _number(keep_s, "keep_s"))
+        who, repository, metadata = await self._authenticate(request), self._store, _metadata(request)
+        size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), metadata.get("keep_s", "0").encode()
+        name = metadata.get("filename") or metadata.get("name", "")
+        stored = await repository.begin(who, metadata.get("to", who.user), name, size, "", _number(keep_s, "keep_s"))
         if not size:
-            await shelf.finish(kept)
+            await repository.finish(stored)
         # The location is relative, so that it works behind a proxy that adds a prefix.
-        place = f"{'' if request.path.endswith('/') else 'files/'}{kept.record.id}".encode()
-        return Response(status=HTTPStatus.CREATED, headers=[(b"Location", place), _expires(kept)])
+        location = f"{'' if request.path.endswith('/') else 'files/'}{stored.record.id}".encode()
+        return Response(status=HTTPStatus.CREATED, headers=[(b"Location", location), _expires(stored)])
 
     async def _overridden(self, request: Request) -> Response:
         methods = {b"PATCH": self._patch, b"DELETE": self._delete}
@@ -129,60 +129,62 @@ class FileHttpApi:
     async def _head(self, request: Request) -> Response:
         if request.get(b"tus-resumable") is None:
             return await self._get(request)
-        shelf, kept = self._shelf, await self._upload(request)
-        record = kept.record
-        offset = record.size if record.whole else await shelf.note(kept)
+        repository, stored = self._store, await self._upload(request)
+        record = stored.record
+        offset = record.size if record.whole else await repository.note(stored)
         if offset == record.size:
-            await shelf.finish(kept)  # the request with the last bytes may have been interrupted
+            await repository.finish(stored)  # the request with the last bytes may have been interrupted
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
-        return Response(headers=[*headers, _expires(kept)])
+        return Response(headers=[*headers, _expires(stored)])
 
     async def _patch(self, request: Request) -> Response:
-        shelf, kept = self._shelf, await self._upload(request)
+        repository, stored = self._store, await self._upload(request)
         if request.media_type != b"application/offset+octet-stream":
             raise HttpError(415, "Content-Type: application/offset+octet-stream is expected")
         offset = _number(request.get(b"upload-offset"), "Upload-Offset")
-        await shelf.write(kept, partial(_append, offset, b""))
+        await repository.write(stored, partial(_append, offset, b""))
         async for data in request:
-            await shelf.write(kept, partial(_append, offset, data))
+            await repository.write(stored, partial(_append, offset, data))
             offset += len(data)
-        await (shelf.finish(kept) if offset == kept.record.size else shelf.note(kept))
-        return Response(status=HTTPStatus.NO_CONTENT, headers=[(b"Upload-Offset", b"%d" % offset), _expires(kept)])
+        await (repository.finish(stored) if offset == stored.record.size else repository.note(stored))
+        return Response(status=HTTPStatus.NO_CONTENT, headers=[(b"Upload-Offset", b"%d" % offset), _expires(stored)])
 
     async def _upload(self, request: Request) -> StoredFile:
-        kept = self._shelf.find(await self._who(request), request.rest, sending=True)
-        if kept.record.root and not kept.record.whole:
+        stored = self._store.find(await self._authenticate(request), request.rest, sending=True)
+        if stored.record.root and not stored.record.whole:
             raise errors.Conflict("this file is being sent by a client, not over HTTP")
-        return kept
+        return stored
 
     async def _delete(self, request: Request) -> Response:
-        who, shelf = await self._who(request), self._shelf
-        kept = shelf.files.get(request.rest)
-        await shelf.remove(shelf.find(who, request.rest, sending=kept is not None and not kept.record.whole))
+        who, repository = await self._authenticate(request), self._store
+        stored = repository.files.get(request.rest)
+        await repository.remove(
+            repository.find(who, request.rest, sending=stored is not None and not stored.record.whole)
+        )
         return Response(status=HTTPStatus.NO_CONTENT)
 
     async def _get(self, request: Request) -> Response:
-        shelf = self._shelf
-        kept = shelf.files.get(request.rest)
+        repository = self._store
+        stored = repository.files.get(request.rest)
         if not request.query.startswith("key="):
-            kept = shelf.find(await self._who(request), request.rest)
-        elif not (kept and kept.record.whole and hmac.compare_digest(request.query.encode(), _query(kept))):
+            stored = repository.find(await self._authenticate(request), request.rest)
+        elif not (stored and stored.record.whole and hmac.compare_digest(request.query.encode(), _query(stored))):
             raise errors.NotFound("there is no stored file with this id and key; it may have expired")
-        assert kept is not None
-        record = kept.record
+        assert stored is not None
+        record = stored.record
         tag, name = f'"{record.root}"'.encode(), quote(record.name, safe="").encode()
         headers = [*INERT, (b"ETag", tag), (b"Content-Disposition", b"attachment; filename*=UTF-8''" + name)]
         if tags.has(request, tag):
             return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
         wanted = _range(request.all(b"range"), record.size) if request.get(b"if-range") in (None, tag) else None
         if wanted is None:
-            return Response(_pieces(shelf, kept, range(record.size)), headers=headers, length=record.size)
+            return Response(_pieces(repository, stored, range(record.size)), headers=headers, length=record.size)
         headers.append((b"Content-Range", b"bytes %d-%d/%d" % (wanted[0], wanted[-1], record.size)))
-        return Response(_pieces(shelf, kept, wanted), HTTPStatus.PARTIAL_CONTENT, headers, len(wanted))
+        return Response(_pieces(repository, stored, wanted), HTTPStatus.PARTIAL_CONTENT, headers, len(wanted))
 
 
-def _query(kept: StoredFile) -> bytes:
-    return f"key={kept.record.key}".encode()
+def _query(stored: StoredFile) -> bytes:
+    return f"key={stored.record.key}".encode()
 
 
 def _append(offset: int, data: bytes, part: PartialFile) -> None:
@@ -191,10 +193,10 @@ def _append(offset: int, data: bytes, part: PartialFile) -> None:
     part.append(data)
 
 
-async def _pieces(shelf: FileRepository, kept: StoredFile, wanted: range) -> AsyncGenerator[bytes, None]:
+async def _pieces(repository: FileRepository, stored: StoredFile, wanted: range) -> AsyncGenerator[bytes, None]:
     for offset in wanted[::PIECE_BYTES]:
         try:
-            yield await shelf.read(kept, offset, min(PIECE_BYTES, wanted.stop - offset))
+            yield await repository.read(stored, offset, min(PIECE_BYTES, wanted.stop - offset))
         except errors.NotFound:  # deleted during the download; the short body closes the connection
             return
 
@@ -232,5 +234,5 @@ def _metadata(request: Request) -> dict[str, str]:
         raise HttpError(HTTPStatus.BAD_REQUEST, "Upload-Metadata: each value must be UTF-8 in base64") from None
 
 
-def _expires(kept: StoredFile) -> tuple[bytes, bytes]:
-    return b"Upload-Expires", formatdate(kept.record.expires_at, usegmt=True).encode()
+def _expires(stored: StoredFile) -> tuple[bytes, bytes]:
+    return b"Upload-Expires", formatdate(stored.record.expires_at, usegmt=True).encode()

@@ -26,59 +26,61 @@ from relay.wire.files import (
 class FileProcedures:
     """Uploads, lists and downloads stored files. A file's ID is also its transfer ID."""
 
-    def __init__(self, shelf: FileRepository) -> None:
-        self._shelf = shelf
+    def __init__(self, repository: FileRepository) -> None:
+        self._store = repository
 
     @app.pull
     async def offer(self, ctx: app.Context, offer: Offer) -> OfferAccepted:
         """Start or resume uploading a file for a user."""
-        kept = await self._shelf.begin(ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s)
-        if kept.record.whole:
-            return OfferAccepted(kept.record.id, b"", WINDOW_BYTES, whole=True)
-        return OfferAccepted(kept.record.id, await self._shelf.write(kept, PartialFile.have), WINDOW_BYTES)
+        stored = await self._store.begin(
+            ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s
+        )
+        if stored.record.whole:
+            return OfferAccepted(stored.record.id, b"", WINDOW_BYTES, whole=True)
+        return OfferAccepted(stored.record.id, await self._store.write(stored, PartialFile.have), WINDOW_BYTES)
 
     @app.pull
     async def data(self, ctx: app.Context, body: bytes) -> int:
         """Write one piece of an upload."""
         piece = files.read_piece(body)
-        kept = self._shelf.find(ctx.session.identity, piece.transfer, sending=True)
-        if not kept.record.root:
+        stored = self._store.find(ctx.session.identity, piece.transfer, sending=True)
+        if not stored.record.root:
             raise errors.Conflict("this file is being uploaded over HTTP")
-        await self._shelf.write(kept, lambda part: part.write(piece))
+        await self._store.write(stored, lambda part: part.write(piece))
         return WINDOW_BYTES
 
     @app.pull
     async def done(self, ctx: app.Context, transfer: str) -> StoredFileInfo:
         """Complete an upload. The reply is sent once the file is on disk."""
-        kept = self._shelf.find(ctx.session.identity, transfer, sending=True)
-        await self._shelf.finish(kept)
-        return kept.record.shown()
+        stored = self._store.find(ctx.session.identity, transfer, sending=True)
+        await self._store.finish(stored)
+        return stored.record.shown()
 
     @app.pull
     async def cancel(self, ctx: app.Context, transfer: str) -> None:
         """Delete one of the caller's own uploads, complete or not."""
-        await self._shelf.remove(self._shelf.find(ctx.session.identity, transfer, sending=True))
+        await self._store.remove(self._store.find(ctx.session.identity, transfer, sending=True))
 
     @app.pull
     def waiting(self, ctx: app.Context) -> list[StoredFileInfo]:
         """List the files addressed to the calling user."""
-        return self._shelf.waiting(ctx.session.identity)
+        return self._store.waiting(ctx.session.identity)
 
     @app.pull
     async def hashes(self, ctx: app.Context, id: str, first: Size) -> bytes:
         """Return a file's chunk hashes, starting with chunk ``first``."""
-        kept = self._shelf.find(ctx.session.identity, id)
-        return await self._shelf.read(kept, kept.record.size + first * HASH_BYTES, HASHES_MAX * HASH_BYTES)
+        stored = self._store.find(ctx.session.identity, id)
+        return await self._store.read(stored, stored.record.size + first * HASH_BYTES, HASHES_MAX * HASH_BYTES)
 
     @app.pull
     async def read(
         self, ctx: app.Context, id: str, offset: Size, size: Annotated[int, Meta(gt=0, le=PIECE_BYTES)]
     ) -> bytes:
         """Read part of a file."""
-        kept = self._shelf.find(ctx.session.identity, id)
-        return await self._shelf.read(kept, offset, max(0, min(size, kept.record.size - offset)))
+        stored = self._store.find(ctx.session.identity, id)
+        return await self._store.read(stored, offset, max(0, min(size, stored.record.size - offset)))
 
     @app.pull
     async def remove(self, ctx: app.Context, id: str) -> None:
         """Delete a file that the recipient has downloaded or does not want."""
-        await self._shelf.remove(self._shelf.find(ctx.session.identity, id))
+        await self._store.remove(self._store.find(ctx.session.identity, id))

@@ -97,7 +97,7 @@ class FileRepository:
     ) -> None:
         self.config = config
         self.files: dict[str, StoredFile] = {}
-        self._folder = folder
+        self._directory = folder
         self._in_thread = in_thread
         self._unix_time = unix_time
         self._arrived = arrived
@@ -105,10 +105,10 @@ class FileRepository:
 
     def load(self) -> None:
         """Load the metadata of the files in the directory. Raises ``OSError``."""
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in self._folder.glob(f"*{TEMPORARY_SUFFIX}"):
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in self._directory.glob(f"*{TEMPORARY_SUFFIX}"):
             path.unlink()
-        for path in self._folder.glob("*.json"):
+        for path in self._directory.glob("*.json"):
             try:
                 self.files[path.stem] = StoredFile(msgspec.json.decode(path.read_bytes(), type=FileMetadata))
             except msgspec.DecodeError as error:
@@ -129,29 +129,29 @@ class FileRepository:
         config, id_, key = self.config, os.urandom(8).hex(), os.urandom(16).hex()
         keep_s = min(keep_s or config.keep_s_max, config.keep_s_max)
         expires_at = self._unix_time() + config.unfinished_s
-        kept = self.files[id_] = StoredFile(
+        stored = self.files[id_] = StoredFile(
             FileMetadata(id_, key, who.realm, who.user, to, name, size, root, keep_s, expires_at)
         )
         promised = sum(each.record.size - (each.part.done if each.part else 0) for each in self._open)
 
         def make() -> None:
-            check_room(self._folder, size + promised + config.free_bytes_min)
-            self._save(kept.record)
+            check_room(self._directory, size + promised + config.free_bytes_min)
+            self._save(stored.record)
 
         try:
-            await self._run(kept, make)
+            await self._run(stored, make)
         except errors.RelayError:
             self.files.pop(id_, None)
             raise
-        return kept
+        return stored
 
     def find(self, who: Identity, id_: str, sending: bool = False) -> StoredFile:
         """Return a complete file sent by or to ``who`` or, with ``sending``, any file sent by ``who``."""
-        kept = self.files.get(id_)
-        if kept is not None and kept.record.realm == who.realm:
-            record = kept.record
+        stored = self.files.get(id_)
+        if stored is not None and stored.record.realm == who.realm:
+            record = stored.record
             if (who.user == record.sender) if sending else (record.whole and who.user in (record.sender, record.to)):
-                return kept
+                return stored
         raise errors.NotFound(f"there is no stored file {id_!r} for this user; it may have expired")
 
     def waiting(self, who: Identity) -> list[StoredFileInfo]:
@@ -160,46 +160,46 @@ class FileRepository:
         found = [each for each in records if each.whole and (each.realm, each.to) == (who.realm, who.user)]
         return [each.shown() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
 
-    async def write(self, kept: StoredFile, work: Callable[[PartialFile], T]) -> T:
+    async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
         """Run ``work`` on an unfinished file in a thread, after its earlier operations."""
         # Deleted and complete files must not occupy the slots that ``uploads_max`` limits.
-        if kept.record.id not in self.files:
+        if stored.record.id not in self.files:
             raise errors.NotFound(DELETED)
-        if kept.record.whole:
+        if stored.record.whole:
             raise errors.Conflict(WHOLE, temporary=True)
-        if kept not in self._open and len(self._open) >= self.config.uploads_max:
+        if stored not in self._open and len(self._open) >= self.config.uploads_max:
             text = f"{len(self._open)} files are arriving, the node's limit (files.uploads_max)"
             raise errors.LimitExceeded(text, temporary=True)
-        self._open.add(kept)
-        kept.used_at, record = self._unix_time(), kept.record
+        self._open.add(stored)
+        stored.used_at, record = self._unix_time(), stored.record
         if not record.whole:
-            record.expires_at = kept.used_at + self.config.unfinished_s
+            record.expires_at = stored.used_at + self.config.unfinished_s
 
         def run() -> T:
             if record.whole:
                 raise errors.Conflict(WHOLE, temporary=True)
-            if kept.part is None:
-                kept.part = PartialFile(self._folder / record.id, record.size)
+            if stored.part is None:
+                stored.part = PartialFile(self._directory / record.id, record.size)
                 if not record.root:
-                    kept.part.continue_at(record.offset)
-            return work(kept.part)
+                    stored.part.continue_at(record.offset)
+            return work(stored.part)
 
-        return await self._run(kept, run)
+        return await self._run(stored, run)
 
-    async def note(self, kept: StoredFile) -> int:
+    async def note(self, stored: StoredFile) -> int:
         """Sync an HTTP upload to disk and return its offset."""
 
         def save(part: PartialFile) -> int:
             part.sync()
-            kept.record.offset = part.offset
-            self._save(kept.record)
+            stored.record.offset = part.offset
+            self._save(stored.record)
             return part.offset
 
-        return await self.write(kept, save)
+        return await self.write(stored, save)
 
-    async def finish(self, kept: StoredFile) -> None:
+    async def finish(self, stored: StoredFile) -> None:
         """Verify a fully received file and make it available to its recipient."""
-        record = kept.record
+        record = stored.record
 
         def seal(part: PartialFile) -> None:
             root = part.seal(record.root)
@@ -210,89 +210,89 @@ class FileRepository:
         if record.whole:
             return
         try:
-            await self.write(kept, seal)
+            await self.write(stored, seal)
         except errors.Refused as error:
             # Running out of descriptors is temporary. After any other failure the content cannot be trusted.
             if getattr(error.__cause__, "errno", 0) not in (errno.EMFILE, errno.ENFILE):
-                await self.remove(kept)
+                await self.remove(stored)
             raise
-        await self._close(kept)
+        await self._close(stored)
         self._arrived(record)
 
-    async def read(self, kept: StoredFile, offset: int, size: int) -> bytes:
+    async def read(self, stored: StoredFile, offset: int, size: int) -> bytes:
         """Read bytes from a complete file or from the hashes that follow it."""
 
         def read() -> bytes:
             with disk():
-                descriptor = open_plain(self._folder / kept.record.id, os.O_RDONLY)
+                descriptor = open_plain(self._directory / stored.record.id, os.O_RDONLY)
                 try:
                     return os.pread(descriptor, size, offset)
                 finally:
                     os.close(descriptor)
 
-        return await self._run(kept, read)
+        return await self._run(stored, read)
 
-    async def remove(self, kept: StoredFile) -> None:
+    async def remove(self, stored: StoredFile) -> None:
         """Delete a file and its metadata."""
-        if self.files.pop(kept.record.id, None) is None:
+        if self.files.pop(stored.record.id, None) is None:
             return
-        self._open.discard(kept)
+        self._open.discard(stored)
 
         def delete() -> None:
-            kept.removed = True
-            if kept.part is not None:
-                kept.part.close()
+            stored.removed = True
+            if stored.part is not None:
+                stored.part.close()
             with disk():
-                (self._folder / kept.record.id).unlink(missing_ok=True)
-                (self._folder / f"{kept.record.id}.json").unlink(missing_ok=True)
+                (self._directory / stored.record.id).unlink(missing_ok=True)
+                (self._directory / f"{stored.record.id}.json").unlink(missing_ok=True)
 
-        await self._run(kept, delete)
+        await self._run(stored, delete)
 
     async def sweep(self) -> None:
         """Delete expired files and close idle ones."""
         now = self._unix_time()
-        for kept in [each for each in self.files.values() if each.record.expires_at <= now]:
-            await self.remove(kept)
-        for kept in [each for each in self._open if (each.used_at or 0) + IDLE_S <= now]:
-            await self._close(kept)
+        for stored in [each for each in self.files.values() if each.record.expires_at <= now]:
+            await self.remove(stored)
+        for stored in [each for each in self._open if (each.used_at or 0) + IDLE_S <= now]:
+            await self._close(stored)
 
     def _check_quotas(self, own: list[StoredFile], size: int) -> None:
-        config, everybody = self.config, self.files.values()
+        config, all_files = self.config, self.files.values()
         own_bytes = sum(each.record.size for each in own)
         limits = (
             (len(own) + 1, config.user_files_max, "files of one sender", "user_files_max"),
             (own_bytes + size, config.user_bytes_max, "bytes of one sender", "user_bytes_max"),
-            (len(everybody) + 1, config.files_max, "files", "files_max"),
-            (sum(each.record.size for each in everybody) + size, config.bytes_max, "bytes", "bytes_max"),
+            (len(all_files) + 1, config.files_max, "files", "files_max"),
+            (sum(each.record.size for each in all_files) + size, config.bytes_max, "bytes", "bytes_max"),
         )  # fmt: skip
         for wanted, most, what, setting in limits:
             if wanted > most:
                 raise errors.LimitExceeded(f"the node stores at most {most} {what} (files.{setting})", temporary=False)
 
-    async def _close(self, kept: StoredFile) -> None:
-        self._open.discard(kept)
+    async def _close(self, stored: StoredFile) -> None:
+        self._open.discard(stored)
 
         def close() -> None:
-            part, kept.part = kept.part, None
+            part, stored.part = stored.part, None
             if part is not None:
                 part.close()
-                if not kept.record.whole:
-                    self._save(kept.record)
+                if not stored.record.whole:
+                    self._save(stored.record)
 
-        if kept.record.id in self.files:
-            await self._run(kept, close)
+        if stored.record.id in self.files:
+            await self._run(stored, close)
 
-    async def _run(self, kept: StoredFile, function: Callable[[], T]) -> T:
+    async def _run(self, stored: StoredFile, function: Callable[[], T]) -> T:
         def run() -> T:
-            if kept.removed:
+            if stored.removed:
                 raise errors.NotFound(DELETED)
             return function()
 
         # Cancelling the caller must not release the lock while the thread is still using the file.
         result: Deferred[T] = Deferred()
-        kept.turn.run(self._in_thread, run).chainDeferred(result)
+        stored.turn.run(self._in_thread, run).chainDeferred(result)
         return await result
 
     def _save(self, record: FileMetadata) -> None:
         with disk():
-            atomic_write(self._folder / f"{record.id}.json", msgspec.json.encode(record))
+            atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(record))

@@ -35,39 +35,41 @@ class BindingResponse(NamedTuple):
 
 def answer(datagram: bytes, source: Place) -> bytes | None:
     """Return a single-address server's response to ``datagram``, or None to ignore it."""
-    told = answer_at(datagram, source, None)
-    return None if told is None else told.datagram
+    response = answer_at(datagram, source, None)
+    return None if response is None else response.datagram
 
 
 def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None) -> BindingResponse | None:
     """Return the response of a server that may have alternate addresses, or None to ignore ``datagram``."""
     try:
-        asked = stun.decode(datagram)
+        request = stun.decode(datagram)
     except RemoteProtocolError:
         return None
-    if asked.kind != stun.REQUEST or asked.method != stun.BINDING:
+    if request.kind != stun.REQUEST or request.method != stun.BINDING:
         return None
-    wishes = asked.attributes
-    change = wishes.get(stun.CHANGE_REQUEST, 0) & (CHANGE_HOST | CHANGE_PORT)
-    unknown = stun.unknown_in(asked)
+    requested = request.attributes
+    change = requested.get(stun.CHANGE_REQUEST, 0) & (CHANGE_HOST | CHANGE_PORT)
+    unknown = stun.unknown_in(request)
     if corners is None:
-        unknown += (stun.CHANGE_REQUEST,) * bool(change) + (stun.RESPONSE_PORT,) * (stun.RESPONSE_PORT in wishes)
+        unknown += (stun.CHANGE_REQUEST,) * bool(change) + (stun.RESPONSE_PORT,) * (stun.RESPONSE_PORT in requested)
     if unknown:
         refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
-        return BindingResponse(stun.reply(asked, refusal), source)
+        return BindingResponse(stun.reply(request, refusal), source)
     seen = stun.plain(source)
-    said: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}
+    attributes: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}
     if corners is None:
-        return BindingResponse(stun.reply(asked, said), source)
+        return BindingResponse(stun.reply(request, attributes), source)
     own, other = corners
     origin = (other if change & CHANGE_HOST else own)[0], (other if change & CHANGE_PORT else own)[1]
-    said |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
+    attributes |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
     return BindingResponse(
-        _fitting(asked, said, len(datagram)), (source[0], wishes.get(stun.RESPONSE_PORT) or source[1]), origin
+        _fitting(request, attributes, len(datagram)),
+        (source[0], requested.get(stun.RESPONSE_PORT) or source[1]),
+        origin,
     )
 
 
-def _fitting(asked: StunMessage, said: dict[int, Any], size: int) -> bytes:
-    while len(found := stun.reply(asked, said)) > AMPLIFICATION_MAX * size:
-        said.popitem()
+def _fitting(request: StunMessage, attributes: dict[int, Any], size: int) -> bytes:
+    while len(found := stun.reply(request, attributes)) > AMPLIFICATION_MAX * size:
+        attributes.popitem()
     return found

@@ -136,10 +136,10 @@ class HolePuncher:
         self._guessed = outside if outside is not None and outside in named and outside[0] == plan.seen else None
         # Predicted ports go first, because a local stepping NAT advances its port for each new destination.
         self._targets = list(dict.fromkeys((*self._predicted(), *named)))
-        self._asked: dict[bytes, int] = {}
-        self._heard: dict[tuple[int, Place], None] = {}
-        self._said: set[Word] = set()
-        self._told: set[Word] = set()
+        self._pending: dict[bytes, int] = {}
+        self._probe_sources: dict[tuple[int, Place], None] = {}
+        self._signals_sent: set[Word] = set()
+        self._signals_received: set[Word] = set()
         self._tried: set[int] = set()
         self._ticks = 0
         self._quiet = 0
@@ -147,41 +147,41 @@ class HolePuncher:
     @property
     def missed(self) -> bool:
         """Whether both sides have sent all their probes without success."""
-        return "missed" in self._said and "missed" in self._told
+        return "missed" in self._signals_sent and "missed" in self._signals_received
 
     def start(self) -> None:
         """Open the local NAT with low-TTL probes."""
         for place in self._targets:
             self._probe(0, place, self._plan.life)
-        self._say("opened")
+        self._signal("opened")
 
     def told(self, word: Word) -> None:
         """Handle a signal from the peer."""
-        new = word not in self._told
-        self._told.add(word)
+        new = word not in self._signals_received
+        self._signals_received.add(word)
         if new and word == "opened":
             self.tick()
 
     def tick(self) -> None:
         """Advance the attempt. Call this every ``nat_detection.TICK_S``."""
-        if "opened" not in self._told or self.found is not None:
+        if "opened" not in self._signals_received or self.found is not None:
             return
         ticks = self._ticks
         self._ticks += 1
-        if self._heard:
+        if self._probe_sources:
             if not ticks % BACK_TICKS:
-                for socket, place in self._heard:
+                for socket, place in self._probe_sources:
                     self._probe(socket, place)
             return
         if ticks in ROUND_TICKS:
             for place in self._targets:
                 self._probe(0, place)
         if ticks >= BIRTHDAY_TICK and self._birthday() and ticks >= ROUND_TICKS[-1]:
-            self._say("done")
-        if "done" in self._said and "done" in self._told:
+            self._signal("done")
+        if "done" in self._signals_sent and "done" in self._signals_received:
             self._quiet += 1
             if self._quiet >= QUIET_TICKS:
-                self._say("missed")
+                self._signal("missed")
 
     def receive(self, socket: int, datagram: bytes, source: Place) -> None:
         """Handle a datagram, ignoring it unless the peer signed it."""
@@ -192,14 +192,14 @@ class HolePuncher:
         if message.kind == stun.REQUEST and stun.is_signed(datagram, message, self._own.key):
             answer = StunMessage(stun.BINDING, stun.SUCCESS, message.transaction, {stun.XOR_MAPPED_ADDRESS: source})
             self._outlet.send(socket, stun.encode(answer, self._own.key), source, 0)
-            if (socket, source) not in self._heard and len(self._heard) < HEARD_MAX:
-                self._heard[socket, source] = None
+            if (socket, source) not in self._probe_sources and len(self._probe_sources) < HEARD_MAX:
+                self._probe_sources[socket, source] = None
                 self._probe(socket, source)
         elif message.kind == stun.SUCCESS and self.found is None:
-            if self._asked.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
+            if self._pending.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
                 how = "predict" if self._plan.method == "predict" else "dial"
                 # Socket 0 also has a mapping to the peer, and is as likely to be hit as each extra socket.
-                hit = socket or source[1] in self._tried or ("many" in self._said and source == self._guessed)
+                hit = socket or source[1] in self._tried or ("many" in self._signals_sent and source == self._guessed)
                 self.found = PunchResult(socket, source, "birthday" if hit else how)
 
     def _predicted(self) -> Iterator[Place]:
@@ -221,15 +221,15 @@ class HolePuncher:
         if not self._plan.method.startswith("birthday"):
             return True
         if (self._plan.method == "birthday-caller") == self._plan.calling:
-            if "many" not in self._said:
+            if "many" not in self._signals_sent:
                 if self._guessed is not None:
                     for socket in self._outlet.more(SOCKETS):
                         self._probe(socket, self._guessed, self._plan.life)
-                self._say("many")
+                self._signal("many")
             return True
         if self._guessed is None:
             return True
-        if "many" in self._told:
+        if "many" in self._signals_received:
             enough = min(PROBES_MAX, len(self._tried) + PROBES_PER_TICK)
             while len(self._tried) < enough:
                 port = int.from_bytes(self._random(2))
@@ -240,13 +240,13 @@ class HolePuncher:
 
     def _probe(self, socket: int, place: Place, life: int = 0) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
-        self._asked[transaction] = socket
+        self._pending[transaction] = socket
         role = stun.ICE_CONTROLLING if self._plan.calling else stun.ICE_CONTROLLED
         attributes = {stun.USERNAME: f"{self._other.name}:{self._own.name}", stun.PRIORITY: PRIORITY, role: 0}
         probe = stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction, attributes), self._other.key)
         self._outlet.send(socket, probe, place, life)
 
-    def _say(self, word: Word) -> None:
-        if word not in self._said:
-            self._said.add(word)
+    def _signal(self, word: Word) -> None:
+        if word not in self._signals_sent:
+            self._signals_sent.add(word)
             self._outlet.say(word)

@@ -77,7 +77,7 @@ class NatDetector:
         self._seen: dict[Place, Place | None] = dict.fromkeys(list(dict.fromkeys(servers))[:SERVERS_MAX])
         self._send = send
         self._random = random
-        self._asked: dict[bytes, tuple[Place, int]] = {}
+        self._pending: dict[bytes, tuple[Place, int]] = {}
         self._ticks = 0
         self._end = NONE_TICKS
 
@@ -95,16 +95,16 @@ class NatDetector:
         """Send the initial binding requests."""
         for server in list(self._seen)[:1]:
             for life in LIVES:
-                self._ask(server, life)
+                self._query(server, life)
         for server in list(self._seen):
-            self._ask(server, 0)
+            self._query(server, 0)
 
     def tick(self) -> None:
         """Retransmit unanswered requests when due. Call this every ``TICK_S``."""
         self._ticks += 1
         if self._ticks in AGAIN_TICKS:
             for server in [server for server, seen in self._seen.items() if seen is None]:
-                self._ask(server, 0)
+                self._query(server, 0)
 
     def receive(self, datagram: bytes, source: Place) -> None:
         """Handle a datagram, ignoring it unless it answers one of the requests."""
@@ -112,7 +112,7 @@ class NatDetector:
             answer = stun.decode(datagram)
         except RemoteProtocolError:
             return
-        server, life = self._asked.get(answer.transaction, (None, 0))
+        server, life = self._pending.get(answer.transaction, (None, 0))
         outside = answer.attributes.get(stun.XOR_MAPPED_ADDRESS)
         if server is None or server != source or answer.kind != stun.SUCCESS or outside is None:
             return
@@ -126,9 +126,9 @@ class NatDetector:
             for further in (other, (other[0], server[1])):
                 if further not in self._seen and len(self._seen) < SERVERS_MAX:
                     self._seen[further] = None
-                    self._ask(further, 0)
+                    self._query(further, 0)
 
-    def _ask(self, server: Place, life: int) -> None:
+    def _query(self, server: Place, life: int) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
-        self._asked[transaction] = server, life
+        self._pending[transaction] = server, life
         self._send(stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction)), server, life)

@@ -266,10 +266,12 @@ def unknown_in(message: StunMessage) -> tuple[int, ...]:
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
-def reply(asked: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
+def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
     """Encode a response, which is an error if it has ERROR-CODE. It has a fingerprint if the request does."""
     kind = ERROR if ERROR_CODE in attributes else SUCCESS
-    return encode(StunMessage(asked.method, kind, asked.transaction, attributes), key, FINGERPRINT in asked.attributes)
+    return encode(
+        StunMessage(request.method, kind, request.transaction, attributes), key, FINGERPRINT in request.attributes
+    )
 
 
 def plain(source: tuple[Any, ...]) -> Place:

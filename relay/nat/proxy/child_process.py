@@ -14,7 +14,7 @@ from twisted.internet.error import ProcessExitedAlready
 from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
-SAID_BYTES_MAX: Final = 2000
+OUTPUT_BYTES_MAX: Final = 2000
 """How much of the end of a program's output to keep for the log."""
 SYSTEM: Final = "/usr/local/sbin:/usr/sbin:/sbin"
 """Directories that contain servers but are often missing from a user's PATH."""
@@ -37,7 +37,7 @@ class ChildProcess(ProcessProtocol):
 
     def __init__(self) -> None:
         self.ended: Deferred[ProcessResult] = Deferred(self._cancelled)
-        self._said = b""
+        self._output = b""
 
     def signal(self, number: int) -> None:
         """Send a signal to the process if it is still running."""
@@ -57,13 +57,13 @@ class ChildProcess(ProcessProtocol):
         self.transport.closeStdin()
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:  # noqa: N802, N803 - Twisted's names
-        """Keep the last ``SAID_BYTES_MAX`` bytes of output."""
-        self._said = (self._said + data)[-SAID_BYTES_MAX:]
+        """Keep the last ``OUTPUT_BYTES_MAX`` bytes of output."""
+        self._output = (self._output + data)[-OUTPUT_BYTES_MAX:]
 
     def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
         """Fire ``ended`` with the result."""
         if not self.ended.called:
-            said = " ".join(self._said.decode(errors="replace").split())
+            said = " ".join(self._output.decode(errors="replace").split())
             self.ended.callback(
                 ProcessResult(getattr(reason.value, "exitCode", 1) == 0, said or reason.getErrorMessage())
             )

@@ -72,7 +72,7 @@ class HealthCheck(TimerEntry):
         health = self._pool.options.health
         assert health is not None
         if self._link is not None:
-            self._judge(f"no answer within {health.timeout_s:g} s")
+            self._record_result(f"no answer within {health.timeout_s:g} s")
             return
         link = self._link = BackendConnection(self._backend)
         link.user = self
@@ -91,17 +91,17 @@ class HealthCheck(TimerEntry):
 
     def closed(self, clean: bool) -> None:
         """Evaluate the response."""
-        self._judge("no answer in HTTP/1.1")
+        self._record_result("no answer in HTTP/1.1")
 
     def _opened(self, result: object, link: BackendConnection, request: bytes) -> None:
         if link is not self._link:
             link.drop()  # cancelled
         elif isinstance(result, Failure):
-            self._judge(result.getErrorMessage() or type(result.value).__name__)
+            self._record_result(result.getErrorMessage() or type(result.value).__name__)
         else:
             link.transport.write(request)
 
-    def _judge(self, otherwise: str) -> None:
+    def _record_result(self, otherwise: str) -> None:
         """Update the backend's state from the response status. ``otherwise`` is the error to report if there is none.
         """
         health, backend = self._pool.options.health, self._backend

@@ -58,7 +58,7 @@ class ProcedureConnector:
         self._call = call
         self._clock = clock
         self._bytes_max = bytes_max
-        self._seldom = LogThrottle(clock)
+        self._log_throttle = LogThrottle(clock)
         self._server = HttpFactory(self, clock, wheel, HttpOptions(HEAD_BYTES_MAX))
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[None]:
@@ -77,7 +77,7 @@ class ProcedureConnector:
     async def _answer(self, request: Request) -> Response:
         names = dict(request.headers).keys() - HOP_BY_HOP
         headers = {name.decode("latin-1"): request.all(name).decode("latin-1") for name in sorted(names)}
-        asked = {"method": request.method, "path": request.path, "query": request.query, "headers": headers}
+        call_body = {"method": request.method, "path": request.path, "query": request.query, "headers": headers}
         body = await request.read()
         content: dict[str, object]
         try:
@@ -85,10 +85,10 @@ class ProcedureConnector:
         except UnicodeDecodeError:
             content = {"data": body}
         try:
-            result = await self._call(self._name, msgspec.json.encode({**asked, **content}))
+            result = await self._call(self._name, msgspec.json.encode({**call_body, **content}))
             return _response(msgspec.json.decode(result, type=Result))
         except (errors.RelayError, msgspec.DecodeError, ValueError) as error:
-            others = self._seldom.due("")
+            others = self._log_throttle.due("")
             if others is not None:
                 log.warn(
                     "procedure {name} gave no answer for the proxy: {error}{others}",

@@ -49,9 +49,9 @@ class RequestForwarder:
     """Forwards one request. ``target`` is the request target for the backend, and ``address`` is the client's."""
 
     __slots__ = (
-        "_address", "_answering", "_asked", "_backend", "_began", "_chunked", "_connection", "_cookie", "_framing",
-        "_head", "_held", "_interim", "_keep", "_key", "_link", "_outlet", "_paused", "_pool", "_proxy", "_reusable",
-        "_status", "_target", "_tried", "_upgrading", "_whole", "_work", "body",
+        "_address", "_answering", "_backend", "_began", "_chunked", "_connection", "_cookie", "_framing", "_head",
+        "_held", "_interim", "_keep", "_key", "_link", "_outlet", "_paused", "_pool", "_proxy", "_request_headers",
+        "_reusable", "_status", "_target", "_tried", "_upgrading", "_whole", "_work", "body",
     )  # fmt: skip
 
     def __init__(
@@ -68,7 +68,7 @@ class RequestForwarder:
         self._head = head
         self._proxy = proxy
         self._pool = pool
-        self._asked = asked
+        self._request_headers = asked
         self.body: RequestBody | None = None
         self._backend: Backend | None = None
         self._link: BackendConnection | None = None
@@ -105,7 +105,7 @@ class RequestForwarder:
 
     def lost(self) -> None:
         """Release the backend after the client has disconnected."""
-        self._let_go(False)
+        self._release_backend(False)
 
     def patience_s(self) -> float | None:
         """Return the timeout for the current phase of the request."""
@@ -163,7 +163,7 @@ class RequestForwarder:
         if backend.way.seen is not None:
             self._began = self._proxy.clock.seconds()
         if pool.keyed and pool.options.policy == "cookie":
-            self._tell_cookie(backend.mark != self._key)
+            self._set_cookie(backend.mark != self._key)
         if backend.idle and not fresh:
             self._send(backend.idle.pop())
             return
@@ -185,7 +185,7 @@ class RequestForwarder:
             self._send(link)
 
     def _send(self, link: BackendConnection) -> None:
-        head, asked, whole = self._head, self._asked, self._whole
+        head, asked, whole = self._head, self._request_headers, self._whole
         self._link = link
         link.user = self
         link.backend.requests += 1
@@ -248,15 +248,17 @@ class RequestForwarder:
         if self._answering and self._framing is None and clean:
             if self._chunked:
                 self._connection.write(LAST_CHUNK)
-            self._let_go(False)
+            self._release_backend(False)
             self._connection.finished(self._keep)
         else:
-            unheard = not (self._answering or self._held or self._interim)
-            self._broke(f"it closed the connection before {'' if unheard else 'the end of '}its answer", unheard)
+            no_response = not (self._answering or self._held or self._interim)
+            self._broke(
+                f"it closed the connection before {'' if no_response else 'the end of '}its answer", no_response
+            )
 
-    def _tell_cookie(self, wanted: bool) -> None:
+    def _set_cookie(self, wanted: bool) -> None:
         assert self._backend is not None
-        name, secure = self._pool.options.cookie.encode(), b"; Secure" if self._asked.secure else b""
+        name, secure = self._pool.options.cookie.encode(), b"; Secure" if self._request_headers.secure else b""
         line = b"Set-Cookie: %b=%b; Path=/; HttpOnly; SameSite=Lax%b\r\n" % (name, self._backend.mark, secure)
         self._cookie = line if wanted else b""
 
@@ -328,7 +330,7 @@ class RequestForwarder:
         connection.write(start + piece)
         if done:
             self.unblocked()
-            self._let_go(self._reusable and not rest)
+            self._release_backend(self._reusable and not rest)
             connection.finished(self._keep)
             return
         connection.watch()
@@ -338,11 +340,11 @@ class RequestForwarder:
 
     def _switch(self, answer: ResponseHeaders, early: bytes) -> None:
         """Splice the two connections together after a protocol upgrade."""
-        if not self._upgrading or answer.upgrade.lower() != self._asked.upgrade.lower():
+        if not self._upgrading or answer.upgrade.lower() != self._request_headers.upgrade.lower():
             raise BadBackendResponse("it switched to a protocol that the client did not request")
         self._status = answer.status
         self._pool.answers[1] += 1
-        link = self._let_go(False)
+        link = self._release_backend(False)
         assert link is not None
         backend, proxy = link.backend, self._proxy
         backend.in_a_row = 0
@@ -363,13 +365,13 @@ class RequestForwarder:
 
     # --- completion -------------------------------------------------------------------------------------------------
 
-    def _broke(self, why: str, unheard: bool) -> None:
+    def _broke(self, why: str, no_response: bool) -> None:
         link, backend = self._link, self._backend
         assert link is not None and backend is not None
-        if not (unheard and link.used):
+        if not (no_response and link.used):
             self._failed(why, NO_ANSWER, again=False)
         elif self._whole is not None and self._head.method in IDEMPOTENT:
-            self._let_go(False, told=False)
+            self._release_backend(False, report=False)
             self._try(NO_ANSWER, fresh=True)
         else:
             self._refuse(NO_ANSWER)
@@ -380,7 +382,7 @@ class RequestForwarder:
         self._pool.failed(backend, why)
         if again:
             self._tried += (backend,)
-            self._let_go(False, told=False)
+            self._release_backend(False, report=False)
             self._try(refusal)
         else:
             self._refuse(refusal)
@@ -388,12 +390,12 @@ class RequestForwarder:
     def _refuse(self, refused: HttpError) -> None:
         connection = self._connection
         if self._answering:
-            self._let_go(False)
+            self._release_backend(False)
             connection.abort()  # signals to the client that the response is truncated
             return
         self._status = refused.status
         self._pool.answers[refused.status // 100] += 1
-        self._let_go(False)
+        self._release_backend(False)
         keep = self._keeps()
         response = plain(refused)
         assert isinstance(response.body, bytes)
@@ -402,7 +404,7 @@ class RequestForwarder:
         connection.write(start if self._head.method == "HEAD" else start + response.body)
         connection.finished(keep)
 
-    def _let_go(self, reusable: bool, told: bool = True) -> BackendConnection | None:
+    def _release_backend(self, reusable: bool, report: bool = True) -> BackendConnection | None:
         link, backend, work = self._link, self._backend, self._work
         self._link = self._backend = self._work = None
         if backend is None:
@@ -420,7 +422,7 @@ class RequestForwarder:
                 backend.keep(link, self._proxy.now, self._proxy.options.idle_connections_max)
             else:
                 link.drop()
-        if told and backend.way.seen is not None:
+        if report and backend.way.seen is not None:
             seconds = self._proxy.clock.seconds() - self._began
             backend.way.seen(self._head.method, self._target, self._status, seconds, self._address)
         return link

@@ -114,14 +114,14 @@ class TunnelEndpoint:
     """
 
     def __init__(
-        self, wanted: TunnelRequest, owner: tuple[str, str], make_door: Callable[[TunnelEndpoint], Ingress]
+        self, wanted: TunnelRequest, owner: tuple[str, str], make_ingress: Callable[[TunnelEndpoint], Ingress]
     ) -> None:
         self.wanted = wanted
         self.owner = owner
         self.tunnels: list[Tunnel] = []
         self.refused = 0
         self._networks = NetworkFilter(wanted.allow, wanted.deny)
-        self.door = make_door(self)
+        self.door = make_ingress(self)
 
     def usable(self) -> list[Tunnel]:
         """Return the healthy tunnels, using those of disconnected clients only if there are no others."""

@@ -96,14 +96,14 @@ class StreamTransport:
         self._producer: Any = None
         self._full = self._paused = False
         unknown = "::" if ":" in client.host else "0.0.0.0"
-        self._passage = tunnel.open(self, client.host, getattr(client.address, "port", 0), unknown)
-        self.write = self._passage.write
+        self._stream = tunnel.open(self, client.host, getattr(client.address, "port", 0), unknown)
+        self.write = self._stream.write
 
     # --- ITransport, IConsumer, IPushProducer -----------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
         self._paused = True
-        self._passage.pause()
+        self._stream.pause()
 
     def resumeProducing(self) -> None:
         # As with a socket, buffered data is delivered in a later reactor iteration.
@@ -112,11 +112,11 @@ class StreamTransport:
             self._soon(self._resume)
 
     def loseConnection(self) -> None:
-        self._passage.close()
+        self._stream.close()
         self.closed("")
 
     def abortConnection(self) -> None:
-        self._passage.reset("the external client disconnected")
+        self._stream.reset("the external client disconnected")
         self.closed("the connection was aborted")
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
@@ -157,7 +157,7 @@ class StreamTransport:
 
     def _resume(self) -> None:
         if not self._paused:
-            self._passage.resume()
+            self._stream.resume()
 
     def _lost(self, protocol: IProtocol, reason: Failure) -> None:
         producer, self._producer = self._producer, None

@@ -65,21 +65,21 @@ class ServerMuxSession:
         self.mux = Mux(self, lease.windows, now, soon)
         self._now = now
         self._ended = ended
-        self._line: MuxConnection | None = None
+        self._connection: MuxConnection | None = None
         self._lost_at = self._pinged_at = now()
 
     @property
     def attached(self) -> bool:
         """Whether a connection is attached."""
-        return self._line is not None
+        return self._connection is not None
 
-    def attach(self, line: MuxConnection, received: int) -> None:
+    def attach(self, connection: MuxConnection, received: int) -> None:
         """Attach a connection that presented the ticket, replacing any previous one."""
         self.cut()
-        self._line = line
-        line.write(WELCOME.pack(True, self.mux.received))
+        self._connection = connection
+        connection.write(WELCOME.pack(True, self.mux.received))
         try:
-            self.mux.attach(line.write, received)
+            self.mux.attach(connection.write, received)
         except RemoteProtocolError as error:
             self.close(str(error))
         self._changed()
@@ -97,11 +97,11 @@ class ServerMuxSession:
 
     def cut(self, gently: bool = False) -> None:
         """Close the current connection but keep the streams."""
-        line, self._line = self._line, None
-        if line is not None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
             self._lost_at = self._now()
             self.mux.pipe.detach()
-            line.cut(gently)
+            connection.cut(gently)
             self._changed()
 
     def close(self, why: str) -> None:
@@ -113,7 +113,7 @@ class ServerMuxSession:
     def tick(self) -> None:
         """Send keep-alives, and enforce the idle and reconnect timeouts."""
         now = self._now()
-        if self._line is None:
+        if self._connection is None:
             if now - self._lost_at > self.lease.away_s:
                 self.close("the client was disconnected for too long (tunnels.away_s)")
         elif now - self.mux.heard_at > SILENCE_S:

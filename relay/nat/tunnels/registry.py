@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 NAME_BYTES: Final = 5
 """The random bytes in a generated name, enough to prevent guessing."""
 
-MakeDoor = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
+MakeIngress = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
 """Creates an endpoint's ingress, on the first free one of the given ports if it needs a port. Raises ``RelayError``."""
 
 
@@ -50,7 +50,7 @@ class TunnelRegistry:
         node: INode,
         wheel: TimerWheel,
         soon: Soon,
-        make_door: MakeDoor,
+        make_ingress: MakeIngress,
         random_bytes: Callable[[int], bytes],
         stopping: Callable[[], bool],
     ) -> None:
@@ -60,7 +60,7 @@ class TunnelRegistry:
         self._node = node
         self._wheel = wheel
         self._soon = soon
-        self._make_door = make_door
+        self._make_ingress = make_ingress
         self._random_bytes = random_bytes
         self._stopping = stopping
         self._of: dict[Session, ServerMuxSession] = {}
@@ -242,7 +242,7 @@ class TunnelRegistry:
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
         name = self.names[wanted.name] = TunnelEndpoint(
-            wanted, carrier.owner, lambda made: self._make_door(made, ports)
+            wanted, carrier.owner, lambda made: self._make_ingress(made, ports)
         )
         return name
 

@@ -61,8 +61,9 @@ class Kcp:
 
     __slots__ = (
         "_acks", "_ask", "_congestion", "_early", "_fast", "_mss", "_mtu", "_options", "_pace", "_pace_at",
-        "_peer_window", "_probe_at", "_probe_wait_ms", "_queue", "_ready", "_resend_at", "_round_trip", "_tell", "conv",
-        "dead", "expected", "in_flight", "next_sn", "proven", "queued_bytes", "resent", "una",
+        "_peer_window", "_probe_at", "_probe_wait_ms", "_queue", "_ready", "_resend_at", "_round_trip",
+        "_window_update_due", "conv", "dead", "expected", "in_flight", "next_sn", "proven", "queued_bytes", "resent",
+        "una",
     )  # fmt: skip
 
     def __init__(self, conv: int, options: KcpOptions, mtu: int) -> None:
@@ -89,7 +90,7 @@ class Kcp:
         self._probe_at = NEVER
         self._probe_wait_ms = 0
         self._ask = False
-        self._tell = False
+        self._window_update_due = False
         # in
         self.expected = 0
         self._early: dict[int, tuple[int, bytes]] = {}
@@ -146,7 +147,7 @@ class Kcp:
             window = min(window, self._congestion.window)
         room = self.una + window - self.next_sn
         if bytes_max is not None and size + HEADER_BYTES + self.queued_bytes + options.mtu - mtu > bytes_max:
-            room = min(room, self._room_for_proof())
+            room = min(room, self._room_for_validation())
         budget = self._pace.refilled(now) if self._pace is not None else NEVER
         self._pace_at = NEVER
         due: list[Segment] = []
@@ -175,7 +176,7 @@ class Kcp:
 
     def next_timer(self) -> int | None:
         """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""
-        if self._acks or self._ask or self._tell:
+        if self._acks or self._ask or self._window_update_due:
             return 0
         at = self._pace_at
         if self.in_flight:
@@ -228,7 +229,7 @@ class Kcp:
                     raise RemoteProtocolError("a message of more fragments than the receive window")
                 self._arrived(sn, ts, frg, payload, at, end)
             elif cmd == ASK:
-                self._tell = True
+                self._window_update_due = True
             elif cmd != TELL:
                 raise RemoteProtocolError(f"the unknown command {cmd}")
             una = near(una, self.next_sn)
@@ -236,7 +237,7 @@ class Kcp:
                 self._acknowledged(una)
             at = end
         if acked >= 0:
-            self._heard_ack(acked, acked_ts, now, regular)
+            self._process_ack(acked, acked_ts, now, regular)
         if self.una > una_before and self._congestion is not None:
             self._congestion.grow(self.una - una_before, self._peer_window)
 
@@ -257,7 +258,7 @@ class Kcp:
             del ready[:count]
         if full or self._early:
             self._advance()
-            self._tell = self._tell or full
+            self._window_update_due = self._window_update_due or full
         return data
 
     def readable(self) -> bool:
@@ -307,7 +308,7 @@ class Kcp:
                 self.queued_bytes -= len(segment.data)
         self.una = una
 
-    def _heard_ack(self, acked: int, ts: int, now: int, regular: bool) -> None:
+    def _process_ack(self, acked: int, ts: int, now: int, regular: bool) -> None:
         """Count skipped segments and sample the round trip, given the highest ack in a payload."""
         in_flight = self.in_flight
         una = self.una
@@ -357,12 +358,12 @@ class Kcp:
         if self._ask:
             parts.append(_pack(conv, ASK, 0, head, 0, 0, una, 0))
             self._ask = False
-        if self._tell:
+        if self._window_update_due:
             parts.append(_pack(conv, TELL, 0, head, 0, 0, una, 0))
-            self._tell = False
+            self._window_update_due = False
         return parts
 
-    def _room_for_proof(self) -> int:
+    def _room_for_validation(self) -> int:
         """Allow a single one-byte segment, whose ack validates the peer's address, if nothing is in flight.
 
         An unvalidated peer sends nothing while it awaits a reply, so a reply above its allowance would never be sent.

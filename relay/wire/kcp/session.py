@@ -84,9 +84,9 @@ class KcpSession:
         if len(payloads) == 1:
             return [cipher.seal(payloads[0], self._random_bytes(size))]
         # Generate all nonces in one call, because each call costs as much as encrypting half a packet.
-        chance = self._random_bytes(size * len(payloads))
+        nonces = self._random_bytes(size * len(payloads))
         seal = cipher.seal
-        return [seal(each, chance[at * size : at * size + size]) for at, each in enumerate(payloads)]
+        return [seal(each, nonces[at * size : at * size + size]) for at, each in enumerate(payloads)]
 
     def next_timer(self) -> int | None:
         """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""

@@ -58,8 +58,8 @@ class _Stream:
     """
 
     __slots__ = (
-        "consumed", "ended_here", "ended_there", "fin_waits", "peer_consumed", "peer_window", "received", "sent",
-        "told", "waiting", "waiting_bytes",
+        "consumed", "ended_here", "ended_there", "fin_waits", "peer_consumed", "peer_window", "received", "reported",
+        "sent", "waiting", "waiting_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class _Stream:
         self.peer_window = PEER_WINDOW_START
         self.received = 0
         self.consumed = 0
-        self.told = -1
+        self.reported = -1
         self.waiting: list[bytes] = []
         self.waiting_bytes = 0
         self.ended_here = False
@@ -176,8 +176,8 @@ class Smux:
             return
         stream.consumed += count
         if self._version == 2 and not stream.ended_there:
-            if stream.told < 0 or stream.consumed - stream.told >= WINDOW_BYTES // 2:
-                stream.told = stream.consumed
+            if stream.reported < 0 or stream.consumed - stream.reported >= WINDOW_BYTES // 2:
+                stream.reported = stream.consumed
                 self.output.append(_UPDATE.pack(2, UPD, 8, sid, stream.consumed & MASK, WINDOW_BYTES))
 
     # --- out ------------------------------------------------------------------------------------------------------

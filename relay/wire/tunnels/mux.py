@@ -71,7 +71,7 @@ class Mux:
         self.round_trip_s = 0.0
         self.heard_at = now()
         self.over = False
-        self._listening = listening
+        self._acceptor = listening
         self._windows = windows
         self._now = now
         self._spare = windows.carrier_bytes_max
@@ -236,10 +236,10 @@ class Mux:
             if id_ in self.streams:
                 self.streams[id_].finish(_text(payload))
         elif kind == frames.DATAGRAM and len(payload) >= NUMBER.size:
-            self._listening.datagram(NUMBER.unpack_from(payload)[0], id_, payload[NUMBER.size :])
+            self._acceptor.datagram(NUMBER.unpack_from(payload)[0], id_, payload[NUMBER.size :])
         elif kind == frames.BYE:
             self.close(_text(payload), tell=False)
-            self._listening.left(_text(payload))
+            self._acceptor.left(_text(payload))
         else:
             raise RemoteProtocolError("a frame that cannot be read")
 
@@ -255,7 +255,7 @@ class Mux:
         if len(self.streams) > 2 * self._windows.streams_max:
             stream.reset("too many connections at once")
         else:
-            self._listening.opened(stream, opening)
+            self._acceptor.opened(stream, opening)
 
     def _confirm(self) -> None:
         self._confirmed = self.received

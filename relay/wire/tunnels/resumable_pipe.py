@@ -27,7 +27,7 @@ class ResumablePipe:
     """
 
     __slots__ = (
-        "_confirmed", "_due", "_full", "_kept", "_kept_bytes_max", "_out", "_out_bytes", "_soon", "_write",
+        "_confirmed", "_due", "_full", "_kept_bytes_max", "_out", "_out_bytes", "_soon", "_unacked", "_write",
         "kept_bytes", "ready", "surplus_bytes",
     )  # fmt: skip
 
@@ -41,7 +41,7 @@ class ResumablePipe:
         self._due = False
         self._out: list[bytes | memoryview] = []
         self._out_bytes = 0
-        self._kept: deque[bytes] = deque()
+        self._unacked: deque[bytes] = deque()
         self._confirmed = 0
         """The stream offset at which the retransmission buffer starts."""
 
@@ -66,7 +66,7 @@ class ResumablePipe:
             return
         data = b"".join(self._out)
         self._out, self._out_bytes = [], 0
-        self._kept.append(data)
+        self._unacked.append(data)
         self.kept_bytes += len(data)
         if self.kept_bytes >= self._kept_bytes_max:
             self.ready = False
@@ -80,13 +80,13 @@ class ResumablePipe:
         count = received - self._confirmed
         if count > self.kept_bytes:
             raise RemoteProtocolError("the other side confirms more than was sent")
-        kept = self._kept
-        while kept and len(kept[0]) <= count:
-            size = len(kept.popleft())
+        unacked = self._unacked
+        while unacked and len(unacked[0]) <= count:
+            size = len(unacked.popleft())
             count -= size
             self.kept_bytes -= size
             self._confirmed += size
-        self._look()
+        self._update_ready()
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
         """Attach a connection and resend from offset ``received``. Raises ``RemoteProtocolError``."""
@@ -95,10 +95,10 @@ class ResumablePipe:
             raise RemoteProtocolError("the peer requested bytes that it has already acknowledged")
         self.confirm(received)
         self._write, self._full, self.surplus_bytes = write, False, 0
-        again = b"".join(self._kept)[received - self._confirmed :]
+        again = b"".join(self._unacked)[received - self._confirmed :]
         if again:
             write(again)
-        self._look()
+        self._update_ready()
 
     def detach(self) -> None:
         """Detach the lost connection."""
@@ -110,9 +110,9 @@ class ResumablePipe:
         self._full = not yes
         if yes:
             self.surplus_bytes = 0
-        self._look()
+        self._update_ready()
 
-    def _look(self) -> None:
+    def _update_ready(self) -> None:
         self.ready = self._write is not None and not self._full and self.kept_bytes < self._kept_bytes_max
 
     def _at_turn_end(self) -> None:

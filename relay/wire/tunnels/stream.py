@@ -88,8 +88,8 @@ class Stream:
     """A bidirectional byte stream. The sink calls the methods before ``take``; the multiplexer calls the rest."""
 
     __slots__ = (
-        "_allowed", "_credit", "_credited_at", "_held", "_last", "_last_sent", "_owner", "_paused", "_queue",
-        "_queued", "_stopped", "_taken", "_their_last", "_told", "id", "over", "sink", "window",
+        "_allowed", "_consumed", "_credit", "_credited_at", "_end_delivered", "_held", "_last", "_last_sent", "_owner",
+        "_paused", "_queue", "_queued", "_stopped", "_their_last", "id", "over", "sink", "window",
     )  # fmt: skip
 
     def __init__(self, owner: StreamOwner, id_: int, sink: Sink = NOBODY) -> None:
@@ -105,12 +105,12 @@ class Stream:
         self._last = self._last_sent = 0
         """END or CLOSE: the final frame to send after the queue drains, and the one already sent."""
         self._allowed = WINDOW_BYTES
-        self._taken = 0
+        self._consumed = 0
         self._credited_at = 0.0
         self._held: deque[bytes] = deque()
         self._paused = False
         self._their_last = 0
-        self._told = False
+        self._end_delivered = False
 
     def write(self, data: bytes) -> None:
         """Send ``data``; after ``end`` or ``close`` it is dropped."""
@@ -228,10 +228,10 @@ class Stream:
         sink.closed(why)
 
     def _deliver(self, data: bytes) -> None:
-        self._taken += len(data)
-        if self._taken >= self.window >> 1:
+        self._consumed += len(data)
+        if self._consumed >= self.window >> 1:
             more, self._credited_at = self._owner.growth(self.window, self._credited_at)
-            amount, self._taken = self._taken + more, 0
+            amount, self._consumed = self._consumed + more, 0
             self.window += more
             self._allowed += amount
             self._owner.pipe.put(HEAD.pack(CREDIT, self.id, amount))
@@ -250,10 +250,10 @@ class Stream:
         if self._last > self._last_sent and not self._queue:
             self._last_sent = self._last
             self._owner.pipe.put(HEAD.pack(self._last, self.id, 0))
-        if self._their_last and not (self._held or self._paused or self._told):
-            self._told = True
+        if self._their_last and not (self._held or self._paused or self._end_delivered):
+            self._end_delivered = True
             self.sink.ended()
-        if self._last_sent == CLOSE or (self._last_sent and self._told):
+        if self._last_sent == CLOSE or (self._last_sent and self._end_delivered):
             self.finish("")
 
 

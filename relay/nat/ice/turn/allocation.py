@@ -164,10 +164,12 @@ class Allocation:
             channel = self.by_peer.get(peer)
             if channel is None:
                 # Indications get no response, so their transaction IDs only need to be distinct.
-                told = {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
+                attributes = {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
                 transaction = (traffic.packets + len(out)).to_bytes(stun.TRANSACTION_BYTES)
                 out.append(
-                    stun.encode(StunMessage(stun.DATA_METHOD, stun.INDICATION, transaction, told), fingerprint=False)
+                    stun.encode(
+                        StunMessage(stun.DATA_METHOD, stun.INDICATION, transaction, attributes), fingerprint=False
+                    )
                 )
             elif wire.padded:
                 out.append(_pack(channel.number, size) + data + bytes(-size % 4))

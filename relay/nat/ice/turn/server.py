@@ -43,7 +43,7 @@ REASONS: Final = {
     508: "Insufficient Capacity",
 }  # fmt: skip
 
-Said = dict[int, Any]
+Attributes = dict[int, Any]
 """STUN attributes by number, as in ``StunMessage``."""
 
 
@@ -92,7 +92,7 @@ class TurnServer:
         self.refused = dict.fromkeys(REASONS, 0)
         self._config = config
         self._secret = secret
-        self._machine = machine
+        self._allocator = machine
         self._clock = clock
         self._wall = wall
         self._peers = PeerPolicy(config, machine.is_own, machine.own_ports)
@@ -107,7 +107,7 @@ class TurnServer:
         """Use a new configuration and secret for future requests."""
         self._config = self.accounts.config = config
         self._secret = secret
-        self._peers = PeerPolicy(config, self._machine.is_own, self._machine.own_ports)
+        self._peers = PeerPolicy(config, self._allocator.is_own, self._allocator.own_ports)
 
     def credentials(self, realm: str, user: str) -> tuple[str, str]:
         """Return a username and password that are valid for ``credentials_s``."""
@@ -116,21 +116,21 @@ class TurnServer:
     def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:
         """Handle a STUN message other than a binding request."""
         try:
-            asked = stun.decode(datagram, MESSAGE_BYTES_MAX)
+            request = stun.decode(datagram, MESSAGE_BYTES_MAX)
         except RemoteProtocolError:
             return
         allocation = wire.allocations.get(client)
-        if asked.kind == stun.INDICATION and asked.method == stun.SEND and allocation is not None:
-            self._send(allocation, asked)
-        elif asked.kind == stun.REQUEST and (asked.method == stun.ALLOCATE or asked.method in self._methods):
+        if request.kind == stun.INDICATION and request.method == stun.SEND and allocation is not None:
+            self._send(allocation, request)
+        elif request.kind == stun.REQUEST and (request.method == stun.ALLOCATE or request.method in self._methods):
             key = b""
             try:
-                key = self._key(datagram, asked, client, allocation)
-                told = self._carry_out(wire, client, asked, key)
+                key = self._key(datagram, request, client, allocation)
+                response = self._handle_request(wire, client, request, key)
             except _Refusal as refusal:
-                told = self._error(asked, refusal.args[0], client, key)
-            if key or len(told) <= AMPLIFICATION_MAX * len(datagram):
-                wire.send([told], client)
+                response = self._error(request, refusal.args[0], client, key)
+            if key or len(response) <= AMPLIFICATION_MAX * len(datagram):
+                wire.send([response], client)
 
     def tick(self) -> None:
         """Expire allocations, permissions, channels and reservations. Call this about once a second."""
@@ -142,14 +142,14 @@ class TurnServer:
                 allocation.expire(now)
         for token in [token for token, (*_, until) in self._reserved.items() if until <= now]:
             relay, _, account, _ = self._reserved.pop(token)
-            self._machine.close(relay)
+            self._allocator.close(relay)
             self.accounts.give_back(account)
         self.accounts.sweep()
 
     def release(self, allocation: Allocation) -> None:
         """Delete an allocation and close its port."""
         del self.traffic.by_relayed[allocation.relayed], allocation.wire.allocations[allocation.client]
-        self._machine.close(allocation.relay)
+        self._allocator.close(allocation.relay)
         self.accounts.give_back(allocation.account)
         allocation.wire.released()
 
@@ -158,90 +158,92 @@ class TurnServer:
         for allocation in list(self.traffic.by_relayed.values()):
             self.release(allocation)
         while self._reserved:
-            self._machine.close(self._reserved.popitem()[1][0])
+            self._allocator.close(self._reserved.popitem()[1][0])
 
-    def _key(self, datagram: bytes, asked: StunMessage, client: Place, allocation: Allocation | None) -> bytes:
+    def _key(self, datagram: bytes, request: StunMessage, client: Place, allocation: Allocation | None) -> bytes:
         """Authenticate a request and return the user's key (RFC 8489 section 9.2.4)."""
-        if not asked.signed:
+        if not request.signed:
             raise _Refusal(401)
-        username, realm, nonce = (asked.attributes.get(each) for each in (stun.USERNAME, stun.REALM, stun.NONCE))
+        username, realm, nonce = (request.attributes.get(each) for each in (stun.USERNAME, stun.REALM, stun.NONCE))
         if username is None or realm is None or nonce is None:
             raise _Refusal(400)
         key, now = accounts.key_of(self._secret, username), self._wall()
         kept_up = allocation is not None and allocation.username == username
-        if not stun.is_signed(datagram, asked, key) or not (kept_up or accounts.is_current(username, now)):
+        if not stun.is_signed(datagram, request, key) or not (kept_up or accounts.is_current(username, now)):
             raise _Refusal(401)
         if not accounts.is_fresh(self._secret, client, nonce, now):
             raise _Refusal(438)
         return key
 
-    def _error(self, asked: StunMessage, code: int, client: Place, key: bytes) -> bytes:
+    def _error(self, request: StunMessage, code: int, client: Place, key: bytes) -> bytes:
         self.refused[code] += 1
-        said: Said = {stun.ERROR_CODE: (code, REASONS[code])}
+        result: Attributes = {stun.ERROR_CODE: (code, REASONS[code])}
         if code in (401, 438):
             nonce = accounts.nonce_for(self._secret, client, int(self._wall()) + accounts.NONCE_S)
-            said |= {stun.REALM: accounts.REALM, stun.NONCE: nonce}
+            result |= {stun.REALM: accounts.REALM, stun.NONCE: nonce}
         elif code == stun.UNKNOWN_ATTRIBUTE:
-            said[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_in(asked)
-        return stun.reply(asked, said, key)
+            result[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_in(request)
+        return stun.reply(request, result, key)
 
-    def _carry_out(
-        self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes
+    def _handle_request(
+        self, wire: ClientTransport, client: Any, request: StunMessage, key: bytes
     ) -> bytes:
-        if stun.unknown_in(asked):
+        if stun.unknown_in(request):
             raise _Refusal(stun.UNKNOWN_ATTRIBUTE)
         allocation = wire.allocations.get(client)
-        if asked.method == stun.ALLOCATE and allocation is None:
-            return self._allocate(wire, client, asked, key)
-        if allocation is not None and asked.method == stun.ALLOCATE and asked.transaction == allocation.made[0]:
+        if request.method == stun.ALLOCATE and allocation is None:
+            return self._allocate(wire, client, request, key)
+        if allocation is not None and request.method == stun.ALLOCATE and request.transaction == allocation.made[0]:
             return allocation.made[1]
-        if allocation is None or asked.method == stun.ALLOCATE:
+        if allocation is None or request.method == stun.ALLOCATE:
             raise _Refusal(437)
-        if allocation.username != asked.attributes[stun.USERNAME]:
+        if allocation.username != request.attributes[stun.USERNAME]:
             raise _Refusal(441)
-        return stun.reply(asked, self._methods[asked.method](allocation, asked.attributes), key)
+        return stun.reply(request, self._methods[request.method](allocation, request.attributes), key)
 
     # --- the methods ----------------------------------------------------------------------------------------------
 
-    def _allocate(self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes) -> bytes:
-        wishes, now = asked.attributes, self._clock()
-        if wishes.get(stun.REQUESTED_TRANSPORT) != UDP:
-            raise _Refusal(442 if stun.REQUESTED_TRANSPORT in wishes else 400)
-        said: Said = {}
-        if stun.RESERVATION_TOKEN in wishes:
-            if stun.EVEN_PORT in wishes or stun.REQUESTED_ADDRESS_FAMILY in wishes:
+    def _allocate(self, wire: ClientTransport, client: Any, request: StunMessage, key: bytes) -> bytes:
+        requested, now = request.attributes, self._clock()
+        if requested.get(stun.REQUESTED_TRANSPORT) != UDP:
+            raise _Refusal(442 if stun.REQUESTED_TRANSPORT in requested else 400)
+        result: Attributes = {}
+        if stun.RESERVATION_TOKEN in requested:
+            if stun.EVEN_PORT in requested or stun.REQUESTED_ADDRESS_FAMILY in requested:
                 raise _Refusal(400)
-            if wishes[stun.RESERVATION_TOKEN] not in self._reserved:
+            if requested[stun.RESERVATION_TOKEN] not in self._reserved:
                 raise _Refusal(508)
-            relay, relayed, account, _ = self._reserved.pop(wishes[stun.RESERVATION_TOKEN])
+            relay, relayed, account, _ = self._reserved.pop(requested[stun.RESERVATION_TOKEN])
         else:
-            (relay, relayed, account), *reserved = self._ports(wishes)
+            (relay, relayed, account), *reserved = self._ports(requested)
             for each in reserved:
-                token = said[stun.RESERVATION_TOKEN] = self._machine.random_bytes(8)
+                token = result[stun.RESERVATION_TOKEN] = self._allocator.random_bytes(8)
                 self._reserved[token] = (*each, now + RESERVED_S)
-        allocation = Allocation(wire, client, relay, relayed, wishes[stun.USERNAME], account, self.traffic)
+        allocation = Allocation(wire, client, relay, relayed, requested[stun.USERNAME], account, self.traffic)
         allocation.ends = now + self._config.allocation_s_max
         wire.allocations[client] = self.traffic.by_relayed[relayed] = allocation
-        self._machine.serve(relay, allocation)
-        said |= {stun.XOR_RELAYED_ADDRESS: relayed, stun.XOR_MAPPED_ADDRESS: stun.plain(client)}
-        told = stun.reply(asked, said | self._refresh(allocation, {stun.LIFETIME: wishes.get(stun.LIFETIME) or 1}), key)
-        allocation.made = asked.transaction, told
-        return told
+        self._allocator.serve(relay, allocation)
+        result |= {stun.XOR_RELAYED_ADDRESS: relayed, stun.XOR_MAPPED_ADDRESS: stun.plain(client)}
+        response = stun.reply(
+            request, result | self._refresh(allocation, {stun.LIFETIME: requested.get(stun.LIFETIME) or 1}), key
+        )
+        allocation.made = request.transaction, response
+        return response
 
-    def _ports(self, wishes: Said) -> list[tuple[RelayedPort, Place, accounts.Account]]:
+    def _ports(self, requested: Attributes) -> list[tuple[RelayedPort, Place, accounts.Account]]:
         """Open a port, and the next one if it is to be reserved. Both count against the quotas."""
         config = self._config
-        six = FAMILIES.get(wishes.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
+        six = FAMILIES.get(requested.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
         host = next((each for each in config.addresses if (":" in each) is six), None)
         if host is None:
             raise _Refusal(440)
-        count = 2 if wishes.get(stun.EVEN_PORT, 0) & RESERVE else 1
+        count = 2 if requested.get(stun.EVEN_PORT, 0) & RESERVE else 1
         if len(self.traffic.by_relayed) + len(self._reserved) + count > config.allocations_max:
             raise _Refusal(508)
-        taken = [each for _ in range(count) if (each := self.accounts.take(wishes[stun.USERNAME])) is not None]
-        step = 2 if stun.EVEN_PORT in wishes else 1
+        taken = [each for _ in range(count) if (each := self.accounts.take(requested[stun.USERNAME])) is not None]
+        step = 2 if stun.EVEN_PORT in requested else 1
         ports = range(config.port_min + config.port_min % step, config.port_max + 2 - count, step)
-        opened = self._machine.open(host, ports, count) if len(taken) == count else []
+        opened = self._allocator.open(host, ports, count) if len(taken) == count else []
         if not opened:
             for each in taken:
                 self.accounts.give_back(each)
@@ -249,19 +251,19 @@ class TurnServer:
         named = stun.written(host if six else config.public_address or host)
         return [(relay, (named, port), account) for (relay, port), account in zip(opened, taken, strict=True)]
 
-    def _refresh(self, allocation: Allocation, wishes: Said) -> Said:
-        now, wished = self._clock(), wishes.get(stun.LIFETIME, LIFETIME_S)
-        if not wished:
+    def _refresh(self, allocation: Allocation, requested: Attributes) -> Attributes:
+        now, lifetime = self._clock(), requested.get(stun.LIFETIME, LIFETIME_S)
+        if not lifetime:
             self.release(allocation)
             return {stun.LIFETIME: 0}
-        allocation.until = min(allocation.ends, now + min(max(wished, LIFETIME_S), LIFETIME_S_MAX))
+        allocation.until = min(allocation.ends, now + min(max(lifetime, LIFETIME_S), LIFETIME_S_MAX))
         allocation.due = min(allocation.due, allocation.until)
         return {stun.LIFETIME: max(0, round(allocation.until - now))}
 
-    def _permit(self, allocation: Allocation, wishes: Said) -> Said:
+    def _permit(self, allocation: Allocation, requested: Attributes) -> Attributes:
         """Install permissions for all the listed peers, or for none if any is rejected."""
         verdicts: dict[str, Verdict] = {}
-        hosts = {host for host, _ in wishes.get(stun.XOR_PEER_ADDRESS, ())}
+        hosts = {host for host, _ in requested.get(stun.XOR_PEER_ADDRESS, ())}
         if not hosts:
             raise _Refusal(400)
         if len(hosts | allocation.permissions.keys()) > self._config.peers_max:
@@ -277,8 +279,8 @@ class TurnServer:
         allocation.due = min(allocation.due, until)
         return {}
 
-    def _bind(self, allocation: Allocation, wishes: Said) -> Said:
-        number, peers = wishes.get(stun.CHANNEL_NUMBER, 0), wishes.get(stun.XOR_PEER_ADDRESS, ())
+    def _bind(self, allocation: Allocation, requested: Attributes) -> Attributes:
+        number, peers = requested.get(stun.CHANNEL_NUMBER, 0), requested.get(stun.XOR_PEER_ADDRESS, ())
         if number not in CHANNELS or len(peers) != 1:
             raise _Refusal(400)
         peer = peers[0]
@@ -289,15 +291,15 @@ class TurnServer:
         inside = peer in self.traffic.by_relayed
         if not inside and not self._peers.leaves(self._peers.verdict(peer[0]), peer[1]):
             raise _Refusal(403)
-        self._permit(allocation, wishes)
+        self._permit(allocation, requested)
         channel = ChannelBinding(number, peer, not inside, self._clock() + CHANNEL_S)
         allocation.channels[number] = allocation.by_peer[peer] = channel
         return {}
 
-    def _send(self, allocation: Allocation, asked: StunMessage) -> None:
-        peers, data = asked.attributes.get(stun.XOR_PEER_ADDRESS), asked.attributes.get(stun.DATA)
+    def _send(self, allocation: Allocation, request: StunMessage) -> None:
+        peers, data = request.attributes.get(stun.XOR_PEER_ADDRESS), request.attributes.get(stun.DATA)
         permission = allocation.permissions.get(peers[0][0]) if peers else None
-        if not peers or permission is None or data is None or stun.unknown_in(asked):
+        if not peers or permission is None or data is None or stun.unknown_in(request):
             self.traffic.dropped += 1
             return
         leaves = peers[0] not in self.traffic.by_relayed and self._peers.leaves(permission[1], peers[0][1])

@@ -142,7 +142,7 @@ class HAProxy(ExternalProxyDriver):
         self._socket = self._socket or tempfile.mkdtemp(prefix="relay-haproxy-") + "/socket"
         head = self._head_for(plan)
         known, self._head = self._head, ""  # a partial failure forces a full reload next time
-        if self._program is not None and head == known and self._place(plan):
+        if self._program is not None and head == known and self._assign_slots(plan):
             await self._change(plan)
         else:
             await self._load(plan, head)
@@ -150,7 +150,7 @@ class HAProxy(ExternalProxyDriver):
 
     # --- by the socket ----------------------------------------------------------------------------------------------
 
-    def _place(self, plan: DriverConfig) -> bool:
+    def _assign_slots(self, plan: DriverConfig) -> bool:
         """Assign each pool a slot. Return False if there are not enough."""
         slots = {
             name: slot
@@ -175,16 +175,16 @@ class HAProxy(ExternalProxyDriver):
                 await self._set(slot, name, setting)
         lines = self._lines(plan)
         if lines != self._map:
-            version = (await self._say(f"prepare map {MAP}", "New version created:")).rpartition(" ")[2]
+            version = (await self._execute(f"prepare map {MAP}", "New version created:")).rpartition(" ")[2]
             for payload in _payloads(lines):
-                await self._say(f"add map @{version} {MAP} <<\n{payload}")
-            await self._say(f"commit map @{version} {MAP}")
+                await self._execute(f"add map @{version} {MAP} <<\n{payload}")
+            await self._execute(f"commit map @{version} {MAP}")
             self._map = lines
         self._untidy = False
         for slot, servers in self._servers.items():
             for name in servers.keys() - wanted.get(slot, {}).keys():
                 await self._set(slot, name, servers[name]._replace(state="maint"))
-                if "Server deleted" in await self._ask(f"del server {slot}/{name}"):
+                if "Server deleted" in await self._query(f"del server {slot}/{name}"):
                     del servers[name]
                 else:
                     self._untidy = True
@@ -192,34 +192,34 @@ class HAProxy(ExternalProxyDriver):
     async def _set(self, slot: str, name: str, new: ServerConfig) -> None:
         server, old = f"{slot}/{name}", self._servers[slot].get(name)
         if old is None:
-            await self._say(f"add server {server} {_line(new)}", "New server registered")
+            await self._execute(f"add server {server} {_line(new)}", "New server registered")
             old = new._replace(state="maint")
         if new.weight != old.weight:
-            await self._say(f"set server {server} weight {new.weight}")
+            await self._execute(f"set server {server} weight {new.weight}")
         if new.requests_max != old.requests_max:
-            await self._say(f"set maxconn server {server} {new.requests_max}")
+            await self._execute(f"set maxconn server {server} {new.requests_max}")
         if new.state != old.state:
-            await self._say(f"set server {server} state {new.state}")
+            await self._execute(f"set server {server} state {new.state}")
         self._servers[slot][name] = new
 
-    async def _say(self, command: str, expected: str = "") -> str:
-        answer = await self._ask(command)
+    async def _execute(self, command: str, expected: str = "") -> str:
+        answer = await self._query(command)
         if expected not in answer or (answer and not expected):
             raise DriverFailed(f"`{command.partition(chr(10))[0]}` returned: {answer or 'nothing'}")
         return answer
 
-    async def _ask(self, command: str) -> str:
-        question = RuntimeCommand(command)
+    async def _query(self, command: str) -> str:
+        exchange = RuntimeCommand(command)
         try:
-            await SocketConnector(self._reactor, UNIX + self._socket).open(question, HttpPeer())
-            return await question.answer.addTimeout(PROGRAM_S, self._reactor)
+            await SocketConnector(self._reactor, UNIX + self._socket).open(exchange, HttpPeer())
+            return await exchange.answer.addTimeout(PROGRAM_S, self._reactor)
         except (ConnectError, TimeoutError) as error:
             raise DriverFailed(f"its socket does not answer: {error}") from None
 
     async def _process(self) -> str:
         """Return the PID of the HAProxy process that answers on the socket, or ''."""
         try:
-            return (await self._ask("show info")).partition("\nPid: ")[2].partition("\n")[0]
+            return (await self._query("show info")).partition("\nPid: ")[2].partition("\n")[0]
         except DriverFailed:
             return ""
 
@@ -280,7 +280,7 @@ class RuntimeCommand(protocol.Protocol):
     def __init__(self, command: str) -> None:
         self.answer: Deferred[str] = Deferred(self._cancelled)
         self._command = command
-        self._said: list[bytes] = []
+        self._received: list[bytes] = []
 
     def _cancelled(self, _: Deferred[str]) -> None:
         assert self.transport is not None
@@ -293,12 +293,12 @@ class RuntimeCommand(protocol.Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         """Buffer the reply."""
-        self._said.append(data)
+        self._received.append(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         """Fire ``answer`` with the complete reply."""
         if not self.answer.called:
-            self.answer.callback(b"".join(self._said).decode(errors="replace").strip())
+            self.answer.callback(b"".join(self._received).decode(errors="replace").strip())
 
 
 def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
