@@ -29,7 +29,7 @@ from typing import Final, Literal, get_args
 
 from relay.config.auth import Permit
 from relay.errors import Denied
-from relay.wire.names import to_segment
+from relay.wire.names import NAME_BYTES_MAX, to_segment
 
 Action = Literal[
     "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct",
@@ -114,7 +114,8 @@ class Rule:
             verdict = any(_covers(pattern, wanted) for pattern in self._patterns)
             if len(self._verdicts) >= VERDICTS_MAX:
                 self._verdicts.clear()
-            self._verdicts[name] = verdict
+            if len(name) <= NAME_BYTES_MAX:
+                self._verdicts[name] = verdict
         return verdict
 
     def __str__(self) -> str:

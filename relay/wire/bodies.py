@@ -6,13 +6,19 @@ section 4, "Bodies", lists the codec numbers.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds
 
+T = TypeVar("T")
+
+DEPTH_MAX: Final = 100
+"""The maximum nesting depth of a JSON value that is embedded in another message. A value that is barely shallow enough
+to decode could fail to encode there, and that failure would hit the recipient.
+"""
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
 
@@ -59,3 +65,14 @@ def body_of(value: Any) -> tuple[bytes, int]:
     if isinstance(value, str):
         return encode_body(value, kinds.TEXT), kinds.TEXT
     return encode_body(value, kinds.JSON), kinds.JSON
+
+
+def shallow(value: T) -> T:
+    """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``DEPTH_MAX``."""
+    level: list[object] = [value]
+    for _ in range(DEPTH_MAX + 1):
+        inner = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
+        if not inner:
+            return value
+        level = [each for some in inner for each in some]
+    raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")

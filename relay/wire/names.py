@@ -31,6 +31,8 @@ GROUP_PREFIX: Final = "$group."
 # Limits of a table's match cache: the number of names, and the total number of values.
 CACHED_NAMES_MAX: Final = 4096
 CACHED_VALUES_MAX: Final = 65_536
+CONVERSIONS_MAX: Final = 16_384
+"""The number of results that each ``cached_by_name`` function keeps."""
 RESERVED: Final = "names that begin with $ are reserved for the server"
 
 T = TypeVar("T")
@@ -137,6 +139,25 @@ def to_text(name: str, separator: str = ".", forbidden: str = "") -> str:
     different = _different(never)
     text = separator.join([different.sub(rewritten, each) for each in name.split(".")])
     return f"${text[3:]}" if name.startswith("%24") else text
+
+
+def cached_by_name(convert: Callable[[str], T]) -> Callable[[str], T]:
+    """Cache a function of a name that a client supplies.
+
+    Unlike ``lru_cache``, this bounds memory: the result for text that is too long to be a name is not stored. A hit
+    costs one dictionary lookup.
+    """
+
+    class Cache(dict[str, T]):
+        def __missing__(self, text: str) -> T:
+            result = convert(text)
+            if len(text) <= NAME_BYTES_MAX:
+                if len(self) >= CONVERSIONS_MAX:
+                    self.clear()
+                self[text] = result
+            return result
+
+    return Cache().__getitem__
 
 
 def _written(found: re.Match[str]) -> str:
@@ -271,7 +292,7 @@ class PatternTable(Generic[T]):
         found = self._cache.get(name)
         if found is None:
             found = self._find(name) if self._size else []
-            if not self._names_max:
+            if not self._names_max or len(name) > NAME_BYTES_MAX:
                 return found
             if len(self._cache) >= self._names_max or self._cached_values + len(found) > CACHED_VALUES_MAX:
                 self._clear_cache()

@@ -7,17 +7,18 @@ from typing import Any
 import msgspec
 
 from relay.wire import kinds
+from relay.wire.bodies import shallow
 
 
 def value_of(body: bytes, codec: int) -> dict[str, Any]:
     """Return the reply fields for a body: decoded if it is JSON or text, and raw bytes otherwise."""
     try:
         if codec == kinds.JSON:
-            return {"body": msgspec.json.decode(body)}
+            return {"body": shallow(msgspec.json.decode(body))}
         if codec == kinds.TEXT:
             return {"text": body.decode()}
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        pass  # The body does not match its codec, so return the bytes.
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        pass  # The body does not match its codec or is nested too deeply, so return the bytes.
     if codec == kinds.RAW and not body:
         return {}
     return {"data": body, "codec": kinds.CODECS.get(codec, str(codec))}

@@ -208,4 +208,4 @@ def _decoded(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
     try:
         return decoder.decode(memoryview(frame)[1:])
     except (msgspec.DecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a frame of kind {frame[0]}: {error}") from None
+        raise RemoteProtocolError(f"a frame of kind {int.from_bytes(frame[:1])}: {error}") from None

@@ -7,7 +7,6 @@ The namespace becomes the first segment, and the rest is escaped by ``relay.wire
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any, Final
 
 from relay.dialects.centrifuge.filters import Test
@@ -16,13 +15,13 @@ from relay.wire import names
 SEPARATOR: Final = ":"
 
 
-@lru_cache(maxsize=16_384)
+@names.cached_by_name
 def name_of(channel: str) -> str:
     """Convert a channel or RPC method to a relay name. The core rejects the result if it is invalid."""
     return names.to_name(channel, SEPARATOR)
 
 
-@lru_cache(maxsize=16_384)
+@names.cached_by_name
 def channel_of(name: str) -> str:
     """Convert a relay name to a Centrifuge channel."""
     return names.to_text(name, SEPARATOR)

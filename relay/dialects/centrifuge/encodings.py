@@ -21,7 +21,7 @@ from msgspec import Raw
 from relay.dialects.centrifuge import commands, protobuf
 from relay.dialects.payloads import checked, is_json, text_or_raw
 from relay.wire import kinds
-from relay.wire.bodies import decode_body
+from relay.wire.bodies import decode_body, encode_body
 from relay.wire.message import Message
 
 Json = dict[str, Any]
@@ -67,7 +67,7 @@ class JsonEncoding:
             # Newlines separate messages. In JSON they occur only between tokens, so replacing them is safe.
             return Raw(checked(body).replace(b"\n", b" ") if body else NULL)
         if codec in (kinds.TEXT, kinds.MSGPACK):
-            return Raw(msgspec.json.encode(decode_body(body, codec)))
+            return Raw(encode_body(decode_body(body, codec), kinds.JSON))
         return Raw(b'"%b"' % base64.b64encode(body) if body else NULL)
 
     def chained(self, payload: bytes) -> Raw:

@@ -24,6 +24,7 @@ from relay.dialects.majula.frames import UNREADABLE
 from relay.dialects.majula.login import Admit
 from relay.dialects.majula.packages import Args, EncodedMessage, Package, encoded, texts
 from relay.wire import kinds
+from relay.wire.bodies import shallow
 from relay.wire.handshake import Goodbye, Login, write
 from relay.wire.message import Fields, Message
 from relay.wire.names import to_text
@@ -91,7 +92,7 @@ class MajulaClientProtocol(DialectProtocol):
     def receive(self, data: bytes) -> Iterable[Message]:
         try:
             package = msgspec.json.decode(data, type=Package)
-            packages.shallow([package.args, package.result])
+            shallow([package.args, package.result])
         except UNREADABLE as error:
             self._done(Package(""), errors.BadBody(f"the package cannot be read: {error}"))
             return NOTHING

@@ -9,7 +9,7 @@ The ``here`` argument is relay's own Majula node ID. A package for another node 
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -20,15 +20,11 @@ from relay.dialects.majula import names
 from relay.dialects.majula.frames import UNREADABLE
 from relay.dialects.majula.login import check_id
 from relay.wire import kinds
+from relay.wire.bodies import shallow
 from relay.wire.message import Fields, Message
 
-T = TypeVar("T")
 Args = dict[str, Any]
 """A JSON object."""
-DEPTH_MAX: Final = 100
-"""The maximum JSON nesting depth. A value that is barely shallow enough to decode could fail to encode inside a
-package, and that failure would hit the recipient.
-"""
 
 
 class Package(msgspec.Struct, omit_defaults=True):
@@ -61,17 +57,6 @@ class EncodedMessage(SharedEncoding):
 def encoded(package: Package) -> bytes:
     """Encode a package as a single line of JSON."""
     return msgspec.json.encode(package)
-
-
-def shallow(value: T) -> T:
-    """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``DEPTH_MAX``."""
-    level: list[object] = [value]
-    for _ in range(DEPTH_MAX + 1):
-        inner = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
-        if not inner:
-            return value
-        level = [each for some in inner for each in some]
-    raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")
 
 
 def object_in(text: bytes | str) -> Args | None:

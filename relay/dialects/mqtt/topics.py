@@ -14,7 +14,6 @@ A filter that starts with a wildcard does not match topics that start with ``$``
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -35,7 +34,7 @@ ANSWERS: Final = "$answer/"
 TOPICS_KNOWN_MAX: Final = 10_000
 
 
-@lru_cache(TOPICS_KNOWN_MAX)
+@names.cached_by_name
 def name_of(topic: str) -> str:
     """Convert a topic to a channel name. Raises ``BadName``, or ``Denied`` for a reserved topic."""
     if topic.startswith(OWN) and not topic.startswith(ANSWERS):
@@ -45,7 +44,7 @@ def name_of(topic: str) -> str:
     return name
 
 
-@lru_cache(TOPICS_KNOWN_MAX)
+@names.cached_by_name
 def topic_of(name: str) -> str:
     """Convert a channel name to a topic."""
     return names.to_text(name, "/", NEVER)
@@ -71,7 +70,7 @@ class TopicFilter(msgspec.Struct, frozen=True):
         return self.names[0].startswith("*")
 
 
-@lru_cache(TOPICS_KNOWN_MAX)
+@names.cached_by_name
 def filter_of(text: str) -> TopicFilter:
     """Parse a topic filter. Raises ``BadName``, or ``Denied`` for reserved topics."""
     group, plain = "", text

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Final
 
 from relay import errors
@@ -40,7 +39,6 @@ ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items()
 """Maps each status code back to the first error that ``STATUSES`` lists for it."""
 CAUSE_CHARACTERS_MAX: Final = 1000
 APPLICATION_CODE_MAX: Final = 2**31 - 1
-ROUTES_KNOWN_MAX: Final = 4096
 ROUTE_CHARACTERS_MAX: Final = 256
 
 
@@ -86,6 +84,6 @@ def answer_of(frame: Frame, seq: int) -> Message:
     return Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, seq, fields)
 
 
-@lru_cache(ROUTES_KNOWN_MAX)
+@names.cached_by_name
 def _name_of(route: str) -> str:
     return names.to_name(route[1:], "/") if route.startswith("/") else names.to_name(route)

@@ -82,14 +82,17 @@ def unpack(message: Message) -> Parts:
     if codec == kinds.WAMP:
         try:
             both = _both(checked(body))
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             raise BadBody(f"wamp body: {error}") from None
         args, kwargs = bytes(both.args), bytes(both.kwargs)
         if args[:1] != b"[" or kwargs[:1] != b"{":
             raise BadBody("wamp body: args has to be an array and kwargs an object")
         return args, b"" if kwargs in NOTHING else kwargs
     if codec in (kinds.TEXT, kinds.MSGPACK):
-        return msgspec.json.encode([written(decode_body(body, codec))]), b""
+        try:
+            return msgspec.json.encode([written(decode_body(body, codec))]), b""
+        except (TypeError, ValueError, RecursionError) as error:
+            raise BadBody(f"the body cannot be converted to JSON: {error}") from None
     return (b"[%b]" % _written_bytes(body), b"") if body else (b"", b"")
 
 

@@ -24,7 +24,7 @@ from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
 from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import number
-from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
 from relay.wire.message import Message
@@ -236,7 +236,11 @@ class WampProtocol(DialectProtocol):
             uri, (args, kwargs) = errors.unpack(message)
             if what is EventHistoryResult:
                 uri = errors.HISTORY_UNAVAILABLE
-            tail = self.form.tail((args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs))
+            try:
+                tail = self.form.tail((args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs))
+            except BadBody as error:
+                # The caller must still learn that its request failed.
+                tail = self.form.tail((msgspec.json.encode([str(error)]), b""))
             self.write(self.form.write((8, CODES[what], request, dict(encoded.sealed), uri), tail))
         elif what is m.Call:
             self.dealer.answered(request, encoded, detail)

@@ -6,8 +6,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NoReturn, Protocol
 
 import cbor2
 import msgspec
@@ -16,7 +16,7 @@ from msgspec import Raw
 from relay.dialects.payloads import KNOWN
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.messages import ID_MAX, Incoming
-from relay.errors import RemoteProtocolError
+from relay.errors import BadBody, RemoteProtocolError
 from relay.wire.message import Message
 
 Tail = tuple[int, bytes]
@@ -45,7 +45,7 @@ class Serializer(Protocol):
         """Convert args and kwargs to JSON. Raises ``RemoteProtocolError`` if they are invalid."""
 
     def tail(self, parts: payload.Parts) -> Tail:
-        """Convert JSON args and kwargs to this format."""
+        """Convert JSON args and kwargs to this format. Raises ``BadBody`` if it cannot represent them."""
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a complete message from its leading elements and its tail."""
@@ -168,10 +168,13 @@ class MsgPackSerializer:
         args, kwargs = parts
         if not args and not kwargs:
             return NO_TAIL
-        found = [_values(args or b"[]")]
-        if kwargs:
-            found.append(_values(kwargs))
-        return len(found), b"".join(map(self.encode, found))
+        try:
+            found = [_values(args or b"[]")]
+            if kwargs:
+                found.append(_values(kwargs))
+            return len(found), b"".join(map(self.encode, found))
+        except (cbor2.CBORError, *_FAULTS) as error:
+            raise BadBody(f"the body cannot be represented in this WAMP serializer: {error}") from None
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 15 elements starts with 0x90 plus its length."""
@@ -191,18 +194,38 @@ class MsgPackSerializer:
         return msgspec.json.encode(value)
 
 
+CBOR_TAGS: Final = frozenset((0, 1, 37, 55799))
+"""The tags that clients may use: two kinds of timestamp, UUIDs and the optional CBOR marker."""
+
+
+class _TagFilter(dict[int, Callable[..., Any]]):
+    """Overrides cbor2's decoder for every tag outside ``CBOR_TAGS``.
+
+    Its own decoders follow references, compile regular expressions and do arithmetic on numbers of any size, so a few
+    bytes could cost minutes and gigabytes.
+    """
+
+    def __missing__(self, tag: int) -> NoReturn:
+        if tag in CBOR_TAGS:
+            raise KeyError(tag)  # cbor2 then uses its own decoder.
+        raise ValueError(f"CBOR tag {tag} is not supported")
+
+
+_TAG_FILTER: Final = _TagFilter()
+
+
 class CborSerializer(MsgPackSerializer):
     """The ``wamp.2.cbor`` serializer."""
 
     def read(self, data: bytes) -> Any:
         try:
-            value = cbor2.loads(data)
+            value = cbor2.loads(data, semantic_decoders=_TAG_FILTER)
             # Skip the conversion unless some byte could start a float.
             if b"\xfb" in data or b"\xfa" in data:
                 value = _plain(value)
             return self._decode(msgspec.msgpack.encode(value, enc_hook=_nothing))
         except (cbor2.CBORError, EOFError, NotImplementedError, *_FAULTS) as error:
-            raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
+            raise RemoteProtocolError(f"invalid WAMP message: {error.__cause__ or error}") from None
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 23 elements starts with 0x80 plus its length."""

@@ -9,7 +9,6 @@ nodes of a cluster agree on it without storing it.
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 from typing import Final
 
 from relay.errors import BadName
@@ -30,7 +29,7 @@ def is_uri(text: str) -> bool:
     return _URI.fullmatch(text) is not None
 
 
-@lru_cache(maxsize=16_384)
+@names.cached_by_name
 def name_of(uri: str) -> str:
     """Convert a topic or procedure URI to a relay name. Raises ``BadName`` if it is invalid or reserved."""
     if not is_uri(uri):

@@ -19,8 +19,9 @@ from relay.config.auth import Permit
 from relay.core.permissions import Permissions
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.majula.frames import UNREADABLE
-from relay.dialects.majula.packages import Args, shallow, texts
+from relay.dialects.majula.packages import Args, texts
 from relay.wire import kinds
+from relay.wire.bodies import shallow
 from relay.wire.message import Message
 
 if TYPE_CHECKING:

@@ -28,6 +28,7 @@ from relay.dialects.majula.packages import Args, texts
 from relay.dialects.payloads import is_json
 from relay.node.compat.majula.http.groups import RaftGroupApi
 from relay.wire import kinds
+from relay.wire.bodies import shallow
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -122,7 +123,7 @@ class MajulaOperations:
             raise
         result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
         try:
-            why = packages.error_in(packages.shallow(result))
+            why = packages.error_in(shallow(result))
         except DecodeError as error:
             why = f"the result: {error}"
         if why is not None:
