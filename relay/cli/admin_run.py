@@ -110,8 +110,10 @@ def table(rows: list[Row]) -> list[str]:
     """Format ``rows`` as aligned columns with headings, omitting empty columns."""
     if not rows:
         return []
-    names = [name for name in rows[0] if any(_text(name, row[name]) for row in rows)]
-    cells = [[_heading(name) for name in names], *([_text(name, row[name]) for name in names] for row in rows)]
+    columns = dict.fromkeys(name for row in rows for name in row)
+    texts = [{name: _text(name, value) for name, value in row.items()} for row in rows]
+    names = [name for name in columns if any(row.get(name) for row in texts)]
+    cells = [[_heading(name) for name in names], *([row.get(name, "") for name in names] for row in texts)]
     widths = [max(len(line[column]) for line in cells) for column in range(len(names))]
     return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
 
