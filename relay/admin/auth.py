@@ -30,6 +30,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import METHOD
+from relay.admin.rest.csrf import from_other_page
 from relay.admin.schema.base import Permission
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
 from relay.config.auth import EVERYTHING, Permit
@@ -276,7 +277,7 @@ class ApiKeyAuthenticator:
         """
         known = self._known.get(b"certificate " + request.client.certificate.encode())
         origin, host = (request.all(each).decode("latin-1") for each in (b"origin", b"host"))
-        if known is None or (origin and not same_host(origin, host)):
+        if known is None or (not same_host(origin, host) if origin else from_other_page(request)):
             return None
         return attrs.evolve(known, address=request.caller.address)
 

@@ -6,7 +6,8 @@ if all of these conditions hold:
 - The connection is from a loopback address or a Unix socket, and no PROXY header names another client.
 - Host is ``localhost`` or a loopback address, which prevents DNS rebinding.
 - None of the ``PROXY_HEADERS`` is present.
-- Origin is absent, is the node's own, or is a local origin that the listener allows.
+- Origin is the node's own, or is a local origin that the listener allows. Without Origin, nothing else suggests that a
+  page of another origin caused the request, for example through an image.
 
 A local proxy that passes on neither the client's Host nor one of those headers, like nginx by default, cannot be
 detected. ``docs/proxies.md`` shows how to configure such a proxy.
@@ -25,7 +26,7 @@ from typing import Final
 import attrs
 
 from relay.config import Proxies
-from relay.http.origin import allows, names_this_machine, same_host
+from relay.http.origin import allows, from_other_page, gets_fetch_site, names_this_machine, same_host
 from relay.util.addresses import NetworkFilter, is_loopback
 
 Headers = Sequence[tuple[bytes, bytes]]
@@ -110,9 +111,18 @@ def on_this_machine(address: str, headers: Headers | None, pages: Iterable[str] 
     host = headers[names.index(b"host")][1].decode("latin-1")
     if not names_this_machine(host):
         return False
-    return b"origin" not in names or all(
-        _is_own(value.decode("latin-1"), host, pages) for name, value in headers if name == b"origin"
-    )
+    if b"origin" in names:
+        return all(_is_own(value.decode("latin-1"), host, pages) for name, value in headers if name == b"origin")
+    return not _may_be_cross_site(dict(headers))
+
+
+def _may_be_cross_site(headers: dict[bytes, bytes]) -> bool:
+    """Return whether a page of another origin may have caused a request that has no Origin header."""
+    host, fetch_site, referer = headers[b"host"], headers.get(b"sec-fetch-site"), headers.get(b"referer", b"")
+    if fetch_site is not None or referer:
+        return from_other_page(fetch_site, referer, host)
+    # A page can suppress Referer and use a host that gets no Sec-Fetch-Site, but it cannot change the User-Agent.
+    return headers.get(b"user-agent", b"").startswith(b"Mozilla/") and not gets_fetch_site(host)
 
 
 def _is_own(origin: str, host: str, pages: Iterable[str]) -> bool:

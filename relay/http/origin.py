@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Final
 
 DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
+_TRUSTWORTHY: Final = re.compile(rb"(?:(?:[\w.-]+\.)?localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE)
 
 
 @lru_cache(maxsize=256)
@@ -54,3 +55,22 @@ def allows(origins: Iterable[str], origin: str, host: str) -> bool:
     if not origin or same_host(origin, host):
         return True
     return any(pattern_of(each).fullmatch(origin) for each in origins)
+
+
+def from_other_page(fetch_site: bytes | None, referer: bytes, host: bytes) -> bool:
+    """Return whether Sec-Fetch-Site or Referer shows that a page of another origin caused the request.
+
+    Browsers send no Origin for images, scripts, links and GET forms. "same-site" includes other ports of localhost.
+    """
+    if fetch_site not in (None, b"same-origin", b"none"):
+        return True
+    page = b"/".join(referer.split(b"/", 3)[:3])
+    return bool(page) and not same_host(page.decode("latin-1"), host.decode("latin-1"))
+
+
+def gets_fetch_site(host: bytes) -> bool:
+    """Return whether browsers send Sec-Fetch-Site to ``host`` without TLS (W3C Secure Contexts, section 3.1).
+
+    They do for localhost and loopback addresses, but not for 0.0.0.0.
+    """
+    return _TRUSTWORTHY.fullmatch(host) is not None

@@ -56,6 +56,15 @@ UPGRADES: Final = """\
 # Written by relay, and overwritten whenever its routing table changes.
 map $http_upgrade $relay_upgrade { default ""; ~*^websocket$ websocket; }
 map $relay_upgrade $relay_connection { default ""; websocket upgrade; }"""
+DROPPED_HEADERS: Final = (
+    "Forwarded", "X-Real-Ip", "Proxy", "X-Forwarded",
+    *(f"X-Forwarded-{name}" for name in (
+        "Access-Token", "By", "Client-Cert", "Email", "Groups", "Method", "Path", "Port", "Preferred-Username",
+        "Prefix", "Proto-Version", "Protocol", "Scheme", "Server", "Ssl", "Tls-Client-Cert", "Tls-Client-Cert-Info",
+        "Uri", "Url", "User",
+    )),
+)  # fmt: skip
+"""Forwarding headers that a client could forge. nginx cannot drop headers by prefix, so this names those in use."""
 EACH_SERVER: Final = f"""\
     if ($request_uri ~* "{DOTS}") {{ return 400; }}
     proxy_http_version 1.1;
@@ -68,9 +77,8 @@ EACH_SERVER: Final = f"""\
     proxy_set_header X-Forwarded-Proto $scheme;
     proxy_set_header X-Forwarded-Host $http_host;
     proxy_set_header X-Request-Id $request_id;
-    proxy_set_header Forwarded "";
-    proxy_set_header X-Real-Ip "";
-    proxy_set_header Proxy "";"""
+    proxy_headers_hash_max_size 2048;
+    proxy_headers_hash_bucket_size 128;""" + "".join(f'\n    proxy_set_header {name} "";' for name in DROPPED_HEADERS)
 
 
 class Nginx(ExternalProxyDriver):

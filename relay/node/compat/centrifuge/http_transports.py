@@ -57,6 +57,9 @@ headers for a content type.
 def _stream(make: Make) -> Callable[[Request], Any]:
     async def serve(request: Request) -> Response:
         headers = shared(request)
+        if not headers and request.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
+            # A GET request carries commands, and the browser adds the user's client certificate even for an image.
+            raise HttpError(HTTPStatus.FORBIDDEN, "a request from another site needs an allowed Origin header")
         if request.method == "HEAD":
             return Response(headers=headers)
         data = await request.read() if request.method == "POST" else _in_query(request)

@@ -27,6 +27,7 @@ from relay.admin.auth import hash_of
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
 from relay.cli.main import cli
+from relay.nat.proxy.drivers.nginx import DROPPED_HEADERS
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.tools.console_world import BOSS, operate
@@ -60,6 +61,7 @@ class Answers(BaseHTTPRequestHandler):
         """And POST."""
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         said = {"name": self.server.name, "path": self.path, "for": self.headers.get_all("X-Forwarded-For")}
+        said["forged"] = [name for name, value in self.headers.items() if value == "forged"]
         body = body or json.dumps(said).encode()
         self.send_response(500 if self.path == "/health" and self.server.ill else 200)
         self.send_header("Content-Length", str(len(body)))
@@ -200,6 +202,7 @@ class DriverTests(ProxyNode):
         self.assertEqual(
             self.ask("/x?y", "App.Example:80", None, **{"X-Forwarded-For": "10.0.0.1"})["for"], ["127.0.0.1"]
         )
+        self.assertEqual(self.ask("/", "app.example", None, **dict.fromkeys(DROPPED_HEADERS, "forged"))["forged"], [])
         self.assertEqual([self.ask("/v1.0/u/a%20b?c")[each] for each in ("name", "path")], ["u", "/a%20b?c"])
         self.assertEqual([self.ask(each)["name"] for each in ("/v1x0/u", "/v1.0/us")], ["a", "a"])
         self.assertEqual(self.ask("/cart", "shop.example"), {"name": "shop", "path": "/cart"})

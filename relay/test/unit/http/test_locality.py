@@ -64,6 +64,18 @@ class MachineTests(SynchronousTestCase):
                 self.assert_local(False, HOST, (name, value))
         self.assert_local(True, HOST, (b"x-request-id", b"7"), (b"user-agent", b"via a proxy"))
 
+    def test_request_caused_by_another_page_is_not_local(self):
+        for site, local in ((b"cross-site", False), (b"same-site", False), (b"same-origin", True), (b"none", True)):
+            self.assert_local(local, HOST, (b"sec-fetch-site", site))
+        self.assert_local(False, HOST, (b"referer", b"https://other.example/page"))
+        self.assert_local(True, HOST, (b"referer", b"http://localhost:8080/console/"))
+
+    def test_browser_is_not_local_on_a_host_that_gets_no_fetch_metadata(self):
+        host, browser = (b"host", b"0.0.0.0:8080"), (b"user-agent", b"Mozilla/5.0")
+        self.assert_local(False, host, browser)
+        self.assert_local(True, host, browser, (b"referer", b"http://0.0.0.0:8080/console/"))
+        self.assert_local(True, host, (b"user-agent", b"curl/8"))
+
     def test_origin(self):
         """The node's own page, or one on this machine that is listed; a listed site is somewhere else."""
         pages = ("http://localhost:3000", "https://chat.example.org", "null")

@@ -278,3 +278,12 @@ def _raising(error: Exception) -> Any:
         raise error
 
     return identify
+
+
+class CrossSiteTests(SynchronousTestCase):
+    def test_image_request_opens_no_session(self):
+        node = Node()
+        for path in ("sse", "http_stream", "uni_sse", "uni_http_stream"):
+            target = f"/connection/{path}?cf_connect=%7B%22id%22:1,%22connect%22:%7B%7D%7D"
+            self.assertEqual(node.answer(target, method="GET", Sec_Fetch_Site="cross-site").status, 403)
+        self.assertEqual(len(node.core.hub.sessions), 0)
