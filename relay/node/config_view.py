@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -14,8 +13,6 @@ from relay.config.loader import schema as shapes
 from relay.config.loader.load import mask_secrets
 
 _NONE: Any = object()
-_LOGIN: Final = re.compile(r"//[^/\s\"]*@")
-"""Matches the user name and password in a URL."""
 
 
 def settings(config: Config) -> Iterator[SettingShown]:
@@ -35,7 +32,7 @@ def _walk(value: msgspec.Struct, path: shapes.Path, before: msgspec.Struct | Non
             for number, each in enumerate(found):
                 yield from _walk(each, (*place, number), each if same else None)
         else:
-            text = _LOGIN.sub("//********@", msgspec.json.encode(found).decode())
+            text = msgspec.json.encode(found).decode()
             about = shapes.description(field.type)
             yield SettingShown(path=shapes.dotted(place), value=text, default=found == default, about=about)
 

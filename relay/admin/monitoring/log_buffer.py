@@ -11,6 +11,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.admin.schema.node import LineShown
+from relay.util.redaction import redact
 
 LINE_CHARS_MAX: Final = 4096
 """The maximum length of an entry, including its traceback. A thousand entries then take a few MB at most."""
@@ -37,9 +38,9 @@ class LogBuffer:
             return
         self.count += 1
         level, failure = event.get("log_level"), event.get("log_failure")
-        text = formatEvent(event)
+        text = redact(formatEvent(event))
         if isinstance(failure, Failure):
-            text = f"{text}\n{failure.getTraceback()}"
+            text = f"{text}\n{redact(failure.getTraceback())}"
         if len(text) > LINE_CHARS_MAX:
             # Cut out the middle, because the end of a traceback names the error.
             text = f"{text[: LINE_CHARS_MAX // 2]}\n…\n{text[-LINE_CHARS_MAX // 2 :]}"

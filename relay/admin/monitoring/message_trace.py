@@ -26,6 +26,7 @@ from relay.admin.schema.traces import Follow, StepShown, TraceShown
 from relay.core.authorization import is_allowed
 from relay.core.observers import MessageObserver
 from relay.errors import LimitExceeded
+from relay.util.redaction import redact, redact_bytes
 from relay.wire import kinds
 from relay.wire.names import matches
 from relay.wire.trace_context import read_parent
@@ -51,6 +52,8 @@ QUEUE_KINDS: Final = frozenset((kinds.CONSUME, kinds.UNCONSUME, kinds.ACK, kinds
 SHOWN: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
 KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
 """The frame kinds that are traced. A reply is recorded as a step of its request."""
+PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
+"""The kinds whose body belongs to the application."""
 READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 """Kinds that are not traced when they come from the admin API, because the console polls with them."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
@@ -166,7 +169,8 @@ class TraceSubscriber:
             return False
         if request.queue and not _fits(request.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
             return False
-        return not name or is_allowed(self._may, "subscribe", "channel", name)
+        targets = (name, message.get(kinds.QUEUE), message.get(kinds.PROCEDURE))
+        return all(is_allowed(self._may, "subscribe", "channel", each) for each in targets if each)
 
     def put(self, trace: MessageTrace) -> None:
         """Buffer a finished trace, or count it as skipped if the buffer is full."""
@@ -383,7 +387,7 @@ class MessageTracer(MessageObserver):
         if trace is None:
             return
         if message.kind == kinds.ERROR:
-            trace.step(self.now(), "refused", message.body.decode("utf-8", "replace"))
+            trace.step(self.now(), "refused", redact(message.body[:BODY_BYTES_MAX].decode("utf-8", "replace")))
         else:
             trace.offset = message.get(kinds.OFFSET, trace.offset)
             trace.step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
@@ -439,7 +443,7 @@ class MessageTracer(MessageObserver):
         outcome: Literal["done", "refused", "waiting"] = "refused" if last == "refused" else "done"
         if trace.seq and last not in ("answered", "refused"):
             outcome = "waiting"
-        value: dict[str, Any] = value_of(trace.body, trace.codec) if len(trace.body) <= BODY_BYTES_MAX else {}
+        value: dict[str, Any] = _shown_body(trace)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
         return TraceShown(
             number=0, at_ms=trace.at_ms, kind=LABELS.get(trace.kind, "message"), name=trace.name, user=trace.user,
@@ -448,6 +452,16 @@ class MessageTracer(MessageObserver):
             took_us=sum(each.took_us for each in trace.steps), skipped=skipped,
             trace_id=parent.trace_id if parent is not None else "", **value,
         )  # fmt: skip
+
+
+def _shown_body(trace: MessageTrace) -> dict[str, Any]:
+    """Return the reply fields for the body, without credentials."""
+    if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND:
+        return {}
+    # The options of a request may include a token, which only JSON allows to be found reliably.
+    if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:
+        return {}
+    return value_of(redact_bytes(trace.body), trace.codec)
 
 
 def _fits(pattern: str, name: str) -> bool:

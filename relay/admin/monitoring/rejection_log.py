@@ -12,7 +12,9 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, Literal
 
 from relay.admin.schema.node import RefusalShown
+from relay.util.redaction import redact
 from relay.wire import kinds
+from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
@@ -107,7 +109,9 @@ class RejectionLog:
         realm: str = "", address: str = "", listener: str = "",
     ) -> None:  # fmt: skip
         """Record a rejection. ``label`` is the error's name, and ``name`` is the channel or other target involved."""
-        text, now_ms = text[:TEXT_CHARS_MAX], int(self._wall() * 1000)
+        text, now_ms = redact(text[: 2 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX], int(self._wall() * 1000)
+        # A rejected client chose these, and their length may be the very reason for the rejection.
+        name, user, realm = name[:NAME_BYTES_MAX], user[:NAME_BYTES_MAX], realm[:NAME_BYTES_MAX]
         key = (what, label, text, name, user or address, realm)
         before = self._rows.pop(key, None)
         self._number += 1

@@ -10,6 +10,7 @@ An empty file, or no file, gives the defaults. Checks across settings are in ``r
 from __future__ import annotations
 
 import os.path
+import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
@@ -37,6 +38,9 @@ ERRORS_MAX: Final = 100
 MASK: Final = redaction.MASK
 SENT: Final = "configuration"
 """The name that error messages use for a configuration that did not come from a file."""
+
+_PLACEHOLDER: Final = re.compile(r"\$\{([A-Za-z_]\w*)[^}]*\}|\A\$[A-Z_][A-Z0-9_]*\Z")
+"""``${NAME}`` or ``$NAME``. Taken literally, it would be a secret that anyone who can read the file knows."""
 
 
 class SecretText(str):
@@ -336,7 +340,14 @@ def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
 
 def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
     """Resolve one secret from its literal value, file or environment variable. Raises ``ConfigError``."""
+    if isinstance(secret, SecretText):
+        return secret
     if isinstance(secret, str):
+        if placeholder := _PLACEHOLDER.search(secret):
+            raise ConfigError(
+                f"{dotted(path)}: variables are not expanded in a secret; "
+                f"write `{path[-1]}: {{env: {placeholder[1] or 'NAME'}}}` to read it from the environment"
+            )
         return SecretText(secret)
     if bool(secret.file) == bool(secret.env):
         raise ConfigError(f"{dotted(path)}: give either file or env")
@@ -358,17 +369,19 @@ def mask_secrets(config: Config) -> Config:
     def mask(secret: str | SecretRef, path: Path) -> str | SecretRef:
         return MASK if isinstance(secret, str) else secret
 
-    found = _with_secrets(config, (), mask)
+    found = _with_secrets(config, (), mask, redaction.masked_setting)
     assert isinstance(found, Config)
     return found
 
 
-def _with_secrets(value: Any, path: Path, use: Callable[[Any, Path], object]) -> Any:
-    """Return ``value`` with each secret replaced by ``use(secret, path)``."""
+def _with_secrets(
+    value: Any, path: Path, use: Callable[[Any, Path], object], other: Callable[[Any], object] = lambda value: value
+) -> Any:
+    """Return ``value`` with each secret replaced by ``use(secret, path)``, and other settings by ``other(value)``."""
     if isinstance(value, tuple):
-        return tuple(_with_secrets(each, (*path, index), use) for index, each in enumerate(value))
+        return tuple(_with_secrets(each, (*path, index), use, other) for index, each in enumerate(value))
     if not isinstance(value, msgspec.Struct):
-        return value
+        return other(value)
     shape = shapes.struct(type(value))
     changes = {}
     for each in shape.fields:
@@ -376,5 +389,5 @@ def _with_secrets(value: Any, path: Path, use: Callable[[Any, Path], object]) ->
         if shapes.is_secret(each.type):
             changes[each.name] = old if old is None else use(old, place)
         else:
-            changes[each.name] = _with_secrets(old, place, use)
+            changes[each.name] = _with_secrets(old, place, use, other)
     return msgspec.structs.replace(value, **changes)

@@ -10,8 +10,9 @@ from typing import Any, Final
 import msgspec.inspect as inspect
 
 from relay.config.loader import schema as shapes
+from relay.util.redaction import MASK as MASK
+from relay.util.redaction import is_secret_name, redact
 
-MASK: Final = "********"
 _ALSO: Final = frozenset(("passwd", "password", "secret", "token"))
 """Common names for secrets, which are masked even where they are not valid settings."""
 
@@ -20,13 +21,25 @@ def masked(value: Any) -> Any:
     """Return ``value`` with its secrets replaced by asterisks."""
     if isinstance(value, dict):
         return {key: MASK if key in _names() else masked(each) for key, each in value.items()}
-    return [masked(each) for each in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [masked(each) for each in value]
+    return redact(value) if isinstance(value, str) else value
+
+
+def masked_setting(value: Any) -> Any:
+    """Mask the credentials inside a setting that is not itself a secret, such as a URL or free-form options."""
+    if isinstance(value, dict):
+        return {
+            key: MASK if isinstance(each, str) and is_secret_name(str(key)) else masked_setting(each)
+            for key, each in value.items()
+        }
+    return redact(value) if isinstance(value, str) else value
 
 
 def masked_line(line: str) -> str:
     """Mask the rest of a line after the name of a secret setting."""
     found = _pattern().search(line)
-    return line if found is None else line[: found.end()] + MASK
+    return redact(line if found is None else line[: found.end()] + MASK)
 
 
 @functools.cache

@@ -28,6 +28,7 @@ from relay.config import Log
 from relay.config.types import WHOLE_MAX
 from relay.core.observers import CURRENT
 from relay.errors import ConfigError
+from relay.util.redaction import redact
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
 NAMES_KNOWN_MAX: Final = 10_000
@@ -117,7 +118,7 @@ def text_line(event: LogEvent) -> str:
     name, level = event.get("log_namespace") or "-", _level(event)
     trace = CURRENT.get()[TRACE_ID]
     about = f" [trace {trace}]" if trace else ""
-    lines = [f"{_time(event)} {level:<5} {name}: {formatEvent(event).translate(_ESCAPES)}{about}"]
+    lines = [f"{_time(event)} {level:<5} {name}: {redact(formatEvent(event)).translate(_ESCAPES)}{about}"]
     traceback = _traceback(event)
     if traceback:
         lines += [f"    {line.translate(_ESCAPES)}" for line in traceback.splitlines()]
@@ -130,7 +131,7 @@ def json_line(event: LogEvent) -> str:
         "time": _time(event),
         "level": _level(event),
         "logger": event.get("log_namespace") or "",
-        "message": formatEvent(event),
+        "message": redact(formatEvent(event)),
     }
     trace = CURRENT.get()
     if trace:
@@ -266,15 +267,17 @@ def _level(event: LogEvent) -> str:
 
 def _traceback(event: LogEvent) -> str:
     failure = event.get("log_failure")
-    return str(failure.getTraceback()) if isinstance(failure, Failure) else ""
+    return redact(failure.getTraceback()) if isinstance(failure, Failure) else ""
 
 
 def _plain(value: object) -> object:
     """Return ``value`` if it is a JSON scalar, and otherwise its string form."""
-    if value is None or isinstance(value, bool | float | str) or (isinstance(value, int) and abs(value) <= WHOLE_MAX):
+    if isinstance(value, str):
+        return redact(value)
+    if value is None or isinstance(value, bool | float) or (isinstance(value, int) and abs(value) <= WHOLE_MAX):
         return value
     try:
-        return str(value)[:FIELD_CHARACTERS_MAX]
+        return redact(str(value))[:FIELD_CHARACTERS_MAX]
     except Exception as error:  # noqa: BLE001 - a failing __str__ must not lose the log line
         return f"<{type(value).__name__} without text: {type(error).__name__}>"
 

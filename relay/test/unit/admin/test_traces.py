@@ -6,9 +6,11 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.traces import TraceOperations
-from relay.admin.monitoring.message_trace import TIMEOUT_S, WAITING_MAX
+from relay.admin.monitoring.message_trace import TIMEOUT_S, WAITING_MAX, TraceSubscriber
 from relay.admin.schema.traces import Follow, TraceShown
 from relay.config.api import Api as ApiConfig
+from relay.config.auth import Permit
+from relay.core.permissions import permissions_for
 from relay.errors import LimitExceeded
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
@@ -70,6 +72,24 @@ class TraceTests(ApiCase):
         (event, _) = self.bob.take(kinds.EVENT)
         self.assertEqual(event.body, b'{"text":"hi"}')
         self.assertEqual(set(event.fields or ()), {kinds.FROM_USER, kinds.FROM_SESSION})
+
+    def test_tokens_are_never_shown(self):
+        following = self.follow(user="ann")
+        self.ann.send(kinds.SUBSCRIBE, "a", {"token": "hunter2"})
+        self.ann.send(kinds.SUBSCRIBE, "b", b"\x81\xa5token\xa7hunter2", codec=kinds.MSGPACK)
+        self.ann.send(kinds.PULL, "login", {"args": [{"ticket": "hunter2"}, "eyJhbGci.hunter2.x"]}, codec=kinds.WAMP)
+        self.ann.send(kinds.BIND, "", {"token": "hunter2"})
+        self.core.pass_time(TIMEOUT_S + 2)
+        self.assertEqual([each.kind for each in following.seen], ["subscribe", "subscribe", "call", "bind"])
+        self.assertNotIn("hunter2", str(following.seen))
+
+    def test_names_of_a_key_apply_to_queue_and_procedure(self):
+        caller = Caller(who="test", may=permissions_for(Permit(subscribe=("public.*",)), ""))
+        subscriber = TraceSubscriber(Follow(), caller, self.core.hub)
+        for field in (kinds.QUEUE, kinds.PROCEDURE):
+            for target, shown in (("public.in", True), ("secret.in", False)):
+                push = Message(kinds.PUSH, "public.job", fields={field: target})
+                self.assertIs(subscriber.wants("default", push, "ann", "s"), shown)
 
     def test_trace_id(self):
         """What OpenTelemetry calls the same message; nothing for what is no ``traceparent``."""

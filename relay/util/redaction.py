@@ -1,0 +1,40 @@
+"""Masks the credentials in text that operators see: logs, traces, errors and the displayed configuration."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+MASK: Final = "********"
+
+_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|api[_-]?key"
+_SECRET_NAME: Final = re.compile(rf"{_WORDS}|key\.pem|jaas", re.IGNORECASE)
+
+# Each pattern takes linear time, because clients control some of the text.
+_AFTER_PREFIX: Final = tuple(
+    (re.compile(pattern, re.ASCII), mask)
+    for pattern, mask in (
+        (r'(://)[^/\s"]+(?=@)', MASK),  # The user name and password in a URL.
+        (rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),  # A query parameter.
+        (rf'(?i)((?:{_WORDS})"\s*:\s*)"(?:[^"\\]|\\.)+"?', f'"{MASK}"'),  # A member of a JSON object.
+        (r"(relay_)[\w-]{43}(?<![a-z_]{16})(?![\w-])", MASK),  # An API key, but not the name of a metric.
+    )
+)
+_DOTTED: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
+
+
+def redact(text: str) -> str:
+    """Mask JSON Web Tokens, API keys, credentials in URLs, and JSON members that are named like a secret."""
+    for pattern, mask in _AFTER_PREFIX:
+        text = pattern.sub(rf"\1{mask}", text)
+    return _DOTTED.sub(lambda found: MASK if found[1] else found[0], text)
+
+
+def redact_bytes(data: bytes) -> bytes:
+    """Like ``redact``, for a body in any encoding."""
+    return redact(data.decode("latin-1")).encode("latin-1")
+
+
+def is_secret_name(name: str) -> bool:
+    """Return whether a free-form option, such as ``sasl.password``, is named like a secret."""
+    return _SECRET_NAME.search(name) is not None
