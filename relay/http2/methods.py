@@ -32,6 +32,10 @@ IDENTITY: Final = [(b"grpc-accept-encoding", b"identity")]
 Answer = Callable[[Request, bytes], Coroutine[Any, Any, bytes]]
 Answers = Callable[[Request, bytes], AsyncGenerator[bytes, None]]
 
+ANONYMOUS_BYTES_MAX: Final = 65_536
+"""How much of a request is buffered for a caller that has not been authenticated."""
+Admit = Callable[[Request], Coroutine[Any, Any, object]]
+
 
 @implementer(IProtocol)
 class MessageReceiver:
@@ -91,12 +95,19 @@ class MessageReceiver:
 
 
 class UnaryMethod(MessageReceiver):
-    """A method with one request message and one response: ``await function(request, message)``."""
+    """A method with one request message and one response: ``await function(request, message)``.
 
-    __slots__ = ("_function", "_message", "_work")
+    Args:
+        admit: Checks the caller's credentials, and raises to reject the call. A request is not read past
+            ``ANONYMOUS_BYTES_MAX`` until it has returned. Smaller requests skip it, so ``function`` must check too.
+    """
 
-    def __init__(self, function: Answer, call: GrpcCall, bytes_max: int) -> None:
+    __slots__ = ("_admit", "_function", "_message", "_received", "_work")
+
+    def __init__(self, function: Answer, call: GrpcCall, bytes_max: int, admit: Admit | None = None) -> None:
         super().__init__(call, bytes_max)
+        self._admit = admit
+        self._received = 0
         self._function = function
         self._message: bytes | None = None
         self._work: Deferred[Any] | None = None
@@ -106,6 +117,25 @@ class UnaryMethod(MessageReceiver):
         if self._message is not None:
             self.call.finish(status.INVALID_ARGUMENT, "the method takes one message")
         self._message = data
+
+    def dataReceived(self, data: bytes) -> None:
+        """Buffer ``data``, and check the caller if the request turns out to be large."""
+        super().dataReceived(data)
+        self._received += len(data)
+        if self._received > ANONYMOUS_BYTES_MAX and self._admit is not None and not self.call.over:
+            admit, self._admit = self._admit, None
+            self._check_caller(admit)
+
+    def _check_caller(self, admit: Admit) -> None:
+        try:
+            found = run(admit(self.call.request))
+        except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
+            self.fail(Failure())
+            return
+        if isinstance(found, Deferred):
+            self._work = found
+            self.call.pauseProducing()
+            found.addCallbacks(lambda _: self.call.resumeProducing(), self.fail)
 
     def readConnectionLost(self) -> None:
         """Run the function, now that the request is complete."""

@@ -31,7 +31,13 @@ from relay.admin.schema.messages import Call as CallRequest
 from relay.http.message import Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall, timeout_s
-from relay.http2.methods import BidiStreamingMethod, MessageReceiver, ServerStreamingMethod, UnaryMethod
+from relay.http2.methods import (
+    ANONYMOUS_BYTES_MAX,
+    BidiStreamingMethod,
+    MessageReceiver,
+    ServerStreamingMethod,
+    UnaryMethod,
+)
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.grpc_shapes import SESSION
 from relay.wire.protobuf import GeneratedClasses
@@ -68,14 +74,16 @@ class GrpcAdminService:
         """The path of the method that carries a client session. The listener handles that method itself."""
         self.methods: dict[str, HandlerFactory] = {}
         """Handler factories for the admin operations, by path."""
+        guarded: dict[str, Any] = {"bytes_max": bytes_max, "admit": self._admit}
         for operation in OPERATIONS.values():
             read, write = values.reader(operation.request), values.writer(operation.reply)
             function = partial(self._follow if operation.follows else self._answer, operation, read, write)
             kind: Any = (
                 ServerStreamingMethod if operation.follows else UnaryMethod
             )
-            self.methods[file.path(schema.method_name(operation))] = partial(kind, function, bytes_max=bytes_max)
-        self.methods |= {path: partial(UnaryMethod, each, bytes_max=bytes_max) for path, each in more.items()}
+            self.methods[file.path(schema.method_name(operation))] = partial(kind, function, **guarded)
+        self.methods |= {path: partial(UnaryMethod, each, **guarded) for path, each in more.items()}
+        bytes_max = min(bytes_max, ANONYMOUS_BYTES_MAX)  # The remaining methods need no key.
         health, reflected = Health(ready, services, wheel), Reflection(services, written)
         self.others: dict[str, HandlerFactory] = {
             HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
@@ -103,6 +111,12 @@ class GrpcAdminService:
         raise status.GrpcError(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
 
     # --- operations -----------------------------------------------------------------------------------------------
+
+    async def _admit(self, request: Request) -> None:
+        """Raise ``HttpError`` unless the request has credentials that one of the APIs accepts."""
+        found = self._keys.of_back_end(request)
+        if not isinstance(found, Caller):
+            await found
 
     async def _answer(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes

@@ -89,58 +89,50 @@ class RestApi:
         self, operation: Operation[Any, Any], decoder: msgspec.json.Decoder[Any], request: Request
     ) -> Answering:
         """Handle a POST whose body is the encoded request."""
-
-        def answer(data: bytes) -> Answering:
-            if request.media_type in MSGPACK:
-                return self._answer(
-                    operation, request, lambda: msgspec.msgpack.decode(data, type=operation.request), True
-                )
-            return self._answer(operation, request, lambda: _read(decoder, data or b"{}"))
-
-        return _with_body(request, answer)
+        if request.media_type in MSGPACK:
+            return self._answer(operation, request, partial(msgspec.msgpack.decode, type=operation.request), True)
+        return self._answer(operation, request, lambda data: _read(decoder, data or b"{}"))
 
     def _from_query(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a GET whose query string holds the request."""
         return self._answer(
-            operation, request, lambda: msgspec.convert(_parameters(request.query), operation.request, strict=False)
+            operation, request, lambda _: msgspec.convert(_parameters(request.query), operation.request, strict=False)
         )
 
     def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a short form, where the path names the target and the body is the message."""
         path_field = SHORT[operation.name]
 
-        def answer(data: bytes) -> Answering:
+        def read(data: bytes) -> Any:
             codec = _codec(request.media_type, data)
             if not request.query:
-                parsed = operation.request(**{path_field: request.rest, "data": data, "codec": codec})
-                return self._answer(operation, request, lambda: parsed)
-
-            def read() -> Any:
-                fields = _parameters(request.query)
-                taken = {path_field, "data", "codec", "text", "body"} & fields.keys()
-                if taken:
-                    raise HttpError(
-                        422, f"{', '.join(sorted(taken))}: not allowed in the query; the path and the body set it"
-                    )
-                return msgspec.convert(
-                    {**fields, path_field: request.rest, "data": data, "codec": codec}, operation.request, strict=False
+                return operation.request(**{path_field: request.rest, "data": data, "codec": codec})
+            fields = _parameters(request.query)
+            taken = {path_field, "data", "codec", "text", "body"} & fields.keys()
+            if taken:
+                raise HttpError(
+                    422, f"{', '.join(sorted(taken))}: not allowed in the query; the path and the body set it"
                 )
+            return msgspec.convert(
+                {**fields, path_field: request.rest, "data": data, "codec": codec}, operation.request, strict=False
+            )
 
-            return self._answer(operation, request, read)
-
-        return _with_body(request, answer)
+        return self._answer(operation, request, read)
 
     async def _answer(
-        self, operation: Operation[Any, Any], request: Request, read: Callable[[], Any], packed: bool = False
+        self, operation: Operation[Any, Any], request: Request, read: Callable[[bytes], Any], packed: bool = False
     ) -> Response:
-        """Run an operation and encode its reply. The caller is authenticated before the request is validated."""
+        """Run an operation and encode its reply. The caller is authenticated before the body is read."""
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
         caller = traced(caller, request)
+        data = request.at_once()  # Most bodies have already arrived, which saves a coroutine.
+        if data is None:
+            data = await request.read()
         try:
             if operation.follows:
-                return events(_events(self._dispatcher.follow(operation, read(), caller)))
-            reply = await self._dispatcher.carry_out(operation, read(), caller)
+                return events(_events(self._dispatcher.follow(operation, read(data), caller)))
+            reply = await self._dispatcher.carry_out(operation, read(data), caller)
         except msgspec.ValidationError as error:
             return problems.of_validation_error(error, operation.request)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -174,16 +166,6 @@ class RestApi:
         close = difflib.get_close_matches(name, OPERATIONS, 1)
         hint = f"did you mean {PREFIX}{close[0]}?" if close else f"see {PREFIX}openapi.json"
         raise HttpError(404, f"there is no such operation; {hint}")
-
-
-def _with_body(request: Request, answer: Callable[[bytes], Answering]) -> Answering:
-    """Call ``answer`` with the request body. Most bodies have already arrived, which saves a coroutine."""
-    data = request.at_once()
-    return answer(data) if data is not None else _later(request, answer)
-
-
-async def _later(request: Request, answer: Callable[[bytes], Answering]) -> Response:
-    return await answer(await request.read())
 
 
 async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:

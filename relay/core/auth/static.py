@@ -1,13 +1,14 @@
 """Password authentication for the users listed in ``auth.static``.
 
 An unknown user's password is checked against a decoy hash of the same cost, so that response times do not reveal which
-users exist. Hashing runs in a limited number of threads, and further checks are queued.
+users exist. Hashing runs in a limited number of threads, which client addresses share fairly.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final
+from ipaddress import IPv6Address
+from typing import Final, TypeVar
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredSemaphore
@@ -27,20 +28,47 @@ from relay.wire.handshake import Hello
 NAME: Final = "static"
 WRONG: Final = "wrong user or password"
 
-Check = Callable[[PasswordHash, str], Awaitable[bool]]
+T = TypeVar("T")
+Check = Callable[[PasswordHash, str, str], Awaitable[bool]]
+"""Verifies a password against a hash, for the client at an address."""
 
 
 class PasswordCheckPool:
-    """Runs at most ``count_max`` password checks at a time in threads. A check cancelled while queued never runs."""
+    """Runs at most ``count_max`` password checks at a time in threads. A check cancelled while queued never runs.
+
+    Each address first waits in a queue of its own, which admits at most ``count_max`` checks to the shared queue. A
+    flood from one address therefore delays the others by one round of checks at most.
+    """
 
     def __init__(self, reactor: IReactorFromThreads, threads: ThreadPool, count_max: int) -> None:
         self._reactor = reactor
         self._threads = threads
         self._running = DeferredSemaphore(count_max)
+        self._by_network: dict[str, DeferredSemaphore] = {}
 
-    def __call__(self, stored: PasswordHash, password: str) -> Deferred[bool]:
+    def __call__(self, stored: PasswordHash, password: str, address: str) -> Deferred[bool]:
         """Check ``password`` against the stored hash."""
+        network = _network_of(address)
+        queue = self._by_network.setdefault(network, DeferredSemaphore(self._running.limit))
+
+        def finished(result: T) -> T:
+            if queue.tokens == queue.limit and self._by_network.get(network) is queue:
+                del self._by_network[network]
+            return result
+
+        return queue.run(self._run, stored, password).addBoth(finished)
+
+    def _run(self, stored: PasswordHash, password: str) -> Deferred[bool]:
         return self._running.run(deferToThreadPool, self._reactor, self._threads, stored.verify, password)
+
+
+def _network_of(address: str) -> str:
+    """Return the key of an address's queue. An IPv6 client usually has a whole /64 network to choose from."""
+    try:
+        parsed = IPv6Address(address)
+    except ValueError:
+        return address
+    return str(parsed.ipv4_mapped or parsed.packed[:8].hex())
 
 
 @attrs.frozen
@@ -81,12 +109,12 @@ class StaticAuthenticator:
             return None
         if len(hello.password.encode("utf-8", "surrogatepass")) > PASSWORD_BYTES_MAX:
             raise Unauthenticated(WRONG)
-        return self._verify(hello)
+        return self._verify(hello, peer.address)
 
-    async def _verify(self, hello: Hello) -> Identity:
+    async def _verify(self, hello: Hello, address: str) -> Identity:
         known = self._find(hello)
         stored = self._decoys[hash(hello.user) % len(self._decoys)] if known is None else known.password
-        right = await self._check(stored, hello.password)
+        right = await self._check(stored, hello.password, address)
         if known is None:
             raise Declined(WRONG)  # another authenticator may know the user
         if not right:

@@ -190,7 +190,6 @@ def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached
 
 
 async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request) -> Response:
-    data = await request.read()
     if from_other_page(request):
         # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
@@ -198,6 +197,7 @@ async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Requ
     caller = traced(found if isinstance(found, Caller) else await found, request)
     if caller.source == THIS_MACHINE and not browser_would_tell(request):
         raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
+    data = await request.read()
     try:
         result = await _answer(CableApi(desk, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

@@ -286,8 +286,8 @@ class CentrifugoApi:
         ]  # fmt: skip
 
     async def _answer(self, request: Request) -> Response:
-        data = await request.read()
         caller = await self._caller(request)
+        data = await request.read()
         method = request.rest
         if method not in METHODS:
             raise HttpError(HTTPStatus.NOT_FOUND, f"there is no method {method!r}; there are {', '.join(METHODS)}")
@@ -306,8 +306,8 @@ class CentrifugoApi:
 
     async def _old(self, request: Request) -> Response:
         """Handle the legacy format, which has one command per line of the body and one reply per line."""
-        data = await request.read()
         caller = await self._caller(request)
+        data = await request.read()
         lines = [data] if is_json(data) else data.split(b"\n", messages.MANY_MAX)
         answers = []
         try:

@@ -95,6 +95,7 @@ class Http2Tests(SynchronousTestCase):
         """What the paths mean."""
         kinds: dict[str, Callable[[GrpcCall, int], Any]] = {
             "/echo": partial(UnaryMethod, self.echo), "/never": partial(UnaryMethod, self.never),
+            "/guarded": partial(UnaryMethod, self.echo, admit=self.admit),
             "/wrong": partial(UnaryMethod, wrong),
             "/count": partial(ServerStreamingMethod, self.count),
             "/each": partial(BidiStreamingMethod, lambda request, data: data.upper()),
@@ -102,6 +103,26 @@ class Http2Tests(SynchronousTestCase):
         if call.request.path not in kinds:
             raise status.GrpcError(status.UNIMPLEMENTED, "nö", [(b"x", b"y")])
         return kinds[call.request.path](call, BYTES_MAX)
+
+    async def admit(self, request: Request) -> None:
+        """Wait for the test's decision."""
+        await self.admission
+
+    def test_large_request_waits_for_admission(self):
+        self.admission = Deferred()
+        self.assertEqual(self.ask("/guarded").messages, [b"hi"])
+        answer = self.ask("/guarded", framed(bytes(100_000)))
+        self.assertFalse(answer.ended)
+        self.admission.callback(None)
+        self.exchange()
+        self.assertEqual(answer.messages, [bytes(100_000)])
+
+    def test_large_request_is_rejected_before_it_is_complete(self):
+        self.admission = Deferred()
+        answer = self.ask("/guarded", framed(bytes(200_000))[:100_000], end=False)
+        self.admission.errback(status.GrpcError(status.UNAUTHENTICATED, "a key is needed"))
+        self.exchange()
+        self.assertEqual(answer.status, status.UNAUTHENTICATED)
 
     async def echo(self, request: Request, message: bytes) -> bytes:
         """The message."""

@@ -1,0 +1,138 @@
+"""What a client without credentials or permissions can make the node compute and keep."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import tracemalloc
+
+import cbor2
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.auth import WRONG_KEY_S
+from relay.admin.monitoring.rejection_log import RejectionLog
+from relay.config.api import Api
+from relay.config.auth import Permit
+from relay.core.auth import static
+from relay.core.auth.passwords import PasswordHash
+from relay.core.permissions import permissions_for
+from relay.dialects.centrifuge import channels
+from relay.dialects.mqtt import topics
+from relay.dialects.teleport import mapping
+from relay.dialects.wamp import uris
+from relay.dialects.wamp.serializers import CBOR, CBOR_TAGS
+from relay.errors import BadName, RemoteProtocolError
+from relay.node.compat.cable import api as cable_api
+from relay.node.compat.centrifuge.api import CentrifugoApi
+from relay.test.support.fixtures.api import ApiCase, key
+from relay.test.support.fixtures.http import Talk
+from relay.wire import names
+
+
+class CborTests(SynchronousTestCase):
+    def publish(self, value):
+        return CBOR.read(b"\x85\x10\x01\xa0\x61a\x81" + value)
+
+    def test_tags_are_rejected_before_they_are_interpreted(self):
+        for tag in {*range(300), 1004, 43000, 2**40} - CBOR_TAGS:
+            error = self.assertRaises(RemoteProtocolError, self.publish, cbor2.dumps(cbor2.CBORTag(tag, 0)))
+            self.assertIn(f"CBOR tag {tag} is not supported", str(error))
+
+    def test_shared_values_are_not_expanded(self):
+        value = ["x"]
+        for _ in range(16):
+            value = [value, value]
+        self.assertRaises(RemoteProtocolError, self.publish, cbor2.dumps(value, value_sharing=True))
+
+    def test_timestamps_are_accepted(self):
+        self.assertEqual(CBOR.parts(self.publish(b"\xc1\x01").args, b"")[0], b'["1970-01-01T00:00:01Z"]')
+
+
+class LongNameTests(SynchronousTestCase):
+    def test_no_cache_keeps_a_long_name(self):
+        rejections = RejectionLog(lambda: 0.0, 100)
+        permissions = permissions_for(Permit(publish=("only",)), "")
+        for use in (
+            channels.name_of, channels.channel_of, uris.name_of, topics.name_of, topics.topic_of, mapping.name_of,
+            lambda name: topics.filter_of(f"$share/{name}/a"), names.PatternTable().match,
+            lambda name: permissions.allows("publish", name),
+            lambda name: rejections.note("page", "unauthorized", name, name=name, user=name, realm=name),
+        ):  # fmt: skip
+            tracemalloc.start()
+            self.addCleanup(tracemalloc.stop)
+            for number in range(10):
+                with contextlib.suppress(BadName):
+                    use(f"{number}{'a' * 100_000}")
+            gc.collect(0)
+            self.assertLess(tracemalloc.get_traced_memory()[0], 300_000, use)
+            tracemalloc.stop()
+
+    def test_cache_is_bounded_by_count(self):
+        self.patch(names, "CONVERSIONS_MAX", 2)
+        converted = []
+        convert = names.cached_by_name(converted.append)
+        for name in "aabbca":
+            convert(name)
+        self.assertEqual(converted, list("abca"))
+
+
+class KeyBeforeBodyTests(ApiCase):
+    def setUp(self):
+        super().setUp()
+        self.use(Api(keys=(key("good"),)))
+
+    def begin(self, path, header):
+        """Send the headers of a large request, and return the connection and the statuses received so far."""
+        keys = self.api.keys
+        talk = Talk(
+            *self.api.routes(), *CentrifugoApi(self.desk, keys, 2**21, self.core.hub.wall).routes(),
+            *cable_api.routes(self.desk, keys, 2**21, lambda: True), wheel=self.core.hub.wheel,
+        )  # fmt: skip
+        talk.transport.feed(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode())
+        self.core.pass_time(WRONG_KEY_S + 0.2)
+        return talk, [each.status for each in talk.ask(b"")]
+
+    def test_request_is_rejected_without_its_body(self):
+        for path in ("/api/v1/publish", "/api/v1/publish/room", "/api", "/api/publish", "/sendToAll"):
+            for header in ("", "Authorization: Bearer wrong\r\n"):
+                self.assertEqual(self.begin(path, header)[1], [401], (path, header))
+
+    def test_body_is_read_after_a_valid_key(self):
+        talk, statuses = self.begin("/api/v1/publish/room", "Authorization: Bearer good\r\n")
+        self.assertEqual((statuses, talk.status(bytes(100_000))), ([], 200))
+
+
+class PasswordFairnessTests(SynchronousTestCase):
+    def setUp(self):
+        self.running = []
+        self.patch(static, "deferToThreadPool", self.start)
+        self.pool = static.PasswordCheckPool(None, None, 2)
+
+    def start(self, reactor, threads, verify, password):
+        self.running.append((password, Deferred()))
+        return self.running[-1][1]
+
+    def check(self, password, address):
+        return self.pool(PasswordHash(2, 1, 1, b"", b""), password, address)
+
+    def finish_all(self):
+        for _, result in self.running:
+            result.callback(False)
+        return [password for password, _ in self.running]
+
+    def test_flood_delays_another_address_by_one_round(self):
+        for address in (lambda number: "192.0.2.1", lambda number: f"2001:db8::{number}"):
+            self.running.clear()
+            for number in range(600):
+                self.check("wrong", address(number))
+            self.check("right", "192.0.2.2")
+            order = self.finish_all()
+            self.assertEqual((order.index("right"), len(order), self.pool._by_network), (2, 601, {}))
+
+    def test_cancelled_check_never_runs(self):
+        checks = [self.check(password, address) for password, address in zip("abcd", "1112", strict=True)]
+        for each in checks[2:]:
+            each.cancel()
+            self.failureResultOf(each, CancelledError)
+        self.assertEqual((self.finish_all(), self.pool._by_network), (["a", "b"], {}))
