@@ -90,6 +90,10 @@ class StreamOutput:
         """Release the transport after it has been lost, and notify the dialect."""
         self._straight = None
         self.machine.closed()
+        # A traceback ties the dialect and the rejected input into a reference cycle, and the collector runs rarely.
+        for error in (self.machine.failed, self.machine.refused):
+            if error is not None:
+                error.__traceback__ = error.__context__ = error.__cause__ = None
 
     def framed(self, frame: bytes) -> bytes:
         """Return ``frame`` with the transport's framing."""

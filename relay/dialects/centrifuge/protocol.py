@@ -102,6 +102,12 @@ class CentrifugeProtocol(DialectProtocol):
         except RemoteProtocolError as error:
             self.failed = error
 
+    def closed(self) -> None:
+        """Release the client's channel names at once, instead of at the next garbage collection."""
+        self._requests.asked.clear()
+        self._requests.channels.clear()
+        self._requests.claims = claims_of("")
+
     def _connect(self, id_: int, request: c.Connect) -> Iterator[Message]:
         self.state = CHECKING
         self._connect_id = id_

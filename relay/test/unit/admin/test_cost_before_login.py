@@ -22,10 +22,11 @@ from relay.dialects.mqtt import topics
 from relay.dialects.teleport import mapping
 from relay.dialects.wamp import uris
 from relay.dialects.wamp.serializers import CBOR, CBOR_TAGS
-from relay.errors import BadName, RemoteProtocolError
+from relay.errors import BadName, RemoteProtocolError, Unauthenticated
 from relay.node.compat.cable import api as cable_api
 from relay.node.compat.centrifuge.api import CentrifugoApi
 from relay.test.support.fixtures.api import ApiCase, key
+from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode
 from relay.test.support.fixtures.http import Talk
 from relay.wire import names
 
@@ -67,6 +68,28 @@ class LongNameTests(SynchronousTestCase):
             gc.collect(0)
             self.assertLess(tracemalloc.get_traced_memory()[0], 300_000, use)
             tracemalloc.stop()
+
+    def test_rejected_login_is_released_without_garbage_collection(self):
+        def refuse(hello, peer):
+            raise Unauthenticated
+
+        def attempt(frame):
+            client = CentrifugeClient(node)
+            client.raw(frame)
+            client.heard()
+            client.transport.lose()
+
+        node = CentrifugeNode()
+        node.core.identify = refuse
+        frames = (b'{"id":1,"connect":{"subs":{"%b":{}}}}' % (b"a" * 60_000), b"x" * 60_000)
+        attempt(frames[0])  # This imports the protocol.
+        gc.disable()
+        self.addCleanup(gc.enable)
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for frame in frames * 10:
+            attempt(frame)
+        self.assertLess(tracemalloc.get_traced_memory()[0], 500_000)
 
     def test_cache_is_bounded_by_count(self):
         self.patch(names, "CONVERSIONS_MAX", 2)
