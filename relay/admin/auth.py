@@ -5,7 +5,7 @@ A request is identified by one of the following:
 - An API key (``Authorization: Bearer KEY``) whose SHA-256 hash is in ``api.keys``. Keys are 32 random bytes, so they
   need no slow password hash, which would add to the cost of every request.
 - A temporary key issued by this node, which a browser stores instead of the real key. It is valid until it expires or
-  the key it was derived from is removed.
+  the key or token it was derived from ends, and never outlives either.
 - A JSON Web Token, verified by the same authenticators as for clients. The ``role_claim`` setting of ``auth.jwt`` names
   the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
@@ -19,14 +19,16 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from hashlib import sha256
 from http import HTTPStatus
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import parse_qsl
 
 import attrs
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import METHOD
@@ -34,13 +36,17 @@ from relay.admin.rest.csrf import from_other_page
 from relay.admin.schema.base import Permission
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
 from relay.config.auth import EVERYTHING, Permit
+from relay.core.auth.grant import check_login
+from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
-from relay.core.permissions import Permissions
-from relay.errors import RelayError, Unauthenticated
+from relay.core.permissions import Permissions, permissions_for
+from relay.errors import Expired, RelayError, Unauthenticated
 from relay.http.message import HttpError, Request
 from relay.http.origin import same_host
 from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.trace_context import fields_of_headers
+
+T = TypeVar("T")
 
 PREFIX: Final = "relay_"
 """The prefix of every key, so that secret scanners can recognize leaked keys."""
@@ -57,6 +63,11 @@ UNKNOWN: Final = "unknown API key (api.keys)"
 TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
 _TICKET: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
+SOURCE: Final = "api"
+"""The kind of ``Identity.source`` for sessions that were opened with an API key or certificate."""
+KEY_ENDED: Final = "the API key was changed or removed (api.keys)"
+STREAM_CHECK_S: Final = 1.0
+"""How often the credentials of an idle stream are checked."""
 CHALLENGE: Final = [(b"WWW-Authenticate", b'Bearer realm="relay"')]
 
 PERMISSIONS: Final[dict[Role, frozenset[Permission]]] = {
@@ -98,6 +109,7 @@ class ApiKeyAuthenticator:
         unconfigured: Whether the node was started without a configuration file.
         on_rejected: Called with the client's address and the reason whenever a key is rejected.
         identify: Verifies a JSON Web Token and returns its identity, or raises ``RelayError``.
+        wall: Returns the Unix time in seconds.
     """
 
     def __init__(
@@ -107,7 +119,9 @@ class ApiKeyAuthenticator:
         unconfigured: bool = False,
         on_rejected: Callable[[str, str], object] = lambda address, reason: None,
         identify: Callable[[str], Identity | Awaitable[Identity]] = no_tokens,
+        wall: Callable[[], float] = time.time,
     ) -> None:
+        self._wall = wall
         self._identify = identify
         self._on_rejected = on_rejected
         self._wheel = wheel
@@ -133,20 +147,25 @@ class ApiKeyAuthenticator:
             self._known[THIS_MACHINE] = Caller(
                 who="a program", realm="default", permissions=PERMISSIONS[self._local_role], source=THIS_MACHINE
             )
+        self._sources = {_source_of(each) for each in self._known.values()}
 
     def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller`` that is valid on this node only.
 
         Args:
-            lifetime_s: The key's lifetime. Defaults to ``api.login_s``.
+            lifetime_s: The key's lifetime. Defaults to ``api.login_s``, and ends no later than the caller's credential.
             once: Make the key valid for a single request, which may be a login.
         """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
         name = hash_of(key).encode()
         self._evict_oldest(caller, once)
-        end = self._wheel.after(
-            self._config.login_s if lifetime_s is None else lifetime_s, lambda: self._issued.pop(name)
-        )
+        now = self._wall()
+        lifetime_s = self._config.login_s if lifetime_s is None else lifetime_s
+        if caller.expires_at is not None:
+            lifetime_s = max(0.0, min(lifetime_s, caller.expires_at - now))
+        if not once:  # a ticket's lifetime limits only when it can be used, not the stream that it opens
+            caller = attrs.evolve(caller, expires_at=now + lifetime_s)
+        end = self._wheel.after(lifetime_s, lambda: self._issued.pop(name))
         self._issued[name] = TemporaryKey(caller, end, once)
         return key
 
@@ -172,15 +191,86 @@ class ApiKeyAuthenticator:
         expires = _hash_of_bytes(sent) in self._issued or sent.count(b".") == TOKEN_DOTS
         return sent.decode("latin-1") if expires else self.issue(caller)
 
-    def _temporary_caller(self, name: bytes, only_once: bool = False) -> Caller | None:
+    def _temporary_caller(
+        self, name: bytes, address: str, client: bool, only_once: bool = False
+    ) -> Caller | Awaitable[Caller] | None:
+        """Identify the holder of a temporary key by the credential that it was derived from, as that stands now."""
         issued = self._issued.get(name)
         if issued is None or (only_once and not issued.once):
             return None
         if issued.once:
             issued.end.cancel()
             del self._issued[name]
-        source = issued.caller.source
-        return self._known.get(source) if source else issued.caller
+        before = issued.caller
+        if before.token:
+            return self._with_token(before.token, address, client, before.expires_at)
+        known = self._known.get(before.source) if before.source else before
+        return None if known is None else attrs.evolve(known, address=address, expires_at=before.expires_at)
+
+    def review(self, identity: Identity) -> Identity:
+        """Raise ``Unauthenticated`` if the key behind an identity from ``session_identity`` has changed or is gone."""
+        if identity.source not in self._sources:
+            raise Unauthenticated(KEY_ENDED)
+        return identity
+
+    async def while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+        """Yield from ``replies`` until the caller's credentials end, and then raise a ``RelayError`` that says why."""
+        async with aclosing(replies):
+            while True:
+                try:
+                    reply = await self._next_while_valid(caller, replies)
+                except StopAsyncIteration:
+                    return
+                await self._verify(caller)
+                yield reply
+
+    async def _next_while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> T:
+        """Wait for the next reply, checking the caller's credentials at intervals."""
+
+        async def next_reply() -> T:
+            return await anext(replies)
+
+        async def watch() -> None:
+            try:
+                while True:
+                    await self._sleep(STREAM_CHECK_S)
+                    await self._verify(caller)
+            except RelayError as error:
+                failed.append(error)
+                waiting.cancel()
+
+        failed: list[RelayError] = []
+        waiting = Deferred.fromCoroutine(next_reply())
+        watching = Deferred.fromCoroutine(watch()).addErrback(lambda failure: failure.trap(CancelledError))
+        try:
+            return await waiting
+        except CancelledError:
+            if failed:
+                raise failed[0] from None
+            raise
+        finally:
+            if not failed:
+                watching.cancel()
+
+    async def _verify(self, caller: Caller) -> None:
+        """Raise ``RelayError`` unless the caller's credentials still give it the same access."""
+        if caller.token:
+            found = self._identify(caller.token)
+            identity = found if isinstance(found, Identity) else await found
+            if _permissions_of(identity) != caller.permissions or identity.permissions.permit != caller.may.permit:
+                raise Unauthenticated("the token's role or permissions have changed (auth.jwt)")
+        elif caller.source and _source_of(caller) not in self._sources:
+            raise Unauthenticated(KEY_ENDED)
+        if caller.expires_at is not None and self._wall() >= caller.expires_at:
+            raise Expired("the login has expired (api.login_s)")
+
+    async def _sleep(self, seconds: float) -> None:
+        delay: Deferred[None] = Deferred()
+        call = self._wheel.after(seconds, lambda: delay.callback(None))
+        try:
+            await delay
+        finally:
+            call.cancel()
 
     def listener(self, request: Request) -> Identity | str | Awaitable[Identity | str]:
         """Authenticate a request that subscribes to channels through ``/events``.
@@ -196,7 +286,7 @@ class ApiKeyAuthenticator:
         if scheme == b"bearer" and key.count(b".") == TOKEN_DOTS:
             return key.decode("ascii", "replace")
         if scheme or TICKET in request.query:
-            found = self.caller(request)
+            found = self.caller(request, client=True)
             return _as_subscriber(found) if isinstance(found, Caller) else self._as_subscriber_later(found)
         known = self._with_certificate(request) if request.client.certificate else None
         if known is None and request.caller.local:
@@ -221,19 +311,18 @@ class ApiKeyAuthenticator:
             return before[1]
         authorization = request.get(b"authorization")
         if authorization is None:
-            return self._without_key(request)
+            return self._without_key(request, client)
         scheme, key = _split_authorization(authorization)
         name = _hash_of_bytes(key)
         known = self._known.get(name)
         if known is not None and scheme == b"bearer":
             return self._remember(request, known)
-        known = known or self._temporary_caller(name)
-        if known is None and key.count(b".") == TOKEN_DOTS and scheme == b"bearer":
-            return self._with_token(key.decode("ascii", "replace"), request.caller.address, client)
-        if known is None or scheme != b"bearer":
-            return self._refuse(request.caller.address)
         address = request.caller.address
-        return known if known.address == address else attrs.evolve(known, address=address)
+        if scheme != b"bearer":
+            return self._refuse(address)
+        if key.count(b".") == TOKEN_DOTS:
+            return self._with_token(key.decode("ascii", "replace"), address, client)
+        return self._temporary_caller(name, address, client) or self._refuse(address)
 
     def of_back_end(self, request: Request) -> Caller | Awaitable[Caller]:
         """Identify the caller of a Centrifugo-style request.
@@ -251,23 +340,22 @@ class ApiKeyAuthenticator:
         known, address = self._known.get(_hash_of_bytes(key)), request.caller.address
         return self._refuse(address) if known is None else attrs.evolve(known, address=address)
 
-    async def _with_token(self, token: str, address: str, client: bool) -> Caller:
-        """Identify a caller by a client token that carries an API role."""
+    async def _with_token(self, token: str, address: str, client: bool, until: float | None = None) -> Caller:
+        """Identify a caller by a client token that carries an API role. ``until`` is the expiry of its login."""
         try:
             found = self._identify(token)
             identity = found if isinstance(found, Identity) else await found
+            check_login(identity)
         except RelayError as error:
             return await self._refuse(address, str(error))
-        permissions = PERMISSIONS.get(identity.role)  # type: ignore[call-overload]  # any claim value
-        if permissions is None and client:
-            permissions = frozenset()
-        if permissions is None:
+        permissions = _permissions_of(identity)
+        if not permissions and not client:
             reason = "the token has no API role (role_claim of auth.jwt); it needs read, publish, operate or admin"
             raise HttpError(HTTPStatus.FORBIDDEN, reason)
         who = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
             who=who, address=address, realm=identity.realm, permissions=permissions, may=identity.permissions,
-            token=token,
+            token=token, expires_at=identity.expires_at if until is None else until,
         )  # fmt: skip
 
     def _with_certificate(self, request: Request) -> Caller | None:
@@ -281,16 +369,12 @@ class ApiKeyAuthenticator:
             return None
         return attrs.evolve(known, address=request.caller.address)
 
-    def _without_key(self, request: Request) -> Caller | Awaitable[Caller]:
+    def _without_key(self, request: Request, client: bool) -> Caller | Awaitable[Caller]:
         caller = request.caller
         ticket = _TICKET.search(request.query) if TICKET in request.query else None
         if ticket is not None:
-            known = self._temporary_caller(hash_of(ticket[1]).encode(), only_once=True)
-            return (
-                self._refuse(caller.address, TICKET_INVALID)
-                if known is None
-                else attrs.evolve(known, address=caller.address)
-            )
+            known = self._temporary_caller(hash_of(ticket[1]).encode(), caller.address, client, only_once=True)
+            return known or self._refuse(caller.address, TICKET_INVALID)
         certified = self._with_certificate(request) if request.client.certificate else None
         if certified is not None:
             return certified
@@ -317,12 +401,9 @@ class ApiKeyAuthenticator:
                 [(b"Retry-After", b"1")],
             )
         self._waiting += 1
-        delay: Deferred[None] = Deferred()
-        call = self._wheel.after(WRONG_KEY_S, lambda: delay.callback(None))
         try:
-            await delay
+            await self._sleep(WRONG_KEY_S)
         finally:
-            call.cancel()
             self._waiting -= 1
         raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
 
@@ -342,7 +423,25 @@ def _as_subscriber(caller: Caller) -> Identity | str:
     if "read" not in caller.permissions:
         reason = f"{caller.who} may not read: /events needs a key with the role read, operate or admin"
         raise HttpError(HTTPStatus.FORBIDDEN, reason)
-    return Identity("", caller.realm or "default", caller.may, METHOD)
+    return session_identity(caller, "", caller.may.permit)
+
+
+def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
+    """Build the identity for a session that an API caller opens. The session ends with the caller's key or login."""
+    return Identity(
+        user, caller.realm or "default", permissions_for(permit, user), METHOD, expires_at=caller.expires_at,
+        source=_source_of(caller) if caller.source else "",
+    )  # fmt: skip
+
+
+def _source_of(caller: Caller) -> str:
+    """Name a configured key or certificate together with its access, so that changing either gives another name."""
+    return source_name(SOURCE, caller.source, caller.realm, sorted(caller.permissions), caller.may.permit)
+
+
+def _permissions_of(identity: Identity) -> frozenset[Permission]:
+    """Return the API permissions of a token's role, which may be any claim value."""
+    return next((found for role, found in PERMISSIONS.items() if role == identity.role), frozenset())
 
 
 def _caller(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:

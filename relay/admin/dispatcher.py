@@ -50,6 +50,7 @@ class Caller:
         may: The channels, procedures and queues the caller may use.
         source: Identifies the configuration entry that authenticated an HTTP caller.
         token: The client token the caller authenticated with, if any.
+        expires_at: The Unix time at which the caller's token or login expires, or None for never.
         trace: The request's trace context, as message fields.
         relayed: Whether another node forwarded the request as part of a fan-out.
         only: For a forwarded list request, the names of the rows to return.
@@ -62,6 +63,7 @@ class Caller:
     may: Permissions = EVERY_NAME
     source: bytes = b""
     token: str = attrs.field(default="", repr=False)
+    expires_at: float | None = None
     trace: Fields | None = None
     relayed: bool = False
     only: tuple[str, ...] = ()

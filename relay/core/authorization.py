@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from relay.core.permissions import Action, Permissions, Rule
+from relay.core.permissions import Action, Permissions, Rule, covers
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import BindOptions, read
@@ -33,6 +33,8 @@ TargetKind = Literal["channel", "procedure", "queue", "room", "tunnel", "message
 """What a name refers to. ``message`` is the name of a broadcast."""
 USER_KINDS: Final = frozenset(("user", "session"))
 """The kinds whose names are matched as plain user names, in which ``*`` is not a wildcard."""
+CHANNEL_ACTIONS: Final = ("subscribe", "presence", "publish")
+"""The actions that a subscription token can allow."""
 USER_CHANNEL_PREFIX: Final = "$user."
 RESPONSE_CHANNEL_PREFIX: Final = "%24answer."
 """The prefix of MQTT's response topics. The next segment is a secret that belongs to one client."""
@@ -66,8 +68,20 @@ def session_may(session: Session, action: Action, kind: TargetKind, name: str) -
 
     Every source of a session's rights is consulted here. One that applies to a single channel belongs after the
     identity's permissions, so that the fast paths, which know only those, fall back to this function.
+
+    That includes the tokens of the session's subscriptions. Anything that lasts, and so could outlive such a token,
+    must be checked with ``require`` against the identity's permissions instead.
     """
-    return is_allowed(session.identity.permissions, action, kind, name)
+    if is_allowed(session.identity.permissions, action, kind, name):
+        return True
+    grants = session.grants
+    if grants is None or kind != "channel" or action not in CHANNEL_ACTIONS:
+        return False
+    if name in grants and is_allowed(grants[name].permissions, action, kind, name):
+        return True
+    return session.subscribed_patterns > 0 and any(
+        covers(pattern, name) and is_allowed(grant.permissions, action, kind, name) for pattern, grant in grants.items()
+    )
 
 
 def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> None:

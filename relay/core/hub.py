@@ -46,10 +46,13 @@ from relay.wire.filters import unwrap
 from relay.wire.message import Fields, Message, latest_key, place_of
 
 if TYPE_CHECKING:
+    from relay.core.identity import Identity
     from relay.core.lifecycle_events import LifecycleEvent
     from relay.core.realm import IRealmObserver, Realm
     from relay.hooks import Hooks
 
+PRIVATE: Final = "%24"
+"""The escaped ``$`` at the start of a private channel's name."""
 NAMES_KNOWN_MAX: Final = 10_000
 """The size of the cache of validated names and their channel rules. The cache is cleared when it is full."""
 
@@ -116,6 +119,7 @@ class Hub:
         "on_stored",
         "operators",
         "realms",
+        "rechecks",
         "rooms",
         "sessions",
         "shared",
@@ -164,6 +168,8 @@ class Hub:
         self.on_occurrence: Callable[[LifecycleEvent], None] | None = None
         self.watch: IRealmObserver | None = None
         """Observes sessions, subscriptions and registrations while clients subscribe to WAMP meta events."""
+        self.rechecks: list[Callable[[Session, Identity], None]] = []
+        """Called with a session and its previous identity, so that services can end what it may no longer use."""
         self.topics: dict[str, Callable[[Session, bool], None]] = {}
         """Handlers that subscribe (True) or unsubscribe a session to a built-in ``$`` channel. May raise ``Denied``."""
         self.apart = False
@@ -209,7 +215,7 @@ class Hub:
         if rule is None:
             names.check_name(name)
             names.refuse_own(name)
-            rule = next((each for each in self.config.channels if names.matches(each.pattern, name)), NO_RULE)
+            rule = _rule_for(self.config.channels, name)
             if len(self._rules) >= NAMES_KNOWN_MAX:
                 self._rules.clear()
             self._rules[name] = rule
@@ -454,6 +460,16 @@ class Hub:
         if self.on_refused is not None:
             self.on_refused(session, message, error)
         session.send(error_message(error, message.seq, message.name if not message.seq else ""))
+
+
+def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
+    """Return the first rule that matches. Centrifuge's ``$chat:1`` is in the namespace ``chat`` unless a rule names it.
+    """
+    if name.startswith(PRIVATE) and not any(
+        each.pattern.startswith(PRIVATE) and names.matches(each.pattern, name) for each in rules
+    ):
+        name = name.removeprefix(PRIVATE)
+    return next((each for each in rules if names.matches(each.pattern, name)), NO_RULE)
 
 
 def _freshen(receivers: Iterable[Session]) -> None:

@@ -25,6 +25,13 @@ class Identity:
         role: The HTTP API role granted by the token's issuer, or "" for no access.
         authrole: The WAMP role, or "" to derive it from whether there is a user.
         extra: Additional data returned to a WAMP client.
+        source: Names the configuration entry that vouches for the credential, or "" if none does. See
+            ``relay.core.auth.sources``.
+        own_permissions: Whether the permissions came with the credential, rather than from the configuration.
+        subject: The user named in the credential if ``bind`` has changed ``user`` since, otherwise None.
+        valid_until: The Unix time after which the token is certainly rejected, or None if that is unknown. It can
+            differ from ``expires_at``, which applies only to this session.
+        channel: The ``channel`` claim of a subscription token. Such a token is never accepted as a login.
     """
 
     user: str
@@ -40,6 +47,16 @@ class Identity:
     role: str = ""
     authrole: str = ""
     extra: Any = None
+    source: str = ""
+    own_permissions: bool = False
+    subject: str | None = None
+    valid_until: float | None = None
+    channel: str = ""
+
+    @property
+    def owner(self) -> str:
+        """The user named in the credential. Revoking that user's tokens ends the session, whatever it is bound to."""
+        return self.user if self.subject is None else self.subject
 
     @property
     def known_as(self) -> str:

@@ -14,12 +14,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from relay.core.authorization import explicit_patterns
+from relay.core.sessions.rights import notify
 from relay.errors import Denied
 from relay.wire import kinds
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerCall
 
@@ -53,21 +55,28 @@ class SystemTopics:
         self._before: dict[str, int] = {}
         self._loads: dict[tuple[str, str], float] = {}
         self._clients_max = 0
+        hub.rechecks.append(self._recheck)
 
     def subscribe(self, session: Session, wanted: bool) -> None:
         """Subscribe ``session``, or unsubscribe it if ``wanted`` is false. Raises ``Denied`` if it lacks permission."""
         if not wanted:
             self._sessions.pop(session, None)
             return
-        local = session.peer is not None and session.peer.local
-        if not local and not explicit_patterns(session.identity.permissions, "subscribe", NAME):
-            raise Denied(f"{NAME} needs a permission `subscribe` that begins with {NAME}, or a client on this machine")
+        _check(session)
         self._sessions[session] = None
         if self._timer is None:
             self._before = self.counters()
             self._timer = self._hub.wheel.after(EVERY_S, self._tick)
         # Deferred so that the values arrive after the reply to the subscribe request.
         self._hub.clock.callLater(0, self._send, (session,), True)
+
+    def _recheck(self, session: Session, before: Identity) -> None:
+        if session in self._sessions:
+            try:
+                _check(session)
+            except Denied as error:
+                del self._sessions[session]
+                notify(session, kinds.UNSUBSCRIBE, NAME, error)
 
     def counters(self) -> dict[str, int]:
         """Return the totals since start-up."""
@@ -137,3 +146,10 @@ class SystemTopics:
             fields = {kinds.ASKED_BY: NAME} if first else None
             channel = f"{NAME}.broker.{name.replace('/', '.')}"
             self._hub.deliver(Message(kinds.EVENT, channel, value.encode(), kinds.TEXT, flags, 0, fields), receivers)
+
+
+def _check(session: Session) -> None:
+    """Raise ``Denied`` unless the session may subscribe to the ``$SYS`` topics."""
+    local = session.peer is not None and session.peer.local
+    if not local and not explicit_patterns(session.identity.permissions, "subscribe", NAME):
+        raise Denied(f"{NAME} needs a permission `subscribe` that begins with {NAME}, or a client on this machine")

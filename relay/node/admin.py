@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import attrs
 from twisted.logger import LogEvent, PredicateResult, globalLogPublisher
 
-from relay.admin.auth import ApiKeyAuthenticator
+from relay.admin.auth import SOURCE, ApiKeyAuthenticator
 from relay.admin.fanout.coordinator import FanoutCoordinator
 from relay.admin.fanout.remote_requests import RemoteRequestHandler
 from relay.admin.handlers.channels import ChannelOperations
@@ -94,7 +94,10 @@ class AdminService(NodeService):
         add_procedures(core.application, desk)
         hub.provide(core.application.providers())
         self._install_guard(config)
-        keys = ApiKeyAuthenticator(config.api, hub.wheel, node.tried_out, refusals.key, authenticators.of_token)
+        keys = ApiKeyAuthenticator(
+            config.api, hub.wheel, node.tried_out, refusals.key, authenticators.of_token, hub.wall
+        )
+        core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(desk, keys, config.api.request_bytes_max)
         self.centrifugo = CentrifugoApi(desk, keys, config.api.request_bytes_max, hub.wall)
         of_workers = None

@@ -43,6 +43,7 @@ class AuthService(NodeService):
         self._authentication = self._made(config)
         self._realms = _realms(config)
         self._warn_about_plugins(config)
+        node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._authentication.review(identity)
         self._authorizes = False
         self._authorize(config)
 
@@ -67,11 +68,12 @@ class AuthService(NodeService):
         self._threads.stop()
 
     def reconfigure(self, config: Config) -> None:
-        """Use the new authenticators and default realms for future sessions."""
+        """Use the new authenticators and default realms, and check the open sessions against them."""
         self._authorize(config)
         made = self._made(config)
         self._authentication.stop()
         self._authentication = made
+        self._node[CoreService].sessions.rights.review_all()
         self._realms = _realms(config)
 
     def _warn_about_plugins(self, config: Config) -> None:

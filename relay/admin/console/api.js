@@ -106,10 +106,12 @@ export async function follow(name, request, signal, each) {
       rest = events.pop() ?? "";
       for (const event of events) {
         const data = event.split("\n").filter((line) => line.startsWith("data: ")).map((line) => line.slice(6));
+        if (/^event: error$/m.test(event)) throw new Problem(JSON.parse(data.join("\n")).message, 401);
         if (data.length) each(JSON.parse(data.join("\n")));
       }
     }
-  } catch {
+  } catch (error) {
+    if (error instanceof Problem) throw error;
     if (!signal.aborted) throw new Problem("The connection to the node was lost.", 0);
   }
 }

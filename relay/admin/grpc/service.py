@@ -141,7 +141,8 @@ class GrpcAdminService:
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)
         try:
-            async with aclosing(self._dispatcher.follow(operation, read(message), caller)) as replies:
+            stream = self._dispatcher.follow(operation, read(message), caller)
+            async with aclosing(self._keys.while_valid(caller, stream)) as replies:
                 async for reply in replies:
                     yield write(reply)
         except msgspec.ValidationError as error:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import heapq
 import math
 from bisect import insort
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,6 +35,7 @@ from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.identity import Identity
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
@@ -95,7 +97,8 @@ class SessionOperations:
             for session in sessions:
                 if session.peer is not None and session.peer.machine is not None:
                     session.peer.machine.dismiss(request.code)
-        return await self._close(sessions, kinds.KICKED, request.text or "ended by an operator")
+        text = request.text or "ended by an operator"
+        return await self._close(sessions, lambda each: self._sessions.close(each, kinds.KICKED, text))
 
     async def _refresh(self, request: RefreshSessions, caller: Caller) -> SessionsChanged:
         """Require sessions to present new credentials within a time limit."""
@@ -115,14 +118,14 @@ class SessionOperations:
             raise errors.BadBody("give either token or user")
         realm = caller.realm or "default"
         count_max = self._hub.config.auth.revocations_max
+        subscriptions = {}
         if request.token:
             sessions = self._sessions.proofs.of_token(realm, request.token)
-            known = {each.identity.expires_at for each in sessions}
-            until = request.expires_at or (int(known.pop() or 0) + 1 if len(known) == 1 and None not in known else 0)
-            revocation = Revocation(realm=realm, token=request.token, until=until)
+            subscriptions = self._sessions.token_subscriptions(realm, request.token)
+            tokens = [*(each.identity for each in sessions), *subscriptions.values()]
+            revocation = Revocation(realm=realm, token=request.token, until=self._until(request, tokens))
         else:
-            state = self._hub.realms.get(realm)
-            sessions = list(state.users.get(request.user, ())) if state is not None else []
+            sessions = self._sessions.proofs.of_user(realm, request.user)
             revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.wall()))
         try:
             if caller.relayed and self._hub.shared is not None:
@@ -133,8 +136,18 @@ class SessionOperations:
                 name = f"{realm}\0{request.token}\0{request.user}"
                 await self._hub.shared.put(TABLE, name, msgspec.json.encode(revocation))
         finally:
-            changed = await self._close(sessions, kinds.REVOKED, "the token was revoked")
+            for session, name in subscriptions:
+                self._sessions.end_subscription(session, name, errors.Denied("the subscription token was revoked"))
+            changed = await self._close(sessions, partial(self._sessions.rights.close, text="the token was revoked"))
         return changed
+
+    def _until(self, request: RevokeToken, tokens: list[Identity]) -> int:
+        """Return the Unix time after which the revoked token cannot be valid anyway, or 0 if that is unknown."""
+        known = [math.ceil(each.valid_until) for each in tokens if each.valid_until is not None]
+        if request.expires_at:
+            leeway_s = max((each.leeway_s for each in self._hub.config.auth.jwt), default=0)
+            return max(request.expires_at + math.ceil(leeway_s), *known, 0)
+        return max(known, default=0) if len(known) == len(tokens) else 0
 
     # --- helpers -------------------------------------------------------------------------------------------------
 
@@ -143,11 +156,11 @@ class SessionOperations:
             raise errors.BadBody("select sessions with a filter, or set everybody")
         return [each async for found in self._find(request, caller) for each in found]
 
-    async def _close(self, sessions: Iterable[Session], reason: int, text: str) -> SessionsChanged:
+    async def _close(self, sessions: Iterable[Session], close: Callable[[Session], None]) -> SessionsChanged:
         closed = 0
         for number, session in enumerate(sessions, 1):
             if not session.ended:
-                self._sessions.close(session, reason, text)
+                close(session)
                 closed += 1
             if number % CHANGED_MAX == 0:
                 await self._cooperate()

@@ -55,6 +55,9 @@ class TokenOperations:
             return TokenSeen(valid=False, why=str(error))
         if caller.realm not in ("", found.realm):
             return TokenSeen(valid=False, why="the token belongs to another realm")
+        if found.channel:
+            why = f"it is a subscription token for the channel {found.channel}, which cannot be used to log in"
+            return TokenSeen(valid=False, why=why, user=found.user, realm=found.realm, id=found.token_id)
         return TokenSeen(
             valid=True, user=found.user, realm=found.realm, issuer=found.method, id=found.token_id, role=found.role,
             expires_at_ms=int((found.expires_at or 0) * 1000), subscriptions=found.subscriptions,

@@ -131,7 +131,8 @@ class RestApi:
             data = await request.read()
         try:
             if operation.follows:
-                return events(_events(self._dispatcher.follow(operation, read(data), caller)))
+                replies = self._dispatcher.follow(operation, read(data), caller)
+                return events(_events(self.keys.while_valid(caller, replies)))
             reply = await self._dispatcher.carry_out(operation, read(data), caller)
         except msgspec.ValidationError as error:
             return problems.of_validation_error(error, operation.request)
@@ -169,9 +170,14 @@ class RestApi:
 
 
 async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:
-    async with aclosing(replies) as found:
-        async for reply in found:
-            yield ServerSentEvent(msgspec.json.encode(reply).decode())
+    """Convert replies to events. The status has already been sent, so an error becomes a final ``error`` event."""
+    try:
+        async with aclosing(replies) as found:
+            async for reply in found:
+                yield ServerSentEvent(msgspec.json.encode(reply).decode())
+    except errors.RelayError as error:
+        problem = {"error": error.label, "message": str(error)}
+        yield ServerSentEvent(msgspec.json.encode(problem).decode(), name="error")
 
 
 def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:

@@ -10,6 +10,7 @@
     dynamic                 Crossbar.io-style dynamic authenticators and authorizers
     janus                   tokens issued by the Janus account service
     grant                   validates an issuer's claims and builds an ``Identity``
+    sources                 which configuration entry vouches for an identity
     revocations             the persistent list of revoked tokens
     token_issuer            creates tokens from a configured secret
 """

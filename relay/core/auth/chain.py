@@ -37,6 +37,7 @@ from relay.core.auth.dynamic import ProcedureAuthenticator, ProcedureCaller
 from relay.core.auth.grant import Declined
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.public_key import KeyAuthenticator
+from relay.core.auth.sources import CredentialSources
 from relay.core.auth.static import PasswordCheckPool, StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
@@ -164,6 +165,7 @@ class AuthenticatorChain:
             self._chain += [each for each in known[name] if each not in self._chain]
         if not node_wide and any(each.anonymous is not None and each.anonymous.access != "off" for each in listeners):
             self._chain.append(anonymous)
+        self._sources = CredentialSources(config, self._chain)
         checks = " or ".join(PROOFS[each] for each in proofs(config))
         self._no_credentials = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
 
@@ -196,7 +198,7 @@ class AuthenticatorChain:
                     why = why or error
                     continue
                 if identity is not None:
-                    return self._finalize(identity, hello, "default")
+                    return self._finalize(each, identity, hello, None, "default")
         raise Unauthenticated("no token issuer is configured (auth.jwt)" if why is None else str(why))
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -206,6 +208,15 @@ class AuthenticatorChain:
         hello = Hello(token=token, realm=identity.realm, device=identity.device)
         found = self._try_from(hello, peer, identity.realm, 0, None)
         return _check_same_user(found, identity) if isinstance(found, Identity) else self._refreshed(found, identity)
+
+    def review(self, identity: Identity) -> Identity:
+        """Return an earlier identity with the permissions that this configuration gives it.
+
+        Raises:
+            Unauthenticated: If its credential has been revoked, or removed from the configuration.
+        """
+        self._check(identity)
+        return self._sources.review(identity)
 
     def stop(self) -> None:
         """Cancel key set requests that are in flight."""
@@ -231,7 +242,7 @@ class AuthenticatorChain:
             except MISTAKES as error:
                 raise self._failed(index) from error
             if isinstance(found, Identity):
-                return self._finalize(found, hello, realm)
+                return self._finalize(self._chain[index], found, hello, peer, realm)
             if found is not None:
                 return self._start_waiting(found, hello, peer, realm, index, why)
         raise Unauthenticated(str(why) if why is not None else self._no_credentials)
@@ -263,17 +274,19 @@ class AuthenticatorChain:
         finally:
             self.pending -= 1
         if identity is not None:
-            return self._finalize(identity, hello, realm)
+            return self._finalize(self._chain[index], identity, hello, peer, realm)
         rest = self._try_from(hello, peer, realm, index + 1, why)
         return rest if isinstance(rest, Identity) else await rest
 
-    def _finalize(self, identity: Identity, hello: Hello, realm: str) -> Identity:
-        """Fill in the identity's realm. Raises ``Unauthenticated`` if it is revoked or ``hello`` names another realm.
+    def _finalize(
+        self, authenticator: IAuthenticator, identity: Identity, hello: Hello, peer: IPeer | None, realm: str
+    ) -> Identity:
+        """Fill in the realm and source. Raises ``Unauthenticated`` if it is revoked or ``hello`` names another realm.
         """
         found = identity.realm or realm
         if hello.realm and hello.realm != found:
             raise Unauthenticated("the credentials are not valid for this realm")
-        settled = identity if identity.realm else attrs.evolve(identity, realm=found)
+        settled = attrs.evolve(identity, realm=found, source=self._sources.name(authenticator, identity, peer))
         self._check(settled)
         return settled
 

@@ -53,6 +53,12 @@ def check_user(text: str, what: str = "user") -> None:
         raise BadName(f"the {what} must have 1 to {NAME_BYTES_MAX} bytes, without control characters")
 
 
+def check_login(identity: Identity) -> None:
+    """Raise ``Unauthenticated`` if ``identity`` comes from a subscription token."""
+    if identity.channel:
+        raise Unauthenticated("a subscription token cannot be used to log in; this token has a `channel` claim")
+
+
 def identity_of(
     grant: Grant,
     *,
@@ -60,6 +66,8 @@ def identity_of(
     permit: Permit,
     expires_at: float | None = None,
     issued_at: float | None = None,
+    valid_until: float | None = None,
+    channel: str = "",
 ) -> Identity:
     """Validate ``grant`` and convert it to an identity.
 
@@ -67,6 +75,8 @@ def identity_of(
         permit: The permissions to use if the grant specifies none.
         expires_at: Unix time in seconds.
         issued_at: Unix time in seconds.
+        valid_until: See ``Identity``.
+        channel: The channel of a subscription token.
 
     Raises:
         BadName, BadBody: If the grant is invalid.
@@ -90,6 +100,9 @@ def identity_of(
         token_id=grant.token_id,
         device=grant.device,
         issued_at=issued_at,
+        own_permissions=grant.permissions is not None,
+        valid_until=valid_until,
+        channel=channel,
     )
 
 

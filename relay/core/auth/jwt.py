@@ -10,13 +10,14 @@ authenticator. After that, a failure is final.
 Claims map to the identity as follows:
 
     sub (user_claim) → user · realm → realm · permissions → permissions · subscriptions → subscriptions
-    exp + leeway → expires_at · jti → token_id · device → device
+    exp + leeway → expires_at · jti → token_id · device → device · channel → channel
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
@@ -67,12 +68,17 @@ _Found = Identity | Awaitable[Identity] | None
 
 @implementer(IAuthenticator)
 class JwtAuthenticator:
-    """Authenticates the tokens of one issuer configured in ``auth.jwt``."""
+    """Authenticates the tokens of one issuer configured in ``auth.jwt``.
 
-    def __init__(self, config: Jwt, keys: KeySource, unix_time: Callable[[], float]) -> None:
+    Args:
+        key_name: A value that changes whenever the issuer's key is replaced in the configuration.
+    """
+
+    def __init__(self, config: Jwt, keys: KeySource, unix_time: Callable[[], float], key_name: str = "") -> None:
         check_permit(config.permissions, f"auth.jwt {config.name!r}")
         self.name = config.name
-        self._config = config
+        self.config = config
+        self.key_name = key_name
         self._keys = keys
         self._unix_time = unix_time
         self._algorithms = accepted(config)
@@ -114,8 +120,8 @@ class JwtAuthenticator:
 
     def _header(self, token: str) -> tuple[str, str]:
         """Return the algorithm and key ID from the token's header."""
-        if len(token) > self._config.token_bytes_max:
-            limit = self._config.token_bytes_max
+        if len(token) > self.config.token_bytes_max:
+            limit = self.config.token_bytes_max
             raise Declined(f"the token has more than {limit} bytes (token_bytes_max of auth.jwt)")
         # Fast path: an earlier token had the same header.
         header_text = hs256.header_of(token)
@@ -145,7 +151,7 @@ class JwtAuthenticator:
 
     def _identify(self, token: str, keys: Sequence[VerifyKey], hello: Hello, apart: bool) -> Identity:
         claims = self._verified(token, keys)
-        config = self._config
+        config = self.config
         if config.issuer and claims.get("iss") != config.issuer:
             raise Declined("the token has another issuer (issuer of auth.jwt)")
         try:
@@ -179,7 +185,7 @@ class JwtAuthenticator:
 
     def _check_times(self, claims: Claims, apart: bool) -> tuple[float | None, float]:
         """Validate the time claims. Return the expiry and the issue time (0 if absent), both with leeway added."""
-        now, leeway_s, age_s_max = self._unix_time(), self._config.leeway_s, self._config.age_s_max
+        now, leeway_s, age_s_max = self._unix_time(), self.config.leeway_s, self.config.age_s_max
         not_before, expires, issued = (_time(claims, name) for name in ("nbf", "exp", "iat"))
         if not_before is not None and now < not_before - leeway_s:
             raise Unauthenticated("the token is not valid yet")
@@ -203,7 +209,7 @@ class JwtAuthenticator:
     def _check_audience(self, claims: Claims) -> None:
         """Reject a token whose audience does not include this server (RFC 7519 section 4.1.3)."""
         audience = claims.get("aud")
-        wanted = self._config.audience
+        wanted = self.config.audience
         given = audience if isinstance(audience, list) else [audience] if audience else []
         if wanted and wanted not in given:
             raise Unauthenticated("the token is for another audience")
@@ -217,7 +223,7 @@ class JwtAuthenticator:
             raise Unauthenticated("the token is for an audience, and the server has none (audience of auth.jwt)")
 
     def _identity(self, claims: Claims, expires_at: float | None, issued_at: float) -> Identity:
-        config = self._config
+        config = self.config
         user = claims.get(config.user_claim)
         if user is None or user == "":
             raise BadBody(f"{config.user_claim} is missing")
@@ -230,9 +236,12 @@ class JwtAuthenticator:
             subscriptions=_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
             token_id=_claim(claims, "jti", str, ""),
         )
+        expires = _time(claims, "exp")
+        valid_until = None if expires is None or expires_at is None else max(expires + config.leeway_s, expires_at)
         identity = identity_of(
-            grant, method=self.name, permit=config.permissions, expires_at=expires_at, issued_at=issued_at
-        )
+            grant, method=self.name, permit=config.permissions, expires_at=expires_at, issued_at=issued_at,
+            valid_until=valid_until, channel=_claim(claims, "channel", str, ""),
+        )  # fmt: skip
         role = claims.get(config.role_claim) if config.role_claim else None
         return attrs.evolve(identity, role=role) if isinstance(role, str) else identity
 
@@ -274,22 +283,26 @@ def jwt_authenticator(
     if config.secret is not None:
         if set(config.algorithms) != {"HS256"}:
             raise ConfigError(f"{where}: a secret is for HS256 only")
-        keys = FixedKeys([secret_key(secret_text(config.secret, where), where)])
+        material = secret_text(config.secret, where).encode()
+        keys = FixedKeys([secret_key(material.decode(), where)])
     elif shared:
         raise ConfigError(f"{where}: HS256 needs a secret; a public key must not be used as one")
     elif config.public_key_file:
-        keys = FixedKeys([_file_key(config, where)])
+        key, material = _file_key(config, where)
+        keys = FixedKeys([key])
     else:
         if agent is None:
             raise ConfigError(f"{where}: jwks_url needs an HTTP client")
+        material = config.jwks_url.encode()
         keys = RemoteKeys(
             config.jwks_url, agent=agent, clock=clock, cache_s=config.jwks_cache_s, timeout_s=config.jwks_timeout_s,
             unix_time=unix_time,
         )  # fmt: skip
-    return JwtAuthenticator(config, keys, unix_time)
+    return JwtAuthenticator(config, keys, unix_time, sha256(material.strip()).hexdigest())
 
 
-def _file_key(config: Jwt, where: str) -> VerifyKey:
+def _file_key(config: Jwt, where: str) -> tuple[VerifyKey, bytes]:
+    """Return the key in ``public_key_file`` and the file's contents."""
     try:
         pem = Path(config.public_key_file).read_bytes()
     except OSError as error:
@@ -297,4 +310,4 @@ def _file_key(config: Jwt, where: str) -> VerifyKey:
     key = pem_key(pem, where)
     if key.algorithm not in accepted(config):
         raise ConfigError(f"{where}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
-    return key
+    return key, pem

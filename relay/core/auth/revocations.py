@@ -84,13 +84,14 @@ class Revocations:
         if until is not None and (not until or self._unix_time() < until):
             raise Unauthenticated("the token was revoked")
         issued_at = identity.issued_at
-        if issued_at is not None and issued_at < self._users.get((identity.realm, identity.user), 0):
+        if issued_at is not None and issued_at < self._users.get((identity.realm, identity.owner), 0):
             raise Unauthenticated("the user's tokens were revoked; a new one is needed")
 
     def has(self, line: Revocation) -> bool:
         """Return whether this revocation is already recorded."""
         if line.token:
-            return self._tokens.get((line.realm, line.token)) == line.until
+            known = self._tokens.get((line.realm, line.token))
+            return known is not None and _later(known, line.until) == known
         return self._users.get((line.realm, line.user), 0) >= line.issued_before
 
     async def add(self, wanted: Revocation, count_max: int) -> None:
@@ -115,7 +116,8 @@ class Revocations:
 
     def _apply(self, line: Revocation) -> None:
         if line.token:
-            self._tokens[line.realm, line.token] = line.until
+            key = (line.realm, line.token)
+            self._tokens[key] = _later(self._tokens.get(key, line.until), line.until)
         else:
             key = (line.realm, line.user)
             self._users[key] = max(self._users.get(key, 0), line.issued_before)
@@ -150,6 +152,11 @@ class Revocations:
             atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in entries))
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
+
+
+def _later(first: int, second: int) -> int:
+    """Return the later of two ``until`` values, so that revoking a token again never shortens its revocation."""
+    return max(first, second) if first and second else 0
 
 
 def _append(file: Path, lines: bytes) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.authorization import authorize, pattern_reaches
+from relay.core.authorization import pattern_reaches, require
 from relay.wire import internode, kinds, names
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -86,7 +86,7 @@ class SharedSubscriptions:
     def join(self, session: Session, name: str) -> None:
         """Add ``session`` to the group ``name``. Raises ``RelayError`` if that is not allowed."""
         _, pattern = names.group_parts(name)
-        authorize(session, "subscribe", "channel", pattern)
+        require(session.identity.permissions, "subscribe", "channel", pattern)
         mine = self._sessions.get(session, {})
         if name in mine:
             return

@@ -1,8 +1,10 @@
-"""Subscription tokens, which authorize a single subscription and can expire before the session does.
+"""Subscription tokens, which open a private channel to a session whose own permissions do not.
 
-A client subscribes with a token for its own user, and the token's permissions apply to that subscription. When the
-token expires, the server sends ``unsubscribe`` with the error ``expired``. Subscribing again with a new token before
-then renews the subscription without missing events.
+A token authorizes one subscription, through either its ``channel`` claim or its permissions. While the subscription
+lasts, the token also covers history and presence requests for the channel, and publishing if its permissions allow it.
+
+When the token expires or is revoked, the server sends ``unsubscribe`` with the reason. Subscribing again with a new
+token before then renews the subscription without missing events.
 """
 
 from __future__ import annotations
@@ -13,72 +15,106 @@ from typing import TYPE_CHECKING
 import attrs
 
 from relay import errors
-from relay.config.auth import Permit as Allowed
+from relay.config.auth import Permit
+from relay.core.authorization import is_allowed, require
+from relay.core.identity import Identity
 from relay.core.permissions import Permissions
+from relay.wire import names
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerCall
 
 
 @attrs.frozen
 class SubscriptionGrant:
-    """The permissions for one subscription. ``expires_at`` is in Unix seconds, or None if they do not expire."""
+    """The identity in a subscription token, and the permissions that it gives for one subscription."""
 
+    token: Identity
     permissions: Permissions
-    expires_at: float | None = None
+
+    @classmethod
+    def of(cls, token: Identity, name: str) -> SubscriptionGrant:
+        """Build the grant for a subscription to ``name``, from a token that is known to be meant for it."""
+        if not token.channel:
+            return cls(token, token.permissions)
+        # The issuer's default permissions are meant for logins, so only the token's own can allow publishing.
+        publishes = token.own_permissions and is_allowed(token.permissions, "publish", "channel", name)
+        permit = Permit(subscribe=(name,), presence=(name,), publish=(name,) if publishes else ())
+        return cls(token, Permissions(permit, token.user))
 
 
-def permit_of(session: Session, proof: Identity, name: str = "") -> SubscriptionGrant:
-    """Build a grant from a subscription token's identity. If ``name`` is given, it covers exactly that channel.
+def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant:
+    """Check that ``token`` lets ``session`` subscribe to ``name``, and return the grant.
+
+    The ``channel`` claim is the name itself (``chat.1``) or its Centrifuge spelling (``chat:1``), never a pattern.
 
     Raises:
-        Denied: If the token is for another user or realm.
+        Denied: If the token is for another realm, user or channel.
     """
-    if proof.realm != session.realm.name or proof.user not in ("", session.user):
-        raise errors.Denied("the token is for another user or realm")
-    if name:
-        known = session.identity.permissions.permit
-        return SubscriptionGrant(
-            Permissions(Allowed(subscribe=(name,), presence=known.presence), session.user), proof.expires_at
-        )
-    return SubscriptionGrant(proof.permissions, proof.expires_at)
+    if token.realm != session.realm.name:
+        raise errors.Denied(f"the subscription token is for another realm, {token.realm}")
+    if token.user not in ("", session.user):
+        raise errors.Denied(f"the subscription token is for another user, {token.user}")
+    if token.channel:
+        if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
+            raise errors.Denied(f"the subscription token is for the channel {token.channel}, not for {name}")
+    elif not name.startswith("$"):
+        try:
+            require(token.permissions, "subscribe", "channel", name)
+        except errors.Denied as error:
+            raise errors.Denied(f"the subscription token has no `channel` claim, and {error}") from None
+    return SubscriptionGrant.of(token, name)
 
 
 class SubscriptionGrants:
-    """Ends subscriptions when their grants expire, by calling ``revoke`` with the session, channel and error."""
+    """Maintains ``Session.grants``, and calls ``revoke`` with the session, channel and error when a grant expires."""
 
     def __init__(self, hub: Hub, revoke: Callable[[Session, str, errors.RelayError], object]) -> None:
         self._hub = hub
         self._revoke = revoke
-        self._expiries: dict[tuple[Session, str], tuple[TimerCall, float]] = {}
+        self._timers: dict[tuple[Session, str], TimerCall] = {}
+        self._by_token: dict[tuple[str, str], dict[tuple[Session, str], Identity]] = {}
 
     def __len__(self) -> int:
-        return len(self._expiries)
+        return len(self._timers)
 
-    def set(self, session: Session, name: str, permit: SubscriptionGrant | None) -> None:
-        """Schedule a subscription's expiry. ``permit`` is None if it uses the session's own permissions."""
+    def of_token(self, realm: str, token_id: str) -> dict[tuple[Session, str], Identity]:
+        """Return the subscriptions that were made with a token, as (session, name), each with the token's identity."""
+        return dict(self._by_token.get((realm, token_id), ()))
+
+    def set(self, session: Session, name: str, grant: SubscriptionGrant | None) -> None:
+        """Record a subscription's grant. ``grant`` is None if it uses the session's own permissions."""
         self.forget(session, name)
-        if permit is None or permit.expires_at is None or name not in session.subscriptions:
+        if grant is None or name not in session.subscriptions:
             return
-        left_s = max(0.0, permit.expires_at - self._hub.clock_watch.now())
-        call = self._hub.wheel.after(left_s, lambda: self._expire(session, name))
-        self._expiries[session, name] = call, permit.expires_at
-
-    def end(self, session: Session, name: str) -> float | None:
-        """Return a subscription's expiry in Unix seconds, or None if it has none."""
-        found = self._expiries.get((session, name))
-        return None if found is None else found[1]
+        if session.grants is None:
+            session.grants = {}
+        session.grants[name] = grant
+        token = grant.token
+        if token.token_id:
+            self._by_token.setdefault((token.realm, token.token_id), {})[session, name] = token
+        if token.expires_at is not None:
+            left_s = max(0.0, token.expires_at - self._hub.clock_watch.now())
+            self._timers[session, name] = self._hub.wheel.after(left_s, lambda: self._expire(session, name))
 
     def forget(self, session: Session, name: str) -> None:
-        """Cancel a subscription's expiry timer."""
-        if self._expiries:
-            found = self._expiries.pop((session, name), None)
-            if found is not None:
-                found[0].cancel()
+        """Remove a subscription's grant, if it has one."""
+        grant = None if session.grants is None else session.grants.pop(name, None)
+        if grant is None:
+            return
+        if not session.grants:
+            session.grants = None
+        timer = self._timers.pop((session, name), None)
+        if timer is not None:
+            timer.cancel()
+        key = grant.token.realm, grant.token.token_id
+        if key in self._by_token:
+            del self._by_token[key][session, name]
+            if not self._by_token[key]:
+                del self._by_token[key]
 
     def _expire(self, session: Session, name: str) -> None:
-        del self._expiries[session, name]
-        self._revoke(session, name, errors.Expired("the permission for this channel has expired"))
+        del self._timers[session, name]
+        self._revoke(session, name, errors.Expired("the subscription token has expired"))

@@ -12,7 +12,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
-from relay.core.authorization import authorize, is_allowed, session_may, subscription_request
+from relay.core.authorization import authorize, is_allowed, subscription_request
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import survey
 from relay.core.rooms.room_types import RoomTypes
@@ -159,7 +159,7 @@ class RoomGateway:
         groups = self._channels.groups
         for name in (*session.subscriptions, *groups.of(session)) if before is not now else ():
             request = subscription_request(name)
-            if is_allowed(before, *request) and not session_may(session, *request):
+            if is_allowed(before, *request) and not (is_allowed(now, *request) or name in (session.grants or ())):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
         self._hub.deliver(left, (session,))
 

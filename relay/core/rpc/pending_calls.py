@@ -265,7 +265,7 @@ class NodeCall(RoutedCall):
 class HandlerCall(PendingCall):
     """A call to a handler in this node. Most are answered synchronously, so it enters no table until ``wait``."""
 
-    __slots__ = ("on_cancel", "size")
+    __slots__ = ("name", "on_cancel", "size")
 
     caller: Session
 
@@ -278,8 +278,9 @@ class HandlerCall(PendingCall):
         self.done = False
         self.on_cancel: Callable[[], None] | None = None
 
-    def wait(self, deadline_s: float, size: int = 0) -> None:
-        """Start tracking a call whose handler returned without replying. ``size`` is the size of the request body."""
+    def wait(self, deadline_s: float, size: int = 0, name: str = "") -> None:
+        """Start tracking a call to ``name`` whose handler has not replied. ``size`` is the size of the request body."""
+        self.name = name
         if self.caller.ended:
             self.forget()  # the handler ended the session before the call was in its table
         else:

@@ -153,7 +153,7 @@ class ProcedureRouter:
         local.pull(session, message, answer)
         # Most handlers have replied by now, so only the others need tracking.
         if not answer.done:
-            answer.wait(deadline_s, len(message.body))
+            answer.wait(deadline_s, len(message.body), message.name)
 
     def _call_builtin(self, session: Session, message: Message) -> None:
         """Call a built-in ``$`` procedure, subject to its namespace's access check. Target fields are not allowed."""

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import attrs
 import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -17,7 +18,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.authorization import authorize
-from relay.core.channels.subscription_grants import permit_of
+from relay.core.channels.subscription_grants import grant_for
 from relay.core.fastpath.route_cache import lane_of
 from relay.core.identity import Identity
 from relay.core.sessions.connection import CHECKING, CLOSED, OPEN, Connection, LossyConnection
@@ -227,8 +228,13 @@ class ConnectionAdmission:
     def _apply_token(self, session: Session, message: Message, identity: Identity) -> None:
         if message.kind == kinds.SUBSCRIBE:
             options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
-            permit = permit_of(session, identity, message.name if message.get(kinds.BEYOND) else "")
-            self.router.channels.subscribe(session, message.name, options, message.seq, permit)
+            beyond = message.get(kinds.BEYOND, "")
+            if beyond is True and not identity.channel:
+                # The Centrifuge adapter found the claim in a token that an auth webhook or a plugin has verified.
+                identity = attrs.evolve(identity, channel=message.name)
+            grant = grant_for(session, self.sessions.rights.current(identity), message.name)
+            prefix = "" if beyond is True else beyond
+            self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix)
             return
         if message.kind == kinds.REFRESH and identity.user != session.user:
             raise errors.Denied("the token is for another user: refresh keeps the user, bind changes it")

@@ -24,12 +24,13 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.auth.grant import check_user
+from relay.core.auth.grant import check_login, check_user
 from relay.core.channels.memberships import Memberships
 from relay.core.channels.presence_grace import away_for
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.realm import Realm
 from relay.core.sessions.persistence import SessionPersistence
+from relay.core.sessions.rights import SessionRights
 from relay.core.sessions.session import NOTHING_KEPT, Session, kept_bytes, skip_frame
 from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import filters_of, welcome
@@ -69,6 +70,7 @@ class SessionManager:
         self._random_bytes = random_bytes
         self._count = 0
         self.proofs = TokenIndex(hub)
+        self.rights = SessionRights(hub, router, self)
         self.memberships = Memberships(hub, router.channels)
         self.detached = 0
         self.connections: dict[Session, Connection] = {}
@@ -81,6 +83,7 @@ class SessionManager:
     def begin(self, identity: Identity, connection: Connection, hello: Hello) -> Session:
         """Start a session, or continue the device's existing one, and send the welcome. Raises ``RelayError``."""
         hub = self._hub
+        identity = self._as_login(identity)
         device = identity.device or hello.device
         if device:
             check_user(device, "device")
@@ -88,7 +91,8 @@ class SessionManager:
         realm = realm_of(hub, identity.realm)
         known = _continued_session(realm, identity, device, connection.peer, hello)
         if known is not None:
-            self.rebind(known, identity)
+            self.replace_identity(known, identity)
+            self.rights.discard_undelivered(known)
             self.resume(known, connection, hello)
             return known
         try:
@@ -205,6 +209,8 @@ class SessionManager:
             received = session.memory.received
         elif session.memory is not None:
             return None  # the session uses another protocol's acknowledgements
+        if not self.rights.review(session):
+            return None
         if can_resume(session, received):
             return session
         if received <= session.sent:
@@ -397,11 +403,25 @@ class SessionManager:
         """Bind a session to ``user``, or unbind it if that is "". Its permission patterns stay the same."""
         if user:
             check_user(user)
-        permissions = session.identity.permissions.bound_to(user)
-        self.rebind(session, attrs.evolve(session.identity, user=user, permissions=permissions))
+        before = session.identity
+        permissions = before.permissions.bound_to(user)
+        self.replace_identity(session, attrs.evolve(before, user=user, permissions=permissions, subject=before.owner))
 
     def rebind(self, session: Session, identity: Identity) -> None:
-        """Give a session another identity in the same realm. Raises ``Denied``, ``Conflict`` or ``LimitExceeded``."""
+        """Continue a session with a new credential. Raises ``Unauthenticated``, or as ``replace_identity`` does."""
+        self.replace_identity(session, self._as_login(identity))
+
+    def _as_login(self, identity: Identity) -> Identity:
+        """Check an identity just before a session adopts it, since a reload or revocation may have come in between."""
+        check_login(identity)
+        return self.rights.current(identity)
+
+    def replace_identity(self, session: Session, identity: Identity) -> None:
+        """Give a session another identity in the same realm, and end whatever that does not allow.
+
+        Raises:
+            Denied, Conflict, LimitExceeded: If the session cannot become that identity.
+        """
         if identity.realm != session.realm.name:
             raise errors.Denied(
                 f"the token is for realm {identity.realm}; this session belongs to realm {session.realm.name}"
@@ -413,7 +433,7 @@ class SessionManager:
         other = identity.user != session.user
         known = presence.told(session) if other else []
         was, sender = session.user, session.sender
-        before = self._server_subscriptions(session)
+        previous, before = session.identity, self._server_subscriptions(session)
         self.proofs.unwatch(session)
         last = session.realm.leave(session)
         if session.identity.permissions.rooms:
@@ -431,15 +451,27 @@ class SessionManager:
         after = self._server_subscriptions(session)
         for name in before.keys() - after.keys():
             self._router.channels.part(session, name)
+        if session.stored is not None:
+            session.stored.names_changed()
+        self.wills.changed(session)
+        self.rights.recheck(session, previous, after)
         for name, role in after.items():
             self._router.channels.join(session, name, SubscribeOptions(role=role))
 
     def revoke(self, realm: str, token_id: str) -> int:
-        """Close all sessions that use a token, and return their number."""
+        """Close all sessions that logged in with a token, and return their number."""
         sessions = self.proofs.of_token(realm, token_id)
         for session in sessions:
-            self.close(session, kinds.REVOKED, "the token was revoked")
+            self.rights.close(session, "the token was revoked")
         return len(sessions)
+
+    def token_subscriptions(self, realm: str, token_id: str) -> dict[tuple[Session, str], Identity]:
+        """Return the subscriptions that were made with a token. See ``SubscriptionGrants.of_token``."""
+        return self._router.channels.permits.of_token(realm, token_id)
+
+    def end_subscription(self, session: Session, name: str, why: errors.RelayError) -> None:
+        """End a subscription, if the session still has it, and notify the client."""
+        self._router.channels.revoke(session, name, why)
 
 
 def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:

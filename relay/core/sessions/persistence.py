@@ -23,8 +23,9 @@ import msgspec
 from twisted.logger import Logger
 
 from relay.config.auth import Permit
+from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.session import shorten
 from relay.dialects.base import PersistentSessionState
 from relay.dialects.registry import ROWS
@@ -62,6 +63,8 @@ class PersistedState(msgspec.Struct, array_like=True):
         away_s: How long the session waits for its client.
         groups: Its shared subscriptions.
         wills: The result of ``Wills.dump``, with the messages encoded as frames.
+        credential: The identity's fields, as in ``IdentityRecord``. Older versions neither write nor read them.
+        grants: The identity in each subscription token, by subscription.
     """
 
     permit: Permit
@@ -69,6 +72,18 @@ class PersistedState(msgspec.Struct, array_like=True):
     subscriptions: dict[str, SubscribeOptions]
     groups: tuple[str, ...] = ()
     wills: tuple[tuple[float, float, bytes], ...] = ()
+    credential: dict[str, Any] = {}
+    grants: dict[str, IdentityRecord] = {}
+
+    def identity(self, found: StoredSession) -> Identity:
+        """Rebuild the identity of the stored session ``found``."""
+        known = {"user": found.user, "realm": found.realm, "method": "stored"}
+        return IdentityRecord(self.permit, known | self.credential).identity()
+
+
+def credential_of(identity: Identity) -> dict[str, Any]:
+    """Return the value of ``PersistedState.credential``. ``extra`` is left out, since only the welcome needs it."""
+    return IdentityRecord.of(identity).said | {"extra": None}
 
 
 core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
@@ -198,7 +213,9 @@ class PersistentSession:
         left = self._owner.wills.dump(session)
         wills = tuple((delay_s, due_at, encode_frame(will)) for delay_s, due_at, will in left)
         permit = session.identity.permissions.permit
-        return msgspec.msgpack.encode(PersistedState(permit, self.away_s, names, groups, wills))
+        grants = {name: IdentityRecord.of(each.token) for name, each in (session.grants or {}).items()}
+        state = PersistedState(permit, self.away_s, names, groups, wills, credential_of(session.identity), grants)
+        return msgspec.msgpack.encode(state)
 
 
 class SessionPersistence:
@@ -400,7 +417,7 @@ class SessionPersistence:
             self.restore(each)
 
     def restore(self, found: StoredSession) -> Session | None:
-        """Restore one session. If it has expired or is unreadable, delete it from the store and return None."""
+        """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None."""
         assert self._store is not None
         session = None
         try:
@@ -418,10 +435,10 @@ class SessionPersistence:
         state = core_state(found.parts[CORE])
         # Cap at the full expiry interval, in case the system clock has gone back since the previous run.
         left_s = min((found.ends_ms - now_ms) / 1000, state.away_s) if found.ends_ms else state.away_s
-        if left_s <= 0:
+        identity = state.identity(found)
+        if left_s <= 0 or (identity.expires_at is not None and identity.expires_at * 1000 <= now_ms):
             return None
         memory = row.restored({name: value for name, value in found.parts.items() if name != CORE})
-        identity = Identity(found.user, found.realm, permissions_for(state.permit, found.user), "stored")
         received = memory.received
         messages = dict(found.messages)
         sent = max([memory.seen, *messages])
@@ -432,7 +449,9 @@ class SessionPersistence:
         # Backdate it, so that a session the device has since started on another node takes precedence.
         session.started_at = (found.ends_ms or now_ms) / 1000 - state.away_s
         for name, options in state.subscriptions.items():
-            self._router.channels.join(session, name, options)  # its permissions have not changed
+            self._router.channels.join(session, name, options)  # the review below checks the permissions
+        for name, token in state.grants.items():
+            self._router.channels.permits.set(session, name, SubscriptionGrant.of(token.identity(), name))
         for name in state.groups:
             self.groups.join(session, name)
         for delay_s, due_at, will in state.wills:
@@ -442,4 +461,5 @@ class SessionPersistence:
         if self._hub.moves is not None:
             self._hub.moves.lasts(session, found.dialect)
         session.stored.restored(found, state.away_s, int(now_ms + left_s * 1000))
-        return session
+        self._sessions.proofs.watch(session)
+        return session if self._sessions.rights.review(session) else None

@@ -20,11 +20,9 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.persistence import CORE, PersistedState, PersistentSession, core_state
+from relay.core.sessions.persistence import CORE, PersistedState, PersistentSession, core_state, credential_of
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
@@ -150,7 +148,9 @@ class ReplicatedSessions:
         away_s = self._hub.config.timing.resume_window_s if session.unacked is not None else 0.0
         if peer is not None and peer.machine is not None and peer.machine.window_s is not None:
             away_s = peer.machine.window_s
-        return msgspec.msgpack.encode(PersistedState(session.identity.permissions.permit, away_s, {}, (), wills))
+        identity = session.identity
+        state = PersistedState(identity.permissions.permit, away_s, {}, (), wills, credential_of(identity))
+        return msgspec.msgpack.encode(state)
 
     def _retry(self, some: Iterable[PersistentSession | Session]) -> None:
         def again() -> None:
@@ -225,15 +225,16 @@ class ReplicatedSessions:
         if session is not None:
             session.started_at = self._hub.wall()  # outranks any copy on a partitioned node
             self._held[found.number] = session
+            self._sessions.rights.review(session)
 
     def _placeholder(self, found: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
         state, now_s = core_state(found.parts[CORE]), self._hub.wall()
-        identity = Identity(found.user, found.realm, permissions_for(state.permit, found.user), "stored")
-        session = self._sessions.restore(identity, found.device, None, 0, deque(), state.away_s)
+        session = self._sessions.restore(state.identity(found), found.device, None, 0, deque(), state.away_s)
         self._wills[session] = found.number, found.parts[CORE]
         waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
         self._sessions.wills.take_over(session, None, waiting)
+        self._sessions.proofs.watch(session)
         return session
 
     def lost(self, number: int) -> None:

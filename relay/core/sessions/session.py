@@ -28,6 +28,7 @@ from relay.wire.senders import sender_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from relay.core.channels.subscription_grants import SubscriptionGrant
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.realm import Realm, Registration, Subscription
@@ -107,8 +108,8 @@ class Session:
 
     __slots__ = (
         "__weakref__", "_end", "asked_bytes", "asleep", "awaited", "calls", "device", "ended", "expiry", "filters",
-        "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "peer", "pending", "placed", "realm",
-        "received", "received_bytes", "registered_patterns", "registrations", "secret_hash", "sender", "sent",
+        "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "peer", "pending", "placed",
+        "realm", "received", "received_bytes", "registered_patterns", "registrations", "secret_hash", "sender", "sent",
         "started_at", "stored", "subscribed_bytes", "subscribed_patterns", "subscriptions", "thinned", "unacked",
         "unacked_bytes", "waiting_bytes", "window",
     )  # fmt: skip
@@ -146,6 +147,8 @@ class Session:
         """How many of the sent frames may have left the server before the connection was lost."""
         self.next_seq = 0
         self.subscriptions: dict[str, Subscription] = {}
+        self.grants: dict[str, SubscriptionGrant] | None = None
+        """The grants of the subscriptions that were made with a token, or None if there are none."""
         self.registrations: dict[str, Registration] = {}
         self.subscribed_patterns = 0
         """The number of ``subscriptions`` that are patterns. ``registered_patterns`` counts the same for registrations.

@@ -23,28 +23,38 @@ class TokenIndex:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._tokens: dict[tuple[str, str], dict[Session, None]] = {}
+        self._rebound: dict[tuple[str, str], dict[Session, None]] = {}
+        """The sessions that ``bind`` has moved away from their credential's user, by realm and that user."""
         hub.clock_watch.tell.append(self._clock_set)
 
     def of_token(self, realm: str, token_id: str) -> list[Session]:
         """Return the sessions that authenticated with a token."""
         return list(self._tokens.get((realm, token_id), ()))
 
+    def of_user(self, realm: str, user: str) -> list[Session]:
+        """Return the sessions that are bound to a user or that authenticated as that user."""
+        found = self._hub.realms.get(realm)
+        return [*(() if found is None else found.users.get(user, ())), *self._rebound.get((realm, user), ())]
+
     def watch(self, session: Session) -> None:
         """Start tracking a session. Call this whenever it gets a new identity."""
         identity = session.identity
         if identity.token_id:
             self._tokens.setdefault((identity.realm, identity.token_id), {})[session] = None
+        if identity.owner != identity.user:
+            self._rebound.setdefault((identity.realm, identity.owner), {})[session] = None
         self._start_timer(session)
 
     def unwatch(self, session: Session) -> None:
         """Stop tracking a session. Call this before its identity changes, and when it ends."""
         self._cancel_timer(session)
-        key = (session.identity.realm, session.identity.token_id)
-        sessions = self._tokens.get(key)
-        if sessions is not None:
-            sessions.pop(session, None)
-            if not sessions:
-                del self._tokens[key]
+        identity = session.identity
+        for index, name in ((self._tokens, identity.token_id), (self._rebound, identity.owner)):
+            sessions = index.get((identity.realm, name))
+            if sessions is not None:
+                sessions.pop(session, None)
+                if not sessions:
+                    del index[identity.realm, name]
 
     def expire(self, session: Session, within_s: float) -> None:
         """Require new credentials within ``within_s`` seconds, unless the current ones expire sooner."""
@@ -53,6 +63,8 @@ class TokenIndex:
             self._cancel_timer(session)
             session.identity = attrs.evolve(session.identity, expires_at=until, expires_in=True)
             self._start_timer(session)
+            if session.stored is not None:
+                session.stored.names_changed()
 
     def _start_timer(self, session: Session, left_s_min: float = 0.0) -> None:
         """Schedule the refresh request and the expiry, leaving the client at least ``left_s_min`` seconds."""

@@ -13,16 +13,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.core.authorization import authorize
+from relay.core.authorization import require
 from relay.core.realm import Channel, Procedure
+from relay.core.sessions.rights import notify
 from relay.core.wamp.meta_objects import about, session_details, thing_of
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import number
+from relay.errors import Denied
 from relay.wire import kinds
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
 
 ON_JOIN: Final = "$wamp.session.on_join"
@@ -46,11 +49,24 @@ class MetaEventPublisher:
         self._waiting: list[tuple[str, Session, list[Any]]] = []
         for topic in self._subscribers:
             hub.topics[topic] = partial(self._subscribe, topic)
+        hub.rechecks.append(self._recheck)
+
+    def _recheck(self, session: Session, before: Identity) -> None:
+        """End the session's subscriptions to the meta topics that its new identity does not allow."""
+        for topic, subscribers in self._subscribers.items():
+            if session not in subscribers:
+                continue
+            try:
+                self._subscribe(topic, session, True)
+            except Denied as error:
+                del subscribers[session]
+                notify(session, kinds.UNSUBSCRIBE, topic, error)
+                self._look()
 
     def _subscribe(self, topic: str, session: Session, wanted: bool) -> None:
         """Subscribe a session to a meta topic, or unsubscribe it. Raises ``Denied``."""
         if wanted:
-            authorize(session, "subscribe", "channel", topic[1:])
+            require(session.identity.permissions, "subscribe", "channel", topic[1:])
             self._subscribers[topic][session] = None
         else:
             self._subscribers[topic].pop(session, None)

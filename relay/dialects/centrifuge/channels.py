@@ -27,6 +27,11 @@ def channel_of(name: str) -> str:
     return names.to_text(name, SEPARATOR)
 
 
+def is_private(channel: str) -> bool:
+    """Return whether only a token can open ``channel``."""
+    return channel.startswith("$")
+
+
 class Subscription:
     """A client's subscription to one channel.
 

@@ -17,7 +17,7 @@ import msgspec
 from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
 from relay.dialects.centrifuge import codes, replies
 from relay.dialects.centrifuge import commands as c
-from relay.dialects.centrifuge.channels import Subscription, channel_of
+from relay.dialects.centrifuge.channels import Subscription, channel_of, is_private
 from relay.dialects.centrifuge.client_info import shown
 from relay.dialects.centrifuge.codes import BAD_COMMAND, INVALID_TOKEN, CentrifugeProtocolError
 from relay.dialects.centrifuge.encodings import JSON, PROTOBUF, Encoding, Json
@@ -115,8 +115,11 @@ class CentrifugeProtocol(DialectProtocol):
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
         given = request.data if bytes(request.data) else None
         self._requests.user = claims.sub
-        asked = {channel: command for channel, command in request.subs.items() if self._requests.may(channel)}
-        wanted = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe()) | asked
+        wanted = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe())
+        wanted |= {
+            channel: command for channel, command in request.subs.items()
+            if self._requests.may(channel) and (channel in wanted or not is_private(channel))
+        }  # fmt: skip
         self._missing = len(wanted)
         yield write(kinds.HELLO, Login(token=request.token, client=client, info=given))
         for channel, command in wanted.items():

@@ -9,7 +9,7 @@ from typing import Any, Final
 from relay.dialects.base import ListenerSettings
 from relay.dialects.centrifuge import codes
 from relay.dialects.centrifuge import commands as c
-from relay.dialects.centrifuge.channels import Subscription, name_of
+from relay.dialects.centrifuge.channels import Subscription, is_private, name_of
 from relay.dialects.centrifuge.client_info import info_of
 from relay.dialects.centrifuge.codes import INVALID_TOKEN, CentrifugeProtocolError
 from relay.dialects.centrifuge.encodings import Encoding, Json
@@ -62,7 +62,18 @@ class CommandHandler:
         """Translate a command into messages for the core. Raises ``CentrifugeProtocolError``."""
         if not self.may(getattr(request, "channel", "")):
             return self.refuse(id_, codes.DENIED, "the channel is for other users (centrifuge.user_channels)")
+        if self._lacks_token(request):
+            return self.refuse(id_, codes.DENIED, "a channel that starts with $ needs a subscription token")
         return _HANDLERS[type(request)](self, id_, request)
+
+    def _lacks_token(self, request: object) -> bool:
+        """Return whether a command uses a private channel that no token has opened, whatever the permissions are."""
+        if isinstance(request, c.Subscribe):
+            return is_private(request.channel) and not request.token
+        if isinstance(request, c.Publish | c.History | c.Presence | c.PresenceStats) and is_private(request.channel):
+            subscription = self.channels.get(name_of(request.channel))
+            return subscription is None or not subscription.live
+        return False
 
     def join(
         self, id_: int, command: c.Subscribe, own: ServerSideSubscription | None = None, claims: Claims = NOTHING
@@ -183,7 +194,7 @@ class CommandHandler:
 
 def _check_channel(channel: str, claims: Claims) -> None:
     """Raise ``CentrifugeProtocolError`` if the token is for a different channel."""
-    if claims.channel != channel:
+    if claims.channel not in (channel, name_of(channel)):
         raise CentrifugeProtocolError(INVALID_TOKEN, f"the token is for the channel {claims.channel!r}")
 
 

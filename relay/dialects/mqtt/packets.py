@@ -98,11 +98,17 @@ class SubscriptionRequest(msgspec.Struct, frozen=True):
 
 
 class Subscribe(msgspec.Struct, frozen=True):
-    """A SUBSCRIBE packet. ``number`` is the subscription identifier, or 0 if there is none."""
+    """A SUBSCRIBE packet.
+
+    Attributes:
+        number: The subscription identifier, or 0 if there is none.
+        token: The subscription token, from the user property ``token``.
+    """
 
     id: int
     requests: list[SubscriptionRequest]
     number: int
+    token: str = ""
 
 
 class Unsubscribe(msgspec.Struct, frozen=True):
@@ -223,7 +229,8 @@ def _subscribe(first: int, body: Reader, level: int) -> Subscribe:
         requests.append(SubscriptionRequest(text, options & 3, bool(options & 0x04), bool(options & 0x08), handling))
     if not requests:
         raise MqttProtocolError(PROTOCOL, "SUBSCRIBE without a filter")
-    return Subscribe(id_, requests, properties.get(codec.SUBSCRIPTION, 0))
+    token = next((value for key, value in properties.get(codec.PAIR, ()) if key == "token"), "")
+    return Subscribe(id_, requests, properties.get(codec.SUBSCRIPTION, 0), token)
 
 
 def _unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:

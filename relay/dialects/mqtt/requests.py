@@ -103,7 +103,10 @@ class SubscribeHandler:
             self._send_ack(answer)
         for each in wanted:
             if each.filter or answer.codes[each.place] < REFUSED:
-                yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), WITH_LAST if each.last else b"")
+                body = WITH_LAST if each.last else b""
+                if packet.token:
+                    body = msgspec.json.encode({"retained": each.last, "token": packet.token})
+                yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), body)
 
     def _wanted(self, packet: Subscribe, answer: PendingAck) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions and yield a request for each of their relay patterns.

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from relay.dialects.wamp import errors
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, beginning_of, entry
 from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscribe, Unsubscribe
@@ -111,6 +113,8 @@ class Broker:
         if options is not None and options.get_retained:
             body = b'{"retained":true}'
             self._retained[new.name] = new
+        if options is not None and options.x_token:
+            body = msgspec.json.encode({"retained": bool(options.get_retained), "token": options.x_token})
         self.topics.expect(new)
         seq = wamp.requests.ask(Subscribe, message.request, new)
         return (Message(kinds.SUBSCRIBE, new.name, body, kinds.JSON, 0, seq, beginning_of(new)),)

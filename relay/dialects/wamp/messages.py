@@ -102,10 +102,11 @@ class Publish(msgspec.Struct, array_like=True, tag=16, frozen=True):
 
 
 class SubscribeOptions(msgspec.Struct, frozen=True):
-    """Options of SUBSCRIBE: the match policy, and whether to receive the retained event."""
+    """Options of SUBSCRIBE: the match policy, whether to receive the retained event, and a subscription token."""
 
     match: str | None = None
     get_retained: bool | None = None
+    x_token: str | None = None
 
 
 class Subscribe(msgspec.Struct, array_like=True, tag=32, frozen=True):

@@ -11,6 +11,7 @@ from twisted.logger import Logger
 
 from relay.config import Config, Listener
 from relay.core.auth.chain import IF_ALONE, KINDS, anonymous_on, asks_anonymous, elsewhere, proofs
+from relay.core.hub import PRIVATE
 from relay.node.endpoints import endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -30,6 +31,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     if _proofs(config):
         for sentence in anonymous_name_warnings(config, _proofs(config)[0]):
             yield sentence, True
+    for sentence in _private_channels(config):
+        yield sentence, True
     # If every client must authenticate, only ``/metrics`` is exposed.
     anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)
     for sentence in _proxies(config):
@@ -61,6 +64,21 @@ def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]
             "`names: true` in auth.anonymous or in a listener's anonymous section. To silence this warning, set "
             "`names: false`"
         )
+
+
+def _private_channels(config: Config) -> Iterator[str]:
+    """Warn about permissions that were written to open Centrifuge's ``$`` channels, which need a token."""
+    auth = config.auth
+    permits = [(f"auth.jwt {each.name!r}", each.permissions) for each in auth.jwt]
+    permits += [(f"auth.http {each.name!r}", each.permissions) for each in auth.http]
+    for where, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
+        private = [each for each in permit.subscribe if each.startswith(PRIVATE)]
+        if private:
+            yield (
+                f"{where} allows subscribing to {private[0]}, but a Centrifuge client also needs a subscription token "
+                "for a channel that starts with $. Issue such tokens, or rename the channels. See "
+                "docs/guides/permissions.md"
+            )
 
 
 def _proofs(config: Config) -> list[str]:

@@ -28,7 +28,7 @@ from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Delete, Event, Put, Txn
 from relay.config.loader.parsers import parse_json, parse_yaml
-from relay.core.authorization import authorize
+from relay.core.authorization import require
 from relay.wire.names import check_name
 
 PREFIX: Final = "$config"
@@ -198,5 +198,5 @@ def _wake(watching: set[Deferred[None]]) -> None:
 def _key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
     """Return the storage key for ``name``. Raise ``BadName`` if it is invalid, or ``Denied`` without permission."""
     check_name(f"config.{name}")
-    authorize(ctx.session, action, "channel", f"config.{name}")
+    require(ctx.session.identity.permissions, action, "channel", f"config.{name}")
     return f"{KEYS}{quote(ctx.session.realm.name, safe='')}/{name}"

@@ -16,7 +16,6 @@ from relay.core.node_api import MEMBERS
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.session import Session
 from relay.errors import RelayError, Unauthenticated
-from relay.wire import kinds
 
 log = Logger(namespace="relay.node.sharing")
 
@@ -60,17 +59,19 @@ class SharedTableSync:
         if not self._revocations.has(line):
             adding = self._revocations.add(line, self._hub.config.auth.revocations_max)
             Deferred.fromCoroutine(adding).addErrback(_log_revocation_failure)
-        for session in self._meant(line):
+        for session in self._affected(line):
             try:
                 self._revocations.check(session.identity)
-            except Unauthenticated:
-                self._sessions.close(session, kinds.REVOKED, "the token was revoked")
+            except Unauthenticated as error:
+                self._sessions.rights.close(session, str(error))
+            else:
+                self._sessions.rights.review(session)
 
-    def _meant(self, line: Revocation) -> list[Session]:
-        if line.token:
-            return list(self._sessions.proofs.of_token(line.realm, line.token))
-        realm = self._hub.realms.get(line.realm)
-        return [] if realm is None else list(realm.users.get(line.user, ()))
+    def _affected(self, line: Revocation) -> list[Session]:
+        if not line.token:
+            return self._sessions.proofs.of_user(line.realm, line.user)
+        subscribers = (session for session, _ in self._sessions.token_subscriptions(line.realm, line.token))
+        return list(dict.fromkeys((*self._sessions.proofs.of_token(line.realm, line.token), *subscribers)))
 
 
 def _log_revocation_failure(failure: Failure) -> None:

@@ -37,10 +37,16 @@ Refusal = Callable[[errors.RelayError], Response]
 
 
 class EventStreamRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """The parsed query of a request. ``since`` has a starting position, or None, for each of ``channels``."""
+    """The parsed query of a request.
+
+    Attributes:
+        since: A starting position, or None, for each of ``channels``.
+        tokens: The subscription tokens for the first of ``channels``, in the same order.
+    """
 
     channels: tuple[str, ...]
     since: tuple[Position | None, ...] = ()
+    tokens: tuple[str, ...] = ()
     last: int = 0
     retained: bool = False
     format: str = EVENTS
@@ -209,7 +215,8 @@ class EventStreamProtocol(HttpStreamProtocol):
         yield write(kinds.HELLO, Login(token=self._token, client="http"))
         for seq, (name, since) in enumerate(zip(request.channels, request.since, strict=True), 1):
             last = 0 if since is not None or names.is_pattern(name) else request.last
-            options = SubscribeOptions(since=since, last=last, retained=request.retained and since is None)
+            token = request.tokens[seq - 1] if seq <= len(request.tokens) else ""
+            options = SubscribeOptions(since=since, last=last, retained=request.retained and since is None, token=token)
             yield write(kinds.SUBSCRIBE, options, seq, name)
         yield Message(kinds.PING, seq=1)
 

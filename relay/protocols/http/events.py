@@ -39,7 +39,8 @@ from relay.protocols.http.streaming import arrival_of, head, long_poll, prefligh
 from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX, Position
 
 PATH: Final = "/events"
-FIELDS: Final = ("channel", "format", "last", "retained", "since", "ticket", "wait_s")
+FIELDS: Final = ("channel", "format", "last", "retained", "since", "subscription_token", "ticket", "wait_s")
+REPEATED: Final = ("channel", "subscription_token")
 FIELDS_MAX: Final = 1000
 LAST_ID: Final = b"last-event-id"
 TRUE: Final = ("", "1", "true", "yes")
@@ -111,18 +112,21 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
     except ValueError as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
     channels = tuple(dict.fromkeys(value for name, value in pairs if name == "channel"))
-    others = [(name, value) for name, value in pairs if name != "channel"]
+    others = [(name, value) for name, value in pairs if name not in REPEATED]
     params = dict(others)
     for name in params:
         if name not in FIELDS:
             close = difflib.get_close_matches(name, FIELDS, 1)
             raise _invalid(f"{name} is not a known parameter; " + (f"did you mean {close[0]}?" if close else _fields()))
     if len(params) < len(others):
-        raise _invalid("only channel may be given more than once")
+        raise _invalid("only channel and subscription_token may be given more than once")
     if not channels:
         raise _invalid("channel is required: /events?channel=news, or a pattern: /events?channel=room.*")
     if len(channels) > channels_max:
         raise _invalid(f"at most {channels_max} channels in one request (http.event_channels_max)")
+    tokens = tuple(value for name, value in pairs if name == "subscription_token")
+    if len(tokens) > len(channels):
+        raise _invalid("give at most one subscription_token for each channel, in the same order")
     form = params.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
     if form not in (EVENTS, LINES, POLL):
         raise _invalid(f"format must be events, lines or poll, not {form!r}")
@@ -132,7 +136,7 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
         raise _invalid(f"retained must be true or false, not {retained!r}")
     return EventStreamRequest(
         channels=channels, since=places(last_id, len(channels)), last=int(_number("last", params.get("last", "0"))),
-        retained=retained in TRUE, format=form,
+        retained=retained in TRUE, format=form, tokens=tokens,
         wait_s=min(_number("wait_s", params.get("wait_s", str(wait_s_max))), wait_s_max),
     )  # fmt: skip
 

@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay import errors
+from relay.config.auth import EVERYTHING
 from relay.core.hub import error_message
+from relay.core.permissions import Permissions
 from relay.interfaces.records import QueuePut
 from relay.wire import internode, kinds
 from relay.wire.internode import QueueRequest
@@ -35,11 +37,7 @@ GONE_S: Final = 30.0
 
 
 class _All:
-    """Allows every action and filter. The session's own node checks permissions and removes filters."""
-
-    def allows(self, action: str, name: str) -> bool:
-        """Allow the action."""
-        return True
+    """Allows every filter. The session's own node removes filters."""
 
     def issuperset(self, others: object) -> bool:
         """Accept all filters."""
@@ -47,7 +45,9 @@ class _All:
 
 
 class _Identity(msgspec.Struct, frozen=True):
-    permissions: _All = _All()
+    """Allows every action. The session's own node checks permissions."""
+
+    permissions: Permissions = Permissions(EVERYTHING)
 
 
 class _Realm(msgspec.Struct, frozen=True):

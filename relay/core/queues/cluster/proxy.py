@@ -76,7 +76,11 @@ class QueueProxy:
 
     def rebound(self, session: Session) -> None:
         """Stop consuming the previous user's inbox after a session is bound to another user."""
-        consuming = self.sessions.get(session, {}).get(INBOX)
+        self.left(session, INBOX, "its consumer is bound to another user")
+
+    def left(self, session: Session, name: str, why: str) -> None:
+        """Remove a session's consumer of one queue. The leader requeues its messages, with a reason of its own."""
+        consuming = self.sessions.get(session, {}).get(name)
         if consuming is not None:
             self._forget(consuming)
             _left(self._nodes, consuming, consuming.node)

@@ -17,8 +17,11 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
+from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
+from relay.core.identity import Identity
 from relay.core.internode.outbound import age_of
+from relay.core.permissions import Permissions
 from relay.core.queues.migration import take_over
 from relay.core.realm import key_of
 from relay.core.rpc.pending_calls import RoutedCall, error_of
@@ -287,6 +290,8 @@ class IncomingMigration:
         self._hub.wheel.after(LINGER_S, self._origin.rest)
         self._moves.arrivals.end(self._ticket)
         done(session, None)
+        if not session.ended:
+            self._moves.sessions.rights.review(session)
 
     def fail(self, error: errors.RelayError) -> None:
         """Abort the migration and remove the partly created session."""
@@ -314,9 +319,13 @@ def _join(router: Router, session: Session, entering: messages.InitialState) -> 
         router.channels.join(session, each.name, options)
         subscription = session.subscriptions[each.name]
         subscription.since, subscription.id = each.since, each.id
-        if each.ends_at is not None:
-            permit = SubscriptionGrant(session.identity.permissions, each.ends_at)
-            router.channels.permits.set(session, each.name, permit)
+        if each.token is not None:
+            router.channels.permits.set(session, each.name, SubscriptionGrant.of(each.token.identity(), each.name))
+        elif each.ends_at is not None:
+            # An older node sends only the token's expiry, so the grant covers the subscription and nothing else.
+            permit = Permit(subscribe=(each.name,), presence=(each.name,) if options.presence else ())
+            token = Identity(session.user, session.realm.name, Permissions(permit), "migrated", expires_at=each.ends_at)
+            router.channels.permits.set(session, each.name, SubscriptionGrant.of(token, each.name))
     for name in entering.groups:
         router.channels.groups.join(session, name)
     for found in entering.registrations:

@@ -6,13 +6,10 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-import attrs
 import msgspec
 
-from relay.config.auth import Permit
-from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
 from relay.core.queues.migration import ConsumerRecord
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.stale_messages import GONE
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
@@ -27,7 +24,6 @@ EXACT_S: Final = 2.0
 After that, a gap in a history, which the client can detect from offsets, is better than losing the session.
 """
 LENGTH_BYTES: Final = 4
-FIELDS: Final = tuple(each.name for each in attrs.fields(Identity))
 
 ENTER: Final = 1
 KEPT: Final = 2
@@ -77,33 +73,20 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
         return self.session if self.device is None else name_of(*self.device)
 
 
-class IdentityRecord(msgspec.Struct, frozen=True):
-    """A serializable ``Identity``: its permit, and all its other fields by name."""
-
-    permit: Permit
-    said: dict[str, Any]
-
-    @classmethod
-    def of(cls, identity: Identity) -> IdentityRecord:
-        """Serialize ``identity``."""
-        said = {name: getattr(identity, name) for name in FIELDS if name != "permissions"}
-        return cls(identity.permissions.permit, said)
-
-    def identity(self) -> Identity:
-        """Rebuild the identity, tolerating extra or missing fields from a node of another version."""
-        said = {name: value for name, value in self.said.items() if name in FIELDS}
-        said["subscriptions"] = tuple(said.get("subscriptions", ()))
-        return Identity(permissions=permissions_for(self.permit, said["user"]), **said)
-
-
 class SubscriptionRecord(msgspec.Struct, frozen=True):
-    """One of the session's subscriptions. ``ends_at`` is the expiry of its grant, in Unix seconds."""
+    """One of the session's subscriptions.
+
+    Attributes:
+        ends_at: The expiry of its token in Unix seconds. Older nodes send and read only this.
+        token: The identity in its token, if it has one.
+    """
 
     name: str
     options: SubscribeOptions
     since: int
     id: str
     ends_at: float | None
+    token: IdentityRecord | None = None
 
 
 class RegistrationRecord(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.migration import hand_over
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, presence
 from relay.core.sessions.migration.pending_calls import LINGER_S
 from relay.core.sessions.migration.tables import elsewhere, leaves, waits
@@ -317,15 +318,11 @@ class OutgoingMigration:
 
     def _initial_state(self) -> messages.InitialState:
         session, router = self.session, self._moves.router
-        permits = router.channels.permits
         return messages.InitialState(
-            session.id, self._moves.prefix, messages.IdentityRecord.of(session.identity), session.device,
+            session.id, self._moves.prefix, IdentityRecord.of(session.identity), session.device,
             session.placed,
             session.asleep, session.awaited, session.started_at, session.secret_hash, session.next_seq,
-            tuple(
-                messages.SubscriptionRecord(name, each.options, each.since, each.id, permits.end(session, name))
-                for name, each in session.subscriptions.items()
-            ),
+            tuple(_subscription_record(session, name) for name in session.subscriptions),
             router.channels.groups.of(session),
             tuple(
                 messages.RegistrationRecord(
@@ -336,3 +333,13 @@ class OutgoingMigration:
             ),
             self._moves.dialects.get(session, ""),
         )  # fmt: skip
+
+
+def _subscription_record(session: Session, name: str) -> messages.SubscriptionRecord:
+    each, grant = session.subscriptions[name], (session.grants or {}).get(name)
+    if grant is None:
+        return messages.SubscriptionRecord(name, each.options, each.since, each.id, None)
+    token = grant.token
+    return messages.SubscriptionRecord(
+        name, each.options, each.since, each.id, token.expires_at, IdentityRecord.of(token)
+    )

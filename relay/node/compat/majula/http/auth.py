@@ -21,9 +21,8 @@ import attrs
 import msgspec
 
 from relay import errors
-from relay.admin.auth import CHALLENGE, PERMISSIONS, THIS_MACHINE, TICKET, ApiKeyAuthenticator, traced
+from relay.admin.auth import CHALLENGE, PERMISSIONS, THIS_MACHINE, TICKET, ApiKeyAuthenticator, session_identity, traced
 from relay.admin.dispatcher import Caller
-from relay.admin.handlers.router_requests import METHOD
 from relay.admin.rest import problems
 from relay.admin.rest.csrf import browser_would_tell, from_other_page
 from relay.config import Config
@@ -104,7 +103,7 @@ def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
         raise errors.Denied(f"the id {user} is not among the names of {caller.who} (api.keys)")
     calls, pushes = explicit_patterns(caller.may, "call"), explicit_patterns(caller.may, "push")
     permit = msgspec.structs.replace(caller.may.permit, register=calls, direct=pushes)
-    return Identity(user, caller.realm or "default", permissions_for(permit, user), METHOD), ""
+    return session_identity(caller, user, permit), ""
 
 
 def answer(value: object, status: int = HTTPStatus.OK, headers: Headers | None = None) -> Response:

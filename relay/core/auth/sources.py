@@ -1,0 +1,161 @@
+"""Links each identity to the configuration entry that vouches for it, so that it can be checked again later.
+
+When an authenticator accepts a client, the chain records the entry in ``Identity.source``. The value depends on the
+entry's secret and not on its position or permissions. It is therefore the same on every node and after a restart, and
+it disappears from the table exactly when the entry is removed or its secret is replaced.
+
+The credential itself is never kept. Identities from plugins have no source, and only expire or are revoked.
+"""
+
+from __future__ import annotations
+
+import sys
+from hashlib import sha256
+from typing import Final, cast
+
+import attrs
+
+from relay.config.auth import EVERYTHING, Auth, Permit
+from relay.core.auth.anonymous import AnonymousAuthenticator
+from relay.core.auth.callout import CallOutAuthenticator
+from relay.core.auth.dynamic import ProcedureAuthenticator
+from relay.core.auth.jwt import JwtAuthenticator
+from relay.core.auth.public_key import KeyAuthenticator
+from relay.core.auth.static import StaticAuthenticator
+from relay.core.auth.wamp import WampAuthenticator
+from relay.core.authorization import is_allowed
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.errors import Unauthenticated
+from relay.interfaces import IAuthenticator, IPeer
+from relay.wire.handshake import Hello
+
+ANONYMOUS: Final = "anonymous"
+ANY_ROLE: Final = "procedure"
+"""The source of identities from an authenticator procedure that may assign any role."""
+DIGEST_CHARACTERS: Final = 12
+"""Enough to notice a changed secret. A source is not proof of anything, so it need not resist collisions."""
+
+
+def source_name(kind: str, *parts: object) -> str:
+    """Build a source from the values that identify a credential, without revealing them."""
+    return f"{kind}:{sha256(repr(parts).encode()).hexdigest()[:DIGEST_CHARACTERS]}"
+
+
+@attrs.frozen
+class Entry:
+    """What a configuration entry gives its sessions. ``subscriptions`` is None if they come from the credential."""
+
+    permit: Permit
+    subscriptions: tuple[str, ...] | None = None
+
+
+@attrs.frozen
+class _AnonymousOrigin:
+    """The attributes of an anonymous client's peer that decide whether it is accepted."""
+
+    local: bool
+    listener: str
+
+
+class CredentialSources:
+    """The sources of one configuration. ``chain`` holds the authenticators that are in use."""
+
+    def __init__(self, config: Auth, chain: list[IAuthenticator]) -> None:
+        self._entries: dict[str, Entry] = {}
+        self._by_authenticator: dict[int, str] = {}  # by id(), because a plugin need not be hashable
+        self._by_user: dict[tuple[str, str, str], str] = {}
+        self._by_key: dict[str, str] = {}
+        self._anonymous: IAuthenticator | None = None
+        for each in chain:
+            self._add(config, each)
+
+    def name(self, authenticator: IAuthenticator, identity: Identity, peer: IPeer | None) -> str:
+        """Return the source of an identity that ``authenticator`` has just returned."""
+        source = self._by_authenticator.get(id(authenticator))
+        if source is not None:
+            return source
+        if authenticator is self._anonymous and peer is not None:
+            return sys.intern(f"{ANONYMOUS}:{'local' if peer.local else 'remote'}:{peer.listener}")
+        if isinstance(authenticator, KeyAuthenticator) and peer is not None:
+            return self._by_key[peer.key]
+        if isinstance(authenticator, StaticAuthenticator | WampAuthenticator):
+            return self._by_user[authenticator.name, identity.realm, identity.user]
+        if isinstance(authenticator, ProcedureAuthenticator):
+            return sys.intern(f"{ANY_ROLE}:{identity.authrole}")
+        return identity.source
+
+    def review(self, identity: Identity) -> Identity:
+        """Return ``identity`` with the permissions that its source gives now, or the same object if nothing changed.
+
+        Raises:
+            Unauthenticated: If the source no longer exists.
+        """
+        if not identity.source:
+            return identity
+        entry = self._entries.get(identity.source) or self._unlisted(identity)
+        before = identity.permissions
+        permit = before.permit if identity.own_permissions else entry.permit
+        subscriptions = identity.subscriptions if entry.subscriptions is None else entry.subscriptions
+        if (permit is before.permit or permit == before.permit) and subscriptions == identity.subscriptions:
+            return identity
+        rebound = identity.user and identity.user != identity.owner and permit.bind != before.permit.bind
+        if rebound and not is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user):
+            raise Unauthenticated(f"the permission `bind` for user {identity.user} was removed from the configuration")
+        permissions = permissions_for(permit, identity.user).in_rooms(before.rooms)
+        return attrs.evolve(identity, permissions=permissions, subscriptions=subscriptions)
+
+    def _unlisted(self, identity: Identity) -> Entry:
+        """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""
+        kind, _, detail = identity.source.partition(":")
+        if kind == ANY_ROLE and ANY_ROLE in self._entries:
+            return self._entries[ANY_ROLE]
+        if kind != ANONYMOUS:
+            raise Unauthenticated("the credentials were changed or removed in the server's configuration")
+        # There was no credential to verify, so the login can simply be repeated.
+        where, _, listener = detail.partition(":")
+        origin = cast("IPeer", _AnonymousOrigin(where == "local", listener))
+        hello = Hello(user=identity.owner, realm=identity.realm)
+        found = None if self._anonymous is None else self._anonymous.authenticate(hello, origin)
+        if not isinstance(found, Identity):
+            raise Unauthenticated("anonymous sessions are no longer allowed")
+        return Entry(found.permissions.permit)
+
+    def _add(self, config: Auth, authenticator: IAuthenticator) -> None:
+        name = authenticator.name
+        if isinstance(authenticator, JwtAuthenticator):
+            issuer = authenticator.config
+            source = source_name("jwt", authenticator.key_name, issuer.issuer, issuer.audience)
+            self._add_authenticator(authenticator, source, Entry(issuer.permissions))
+        elif isinstance(authenticator, CallOutAuthenticator):
+            permit = next(each.permissions for each in config.http if each.name == name)
+            self._add_authenticator(authenticator, f"http:{name}", Entry(permit))
+        elif isinstance(authenticator, StaticAuthenticator):
+            for user in config.static:
+                source = source_name(name, user.realm, user.name, str(user.password_scrypt))
+                self._by_user[name, user.realm, user.name] = source
+                self._entries[source] = Entry(user.permissions, user.subscriptions)
+        elif isinstance(authenticator, WampAuthenticator):
+            for signer in config.wamp:
+                secrets = str(signer.secret), str(signer.scram), sorted(signer.public_keys)
+                source = source_name(name, signer.realm, signer.name, secrets)
+                self._by_user[name, signer.realm, signer.name] = source
+                self._entries[source] = Entry(signer.permissions, signer.subscriptions)
+        elif isinstance(authenticator, KeyAuthenticator):
+            for holder in config.keys:
+                source = self._by_key[holder.key] = source_name(name, holder.realm, holder.name, holder.key)
+                self._entries[source] = Entry(holder.permissions, holder.subscriptions)
+        elif isinstance(authenticator, ProcedureAuthenticator) and config.procedures is not None:
+            roles = {f"{ANY_ROLE}:{role.name}": Entry(role.permissions) for role in config.procedures.roles}
+            self._entries |= roles or {ANY_ROLE: Entry(EVERYTHING)}
+        elif isinstance(authenticator, AnonymousAuthenticator):
+            self._anonymous = authenticator
+        elif config.janus is not None and name == "janus":  # by name, because its module is imported lazily
+            entry = Entry(config.janus.permissions, config.janus.subscriptions)
+            self._add_authenticator(authenticator, source_name(name, str(config.janus.key)), entry)
+
+    def _add_authenticator(self, authenticator: IAuthenticator, source: str, entry: Entry) -> None:
+        if source in self._entries:  # two issuers can share a key, and differ in their algorithms or limits
+            source = f"{source}:{authenticator.name}"
+        self._by_authenticator[id(authenticator)] = source
+        self._entries[source] = entry

@@ -1,0 +1,231 @@
+"""Ends a session's lasting rights when the credential behind them no longer allows them.
+
+A request is authorized when it arrives, but a subscription, registration, consumer or watch lasts. Every event that can
+change what a credential gives therefore leads to the same two steps:
+
+    login, bind, refresh ─┐
+    resume, migration     ├─▶ review the credential ─▶ recheck everything that the session holds
+    restart               │   (revoked? removed from the configuration? other permissions?)
+    revocation, reload   ─┘
+
+A subscription ends if the previous identity allowed it and the new one does not. That leaves alone the subscriptions
+that the server made for the session, which never depended on its permissions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from relay import errors
+from relay.config.auth import Permit
+from relay.core.authorization import allows_everything, is_allowed, session_may, subscription_request
+from relay.core.channels.subscription_grants import SubscriptionGrant
+from relay.core.hub import error_message
+from relay.core.permissions import Permissions, covers
+from relay.core.queues.registry import INBOX
+from relay.core.rpc.pending_calls import HandlerCall
+from relay.core.rpc.system_access import check_provider
+from relay.core.sessions.persistence import FILLER
+from relay.core.sessions.session import kept_bytes
+from relay.dialects.base import PersistentSessionState
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.identity import Identity
+    from relay.core.router import Router
+    from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
+
+Review = Callable[["Identity"], "Identity"]
+"""Returns an identity with its current permissions, or raises ``Unauthenticated`` if its credential has ended."""
+
+BATCH_SIZE: Final = 200
+"""The number of sessions to review after a reload before yielding to the reactor."""
+NOTHING: Final = Permissions(Permit())
+
+
+class SessionRights:
+    """Reviews credentials and rechecks the rights that depend on them. There is one per node.
+
+    Attributes:
+        reviewers: The review for each kind of ``Identity.source``, which is the part before the colon. The one for ""
+            handles all other kinds.
+    """
+
+    def __init__(self, hub: Hub, router: Router, sessions: SessionManager) -> None:
+        self._hub = hub
+        self._router = router
+        self._sessions = sessions
+        self._unreviewed: list[Session] = []
+        self.reviewers: dict[str, Review] = {"": lambda identity: identity}
+
+    # --- credentials ----------------------------------------------------------------------------------------------
+
+    def current(self, identity: Identity) -> Identity:
+        """Return ``identity`` as its credential stands now. Raises ``Unauthenticated`` if that has ended."""
+        return (self.reviewers.get(identity.source.partition(":")[0]) or self.reviewers[""])(identity)
+
+    def review(self, session: Session) -> bool:
+        """Apply the current state of the session's credentials. Return False if that closed the session."""
+        try:
+            identity = self.current(session.identity)
+        except errors.Unauthenticated as error:
+            self.close(session, str(error))
+            return False
+        if session.moving is not None:
+            return True  # it is reviewed again when it arrives or is resumed
+        if identity is session.identity:
+            self._recheck_grants(session)
+            return True
+        try:
+            self._sessions.replace_identity(session, identity)
+        except errors.LimitExceeded as error:  # the configuration gives it more subscriptions than it may have
+            self._sessions.close(session, kinds.LIMIT, str(error))
+        return not session.ended
+
+    def review_all(self) -> None:
+        """Review every session, starting in the next reactor iteration, when a reload is complete or rolled back."""
+        if not self._unreviewed:
+            self._hub.clock.callLater(0, self._review_batch)
+        self._unreviewed = list(self._hub.sessions.values())
+
+    def _review_batch(self) -> None:
+        batch = self._unreviewed[-BATCH_SIZE:]
+        del self._unreviewed[-BATCH_SIZE:]
+        if self._unreviewed:
+            self._hub.clock.callLater(0, self._review_batch)
+        for session in batch:
+            if not session.ended:
+                self.review(session)
+
+    def close(self, session: Session, text: str) -> None:
+        """Close a session whose credential has ended. It loses its permissions first, so its will is not published."""
+        if session.moving is None:
+            session.identity = attrs.evolve(session.identity, permissions=NOTHING)
+            for name in list(session.grants or ()):
+                self._router.channels.permits.forget(session, name)
+        self._sessions.close(session, kinds.REVOKED, text)
+
+    # --- rights ---------------------------------------------------------------------------------------------------
+
+    def recheck(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
+        """End everything that the session holds and its new identity does not allow.
+
+        Args:
+            before: The session's previous identity.
+            server_side: The channels that the server subscribes the new identity to.
+        """
+        self._recheck_grants(session)
+        if session.identity.permissions is before.permissions and session.identity.method == before.method:
+            return
+        self._recheck_subscriptions(session, before, server_side)
+        self._recheck_registrations(session)
+        self._recheck_consumers(session)
+        self._recheck_calls(session)
+        for recheck in self._hub.rechecks:
+            recheck(session, before)
+
+    def discard_undelivered(self, session: Session) -> None:
+        """Drop the buffered events that a new login, which continues a persistent session, may not read.
+
+        Messages that are already in flight stay, because the client may have acknowledged them in part.
+        """
+        permissions, buffered, state = session.identity.permissions, session.unacked, session.memory
+        if not buffered or not isinstance(state, PersistentSessionState) or allows_everything(permissions, "subscribe"):
+            return
+        for number in range(session.sent - len(buffered) + 1, session.sent + 1):
+            message = buffered.popleft()
+            if number > state.seen and message.kind == kinds.EVENT and not _may_read(session, message.name):
+                session.unacked_bytes += kept_bytes(FILLER) - kept_bytes(message)
+                message = FILLER
+            buffered.append(message)
+
+    def _recheck_grants(self, session: Session) -> None:
+        """Review the subscription tokens, each of which is a credential of its own."""
+        channels = self._router.channels
+        for name, grant in list((session.grants or {}).items()):
+            try:
+                token = self.current(grant.token)
+            except errors.Unauthenticated as error:
+                channels.revoke(session, name, errors.Denied(f"the subscription token is no longer valid: {error}"))
+                continue
+            if token is not grant.token:
+                grant = SubscriptionGrant.of(token, name)
+                channels.permits.set(session, name, grant)
+            if token.user not in ("", session.user):
+                channels.revoke(session, name, errors.Denied("the subscription token is for the previous user"))
+            elif action := _missing(session, renewed.permissions, name):
+                channels.revoke(session, name, _lost(action, name))
+            elif renewed is not grant:
+                channels.permits.set(session, name, renewed)
+
+    def _recheck_subscriptions(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
+        channels = self._router.channels
+        for name in (*session.subscriptions, *channels.groups.of(session)):
+            if name in server_side or name in (session.grants or ()):
+                continue
+            action = _missing(session, session.identity.permissions, name)
+            if action and is_allowed(before.permissions, *subscription_request(name)):
+                subscription = session.subscriptions.get(name)
+                for prefix in ("",) if subscription is None else subscription.prefixes:
+                    channels.revoke(session, name, _lost(action, name), prefix)
+
+    def _recheck_registrations(self, session: Session) -> None:
+        for key, registration in list(session.registrations.items()):
+            name, prefix = registration.procedure.name, registration.procedure.prefix
+            try:
+                if not session_may(session, "register", "procedure", name):
+                    raise _lost("register", name)
+                check_provider(self._hub.config.auth.procedures, session, name, prefix)
+            except errors.Denied as error:
+                self._router.procedures.withdraw(session, key)
+                notify(session, kinds.UNREGISTER, name, error, prefix)
+
+    def _recheck_consumers(self, session: Session) -> None:
+        consumers = self._router.queues.sessions
+        for name in list(consumers.sessions.get(session, ())):
+            if name != INBOX and not session_may(session, "consume", "queue", name):
+                consumers.left(session, name, "its consumer lost the permission")
+                notify(session, kinds.UNCONSUME, name, _lost("consume", name))
+
+    def _recheck_calls(self, session: Session) -> None:
+        """Recheck open calls to the node's own procedures, such as watches and traces, which stream indefinitely."""
+        for call in list(session.calls.values()):
+            if not isinstance(call, HandlerCall) or not call.name.startswith("$"):
+                continue
+            try:
+                self._hub.doors[call.name.partition(".")[0]](session, call.name)
+            except errors.RelayError as error:
+                call.abort(error)
+
+
+def notify(session: Session, kind: int, name: str, why: errors.RelayError, prefix: str = "") -> None:
+    """Tell a client that the server ended a subscription, registration or consumer. ``kind`` is the undoing request."""
+    message = error_message(why, 0, name)
+    message.kind = kind
+    if prefix:
+        message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}
+    session.send(message)
+
+
+def _lost(action: str, name: str) -> errors.Denied:
+    return errors.Denied(f"the session no longer has the permission `{action}` for {name}")
+
+
+def _missing(session: Session, permissions: Permissions, name: str) -> str:
+    """Return the action that the session's subscription to ``name`` needs and ``permissions`` lack, or ""."""
+    request = subscription_request(name)
+    if not is_allowed(permissions, *request):
+        return request.action
+    subscription = session.subscriptions.get(name)
+    watches = subscription is not None and subscription.options.presence
+    return "presence" if watches and not is_allowed(permissions, "presence", "channel", name) else ""
+
+
+def _may_read(session: Session, channel: str) -> bool:
+    allowed = session_may(session, "subscribe", "channel", channel)
+    return allowed or any(covers(pattern, channel) for pattern in session.subscriptions)
