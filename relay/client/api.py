@@ -124,7 +124,7 @@ class Client(QueueCalls):
         latest: bool = False,
         skip_own: bool = False,
         group: str = "",
-        token: str = "",
+        token: str | TokenSource = "",
         on_end: Callable[[RelayError | None], Any] | None = None,
     ) -> Subscription:
         """Subscribe to a channel, or to all channels that match a pattern.
@@ -148,8 +148,8 @@ class Client(QueueCalls):
             latest: With ``max_rate``, deliver the newest event for each conflation key.
             skip_own: Do not deliver events that this client published.
             group: Join the shared subscription with this name. Each event goes to one member of the group.
-            token: A token that authorizes this subscription. Subscribe again with a new one before it expires,
-                or the subscription ends.
+            token: A subscription token for a private channel, or a function or coroutine function that returns one.
+                A function is called again before each token expires. With a string, the subscription ends then.
             on_end: Called when the subscription ends, with None or the error, for example if the server rejects
                 it after a reconnect.
 
@@ -171,8 +171,11 @@ class Client(QueueCalls):
         subscription = Subscription(self._driver, pattern, self._core.options.traced(callback), on_end)
         options = handshake.SubscribeOptions(
             presence, role, info, None if since is None else handshake.Position(*since), last, since_ms, retained,
-            tags or None, max_rate, latest, skip_own, token,
+            tags or None, max_rate, latest, skip_own, token if isinstance(token, str) else "",
         )  # fmt: skip
+        if not isinstance(token, str):
+            subscription.join_with_tokens(options, token)
+            return subscription
         try:
             self._driver.run(lambda now: self._core.subscriptions.join(pattern, subscription, options, now))
         except RelayError:

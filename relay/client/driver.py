@@ -58,6 +58,7 @@ class Driver:
             effects.Send: self._send,
             effects.Hangup: self._hangup,
             effects.WantToken: self._want_token,
+            effects.TokenExpired: lambda effect: effect.listener.token_expired(effect.error),
             effects.Resolve: lambda effect: effect.waiter.succeed(effect.value),
             effects.Reject: lambda effect: effect.waiter.fail(effect.error),
             effects.Renewed: lambda effect: effect.listener.renew(effect.message),
@@ -175,15 +176,9 @@ class Driver:
 
     async def _get_token(self, source: TokenSource) -> None:
         try:
-            found = source()
-            token = await found if inspect.isawaitable(found) else found
-            if not isinstance(token, str) or not token:
-                raise Unauthenticated(f"the token callback returned {token!r} instead of a token")
+            token = await fetch_token(source)
         except RelayError as raised:
             error = raised
-        except Exception as raised:  # noqa: BLE001 - reported to on_notice
-            error = InternalError(f"the token callback failed: {raised!r}")
-            error.__cause__ = raised
         else:
             self.run(lambda now: self.core.token(token, now))
             return
@@ -212,3 +207,17 @@ class Driver:
         self.ready.happen(effect.error or self.core.requests.closed)
         if not self._adapters:
             self._gone.happen()
+
+
+async def fetch_token(source: TokenSource) -> str:
+    """Call the application's token callback. Any failure is raised as a ``RelayError``."""
+    try:
+        found = source()
+        token = await found if inspect.isawaitable(found) else found
+    except RelayError:
+        raise
+    except Exception as error:
+        raise InternalError(f"the token callback failed: {error!r}") from error
+    if not isinstance(token, str) or not token:
+        raise Unauthenticated(f"the token callback returned {token!r} instead of a token")
+    return token

@@ -15,6 +15,7 @@ from relay.client.events import Call, Event
 from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.runtime import OneShotEvent
+from relay.client.subscription_tokens import TokenRenewer
 from relay.client.unhandled_events import first_of
 from relay.errors import BadBody, Full, RelayError
 from relay.wire import handshake, kinds
@@ -22,7 +23,7 @@ from relay.wire.message import Message
 from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
-    from relay.client.driver import Driver
+    from relay.client.driver import Driver, TokenSource
 
 Callback = Callable[[Event], Any]
 Handler = Callable[[Call], Any]
@@ -144,8 +145,23 @@ class Subscription(MessageStream, Confirmable):
         self.recovered: bool | None = None
         self.since: handshake.Position | None = None
         self._on_end = on_end
+        self._renewer: TokenRenewer | None = None
         Confirmable.__init__(self, driver)
         MessageStream.__init__(self, driver, callback)
+
+    def join_with_tokens(self, options: handshake.SubscribeOptions, source: TokenSource) -> None:
+        """Subscribe once ``source`` has returned a token, and keep renewing it."""
+        self._renewer = TokenRenewer(self._driver, self, options, source, self._give_up)
+        self._renewer.renew()
+
+    def token_expired(self, error: RelayError) -> None:
+        """Handle the server's report that the subscription's token has expired."""
+        assert self._renewer is not None
+        self._renewer.expired(error)
+
+    def _give_up(self, error: RelayError) -> None:
+        self.fail(error)
+        self.cancel()
 
     def deliver(self, event: Event) -> None:
         """Update the presence state, then deliver the event."""
@@ -194,6 +210,7 @@ class Subscription(MessageStream, Confirmable):
         Confirmable.succeed(self, message)
 
     def _read(self, message: Message) -> None:
+        expires_in_ms = None
         if message.body:
             try:
                 if self.name.startswith("$user."):
@@ -202,12 +219,15 @@ class Subscription(MessageStream, Confirmable):
                     found = handshake.read(message, _SubscribeReply)
                     self._members = {each.key: each for each in found.presence}
                     self._members_complete = found.count == len(found.presence)
+                    expires_in_ms = found.expires_in_ms
                     subscribed = handshake.read(message, handshake.Subscribed)
                     self.recovered = subscribed.recovered
                     if subscribed.offset is not None:
                         self.since = handshake.Position(subscribed.offset, subscribed.epoch)
             except BadBody as error:
                 self._driver.callbacks.report(f"{self!r}: the server's answer", error)
+        if self._renewer is not None:
+            self._renewer.confirmed(expires_in_ms)
 
     def fail(self, error: RelayError) -> None:
         """End the subscription because the server rejected it."""
@@ -217,12 +237,16 @@ class Subscription(MessageStream, Confirmable):
     def end(self, error: RelayError | None) -> None:
         """End the subscription and call ``on_end``."""
         over = self._ended
+        if self._renewer is not None:
+            self._renewer.stop()
         MessageStream.end(self, error)
         if not over and self._on_end is not None:
             self._driver.callbacks.call(self._on_end, error)
 
     def cancel(self) -> None:
         """Unsubscribe without waiting for the server's response."""
+        if self._renewer is not None:
+            self._renewer.stop()
         self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self, None, now))
 
     async def unsubscribe(self) -> None:
@@ -243,6 +267,7 @@ class Subscription(MessageStream, Confirmable):
 class _SubscribeReply(handshake.Members, frozen=True):
     count: int = 0
     presence: tuple[handshake.Member, ...] = ()
+    expires_in_ms: int | None = None
 
 
 class Replies(MessageStream):

@@ -184,6 +184,13 @@ export class Queues {
     this.client = client;
     this.consumers = new Map(); // queue -> Consumer
     client.deliveries = (message) => this._deliver(message);
+    client.consumerEnded = (queue) => {
+      const consumer = this.consumers.get(queue);
+      if (!consumer) return;
+      consumer.stopped = true;
+      consumer.rest();
+      this.consumers.delete(queue);
+    };
     client.addEventListener("closed", () => {
       for (const consumer of this.consumers.values()) consumer.rest();
     });

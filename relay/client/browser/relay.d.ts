@@ -129,8 +129,8 @@ export interface SubscribeOptions {
   skipOwn?: boolean;
   /** Join the shared subscription with this name. Each event goes to one member of the group. */
   group?: string;
-  /** A token that authorizes this subscription until it expires. */
-  token?: string;
+  /** A subscription token for a private channel, or a function that is called for one again before each expires. */
+  token?: string | (() => string | Promise<string>);
   /** Called if the server ends the subscription, for example because its token has expired. */
   onEnd?(error: RelayError): void;
   onJoined?(member: Member, channel: string): void;

@@ -41,12 +41,14 @@ const DEFAULTS = {
   heldMax: 10_000,
 };
 const TIMER_MS_MAX = 2 ** 31 - 1; // Timers with a longer delay fire immediately.
+const EXPIRED = 22; // The error code for an expired token.
 const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
 // This goodbye causes the last will to be published.
 const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page was left" };
 
 /** The ping timeout after waking from sleep or a network change, when the connection is usually dead. */
 const WAKE_MS = 3000;
+const [TOKEN_EARLY_MS, TOKEN_RETRY_MS] = [30_000, 2000]; // When to renew a subscription token, and to try again.
 const RENEW_MS = 250; // A cluster elects a leader in less time than this.
 
 /**
@@ -111,6 +113,7 @@ export class Client extends EventTarget {
     this.own = new Map(); // name -> handler, for calls that need no registration.
     this.will = null; // The last will, which is restored in a new session.
     this.deliveries = null; // (message) => void, set by relay-queues.js.
+    this.consumerEnded = null; // (queue) => void, set by relay-queues.js.
     this.serving = new Map(); // The server's seq -> {abort}, for incoming calls.
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
@@ -188,6 +191,7 @@ export class Client extends EventTarget {
           entry.callbacks.delete(own);
           if (entry.callbacks.size === 0 && this.subscriptions.get(pattern) === entry) {
             this.subscriptions.delete(pattern);
+            clearTimeout(entry.renewal);
             this.positions.released(pattern);
             await this._request({ kind: "unsubscribe", name: pattern });
           }
@@ -521,6 +525,7 @@ export class Client extends EventTarget {
     this.state = "closed";
     this.positions.close();
     for (const timer of [this.heartbeat, this.redial, this.attempt, this.renewal]) clearTimeout(timer);
+    for (const { renewal } of this.subscriptions.values()) clearTimeout(renewal);
     for (const name of ["online", "offline"]) globalThis.removeEventListener?.(name, this.onnetwork);
     for (const name of ["pagehide", "pageshow"]) globalThis.removeEventListener?.(name, this.onpage);
     for (const { abort } of this.serving.values()) abort();
@@ -710,13 +715,34 @@ export class Client extends EventTarget {
     else this.positions.event(message);
   }
 
-  /** Ends a subscription that the server has revoked. */
+  /** Ends a subscription that the server has revoked, unless its token has merely expired and can be replaced. */
   _on_unsubscribe(message) {
     const entry = this.subscriptions.get(message.name);
     if (!entry) return;
-    this.subscriptions.delete(message.name);
-    this.positions.released(message.name);
     const error = errorOf(message);
+    if (error.code === EXPIRED && typeof entry.options.token === "function") {
+      this._subscribe(message.name, entry).catch((failure) => this._ended(message, entry, failure));
+    } else {
+      this._ended(message, entry, error);
+    }
+  }
+
+  /** Forgets a procedure that the session may no longer provide. */
+  _on_unregister(message) {
+    if (this.procedures.delete(message.name)) this._complain(message, errorOf(message));
+  }
+
+  /** Reports a consumer that the server has ended. */
+  _on_unconsume(message) {
+    this.consumerEnded?.(message.name);
+    this._complain(message, errorOf(message));
+  }
+
+  _ended(message, entry, error) {
+    if (this.subscriptions.get(message.name) !== entry) return;
+    this.subscriptions.delete(message.name);
+    clearTimeout(entry.renewal);
+    this.positions.released(message.name);
     for (const { onEnd } of entry.callbacks) onEnd?.(error);
     if (![...entry.callbacks].some(({ onEnd }) => onEnd)) this._complain(message, error);
   }
@@ -902,19 +928,39 @@ export class Client extends EventTarget {
     this._subscribe(name, entry).catch((error) => {
       if (error.code === 43 && error.temporary) setTimeout(() => this._subscribeAgain(name, entry, session), RENEW_MS);
       else this._complain({ kind: "subscribe", name }, error);
+      // An error without a code comes from the token callback, which may succeed next time.
+      if (!(error instanceof RelayError)) this._renewToken(name, entry, TOKEN_RETRY_MS);
     });
   }
 
   /** Subscribes in the current session, and resolves with the body of the reply. */
   async _subscribe(pattern, entry) {
+    let { options } = entry;
+    const renews = typeof options.token === "function";
+    if (renews) {
+      options = { ...options, token: await options.token() };
+      if (this.subscriptions.get(pattern) !== entry) return {}; // It was unsubscribed in the meantime.
+    }
     const session = this.positions.session;
-    const body = this.positions.options(pattern, entry.options, entry.session !== session);
+    const body = this.positions.options(pattern, options, entry.session !== session);
     const onReply = (reply) => {
       entry.session = session;
       this.positions.confirmed(pattern, body, reply.body);
       this._listed(pattern, entry, reply.body ?? {});
+      const left = reply.body?.expires_in_ms;
+      if (renews && left !== undefined) this._renewToken(pattern, entry, Math.max(left - TOKEN_EARLY_MS, left / 2));
     };
     return (await this._request({ kind: "subscribe", name: pattern, body }, { onReply })).body ?? {};
+  }
+
+  /** Subscribes again with a new token after `delayMs`, and keeps trying until the server accepts or ends it. */
+  _renewToken(name, entry, delayMs) {
+    clearTimeout(entry.renewal);
+    if (this.subscriptions.get(name) !== entry || this.state === "closed") return;
+    entry.renewal = setTimeout(() => this._subscribe(name, entry).catch((error) => {
+      this._complain({ kind: "subscribe", name }, error);
+      this._renewToken(name, entry, TOKEN_RETRY_MS);
+    }), Math.min(Math.max(delayMs, TOKEN_RETRY_MS), TIMER_MS_MAX));
   }
 
   /** Fetches one page of history or last values. Resolves with its messages and the body of the final reply. */

@@ -89,6 +89,12 @@ class Consumers:
         message = Message(kinds.UNCONSUME, entry.queue)
         self._requests.ask(message, waiter, now, fate="done", answer=answered, forced=True)
 
+    def over(self, queue: str, error: RelayError) -> None:
+        """End a consumer at the server's request. If a request for it is pending, that request's response decides."""
+        entry = self._entries.get(queue)
+        if entry is not None and entry.request is None and self._remove(entry):
+            self._effects.append(Ended(entry.listener, error))
+
     def push(self, message: Message, now: float) -> None:
         """Deliver a queue message to its consumer, or release it if there is none."""
         entry = self._entries.get(message.get(kinds.QUEUE))

@@ -84,6 +84,8 @@ class ClientCore:
             kinds.PUSH: self._push,
             kinds.CANCEL: self.calls.cancel,
             kinds.UNSUBSCRIBE: lambda message, now: self.subscriptions.over(message.name, error_of(message)),
+            kinds.UNREGISTER: lambda message, now: self.registrations.over(message.name, error_of(message)),
+            kinds.UNCONSUME: lambda message, now: self.consumers.over(message.name, error_of(message)),
             kinds.REFRESH: self._refresh_wanted,
         }
 

@@ -41,6 +41,13 @@ class Hangup(msgspec.Struct, frozen=True):
     abort: bool
 
 
+class TokenExpired(msgspec.Struct, frozen=True):
+    """Get a new token for a subscription and pass it to ``InterestRegistry.update``, or leave the subscription."""
+
+    listener: Any
+    error: RelayError
+
+
 class WantToken(msgspec.Struct, frozen=True):
     """Get a token from the application, and report ``token`` or ``token_failed``."""
 
@@ -156,5 +163,6 @@ class Closed(msgspec.Struct, frozen=True):
 
 Effect = (
     Connect | Chosen | Send | Hangup | WantToken | Resolve | Reject | Renewed | Progress | Deliver | Invoke | Revoke
+    | TokenExpired
     | Ended | Changed | Recovered | Gap | Notice | Closed
 )  # fmt: skip

@@ -19,9 +19,9 @@ import msgspec
 
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
-from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve
+from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests
-from relay.errors import ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
+from relay.errors import ConnectionClosed, DeadlineExceeded, Expired, NotFound, RelayError, Unavailable
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable
@@ -35,6 +35,8 @@ class _Wanted(msgspec.Struct, Generic[Options], eq=False):
     listener: Any
     options: Options
     pending: Deadline | None = None  # Set until the first confirmation or rejection.
+    renews: bool = False  # Whether the listener can replace an expired token.
+    updated: bool = False  # Whether it has new options that have not been sent yet.
 
 
 class _Entry(msgspec.Struct, Generic[Options], eq=False):
@@ -44,6 +46,7 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     request: Request | None = None
     asked: Options | None = None
     covers: tuple[_Wanted[Options], ...] = ()
+    expired: bool = False  # Whether it is waiting for a listener's new token.
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
@@ -157,8 +160,8 @@ class InterestRegistry(Generic[Options]):
         """Whether any request is awaiting a response."""
         return any(entry.request is not None for entry in self._entries.values())
 
-    def join(self, name: str, listener: Any, options: Options, now: float) -> None:
-        """Add ``listener``. Raises ``ConnectionClosed`` when the client is closed."""
+    def join(self, name: str, listener: Any, options: Options, now: float, renews: bool = False) -> None:
+        """Add ``listener``, which gets ``TokenExpired`` if it ``renews``. Raises ``ConnectionClosed`` after closing."""
         if self._requests.closed is not None:
             raise self._requests.closed
         entry = self._entries.get(name)
@@ -166,8 +169,18 @@ class InterestRegistry(Generic[Options]):
             entry = self._entries[name] = _Entry(name)
             self._table.add(name, entry)
         pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(name, listener, now))
-        entry.wanted[listener] = _Wanted(listener, options, pending)
+        entry.wanted[listener] = _Wanted(listener, options, pending, renews)
+        entry.expired = False
         self._sync(entry, now)
+
+    def update(self, name: str, listener: Any, options: Options, now: float) -> None:
+        """Replace a listener's options, such as its token. The listener gets ``Renewed`` or ``Ended``."""
+        entry = self._entries.get(name)
+        if entry is not None and listener in entry.wanted:
+            # Move it to the end, because the most recent token is the one that is sent.
+            wanted = entry.wanted[listener] = entry.wanted.pop(listener)
+            wanted.options, wanted.updated, entry.expired = options, True, False
+            self._sync(entry, now)
 
     def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:
         """Remove ``listener``. ``waiter``, if given, is resolved once any necessary request to the server completes."""
@@ -179,7 +192,11 @@ class InterestRegistry(Generic[Options]):
         _remove(entry, listener)
         if not entry.wanted:
             self._release(entry, waiter, now)
-        elif waiter is not None:
+            return
+        if entry.expired:  # the remaining listeners must not wait for this one's token
+            entry.expired = False
+            self._sync(entry, now)
+        if waiter is not None:
             self._effects.append(Resolve(waiter, None))
 
     def over(self, name: str, error: RelayError) -> None:
@@ -188,7 +205,7 @@ class InterestRegistry(Generic[Options]):
         if entry is None:
             return
         entry.known = None
-        if entry.request is None:
+        if entry.request is None and not self._await_token(entry, error):
             for wanted in list(entry.wanted.values()):
                 self._refuse(entry, wanted, error)
             self._release(entry, None, 0.0)
@@ -222,8 +239,17 @@ class InterestRegistry(Generic[Options]):
 
     # --- internals --------------------------------------------------------------------------------------------------
 
+    def _await_token(self, entry: _Entry[Options], error: RelayError) -> bool:
+        """If ``error`` is an expired token that a listener can replace, ask it to and return True."""
+        renewers = [each for each in entry.wanted.values() if each.renews and each.pending is None]
+        if not renewers or not isinstance(error, Expired):
+            return False
+        entry.expired = True
+        self._effects.append(TokenExpired(renewers[-1].listener, error))
+        return True
+
     def _sync(self, entry: _Entry[Options], now: float) -> None:
-        if entry.request is not None or not entry.wanted:
+        if entry.request is not None or not entry.wanted or entry.expired:
             return
         merged = self._merge([each.options for each in entry.wanted.values()])
         new = tuple(each for each in entry.wanted.values() if each.pending is not None)
@@ -232,7 +258,11 @@ class InterestRegistry(Generic[Options]):
                 self._confirm(each, None)
             return
         entry.asked = merged
-        entry.covers = tuple(entry.wanted.values()) if entry.known is None else new
+        entry.covers = tuple(
+            each for each in entry.wanted.values() if entry.known is None or each.pending is not None or each.updated
+        )
+        for each in entry.covers:
+            each.updated = False
         follower = self._follower()
         sent = merged if follower is None else follower.asking(entry.name, merged, entry.known is None)
         message = handshake.write(self._join_kind, sent, name=entry.name)
@@ -259,6 +289,8 @@ class InterestRegistry(Generic[Options]):
                     self._effects.append(Renewed(each.listener, result))
         elif isinstance(result, Unavailable) and result.temporary and any(each.pending is None for each in here):
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
+            return
+        elif self._await_token(entry, result):
             return
         else:
             for each in here:

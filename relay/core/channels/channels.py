@@ -206,7 +206,7 @@ class Channels:
         plan = None if pattern else self._histories.plan(name)
         if plan is not None:
             self._histories.store(plan)
-        self._subscribe_and_reply(session, name, options, seq, plan, bool(recovers), prefix)
+        self._subscribe_and_reply(session, name, options, seq, plan, bool(recovers), prefix, permit)
         self.permits.set(session, name, permit)
 
     def _join_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
@@ -221,18 +221,18 @@ class Channels:
 
     def _subscribe_and_reply(
         self, session: Session, name: str, options: SubscribeOptions, seq: int, plan: HistoryPolicy | None,
-        recovers: bool,
-        prefix: str,
+        recovers: bool, prefix: str, permit: SubscriptionGrant | None,
     ) -> None:  # fmt: skip
         """Subscribe, and reply once the other nodes know about it and have reported their members."""
         channel = self.join(session, name, options, prefix)
         others: list[Others] = []
 
         def answer() -> dict[str, object]:
+            lifetime = {} if permit is None else permit.lifetime(self._hub.wall())
             if not options.presence:
-                return {}
+                return lifetime
             members = self._presence.members(session.realm, name, True, others[0]())
-            return {"count": members.count, "presence": members.members}
+            return {"count": members.count, "presence": members.members, **lifetime}
 
         def with_others(then: Callable[[], None]) -> None:
             if not options.presence:

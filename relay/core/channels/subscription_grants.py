@@ -44,6 +44,11 @@ class SubscriptionGrant:
         permit = Permit(subscribe=(name,), presence=(name,), publish=(name,) if publishes else ())
         return cls(token, Permissions(permit, token.user))
 
+    def lifetime(self, now: float) -> dict[str, object]:
+        """Return the keys of the reply to a subscribe request that tell the client when to renew the token."""
+        expires_at = self.token.expires_at
+        return {} if expires_at is None else {"expires_in_ms": max(0, int((expires_at - now) * 1000))}
+
 
 def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant:
     """Check that ``token`` lets ``session`` subscribe to ``name``, and return the grant.

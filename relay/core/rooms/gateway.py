@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 import attrs
 import msgspec
@@ -12,7 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
-from relay.core.authorization import authorize, is_allowed, subscription_request
+from relay.core.authorization import authorize, is_allowed, session_may, subscription_request
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import survey
 from relay.core.rooms.room_types import RoomTypes
@@ -25,6 +26,7 @@ from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, R
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
@@ -60,12 +62,27 @@ class RoomGateway:
         self._hub = hub
         self._channels = channels
         self._nodes = nodes
+        self._barred: WeakKeyDictionary[Session, set[str]] = WeakKeyDictionary()
+        """The rooms that a session was removed from for lack of permission. They may still hold its seat."""
+        hub.rechecks.append(self._recheck)
+
+    def _recheck(self, session: Session, before: Identity) -> None:
+        """Remove a session from the rooms that it may no longer join. To those rooms, it has disconnected."""
+        barred = {room for room in self._barred.pop(session, ()) if not session_may(session, "call", "room", room)}
+        for room, place in list(self.places.get(session, {}).items()):
+            if is_allowed(before.permissions, "call", "room", room) and not session_may(session, "call", "room", room):
+                barred.add(room)
+                self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, messages.AWAY))
+                body = msgspec.json.encode(RoomEvent(room, "", "denied"))
+                self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
+        if barred:
+            self._barred[session] = barred
 
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
         """Handle a message that a room on ``node`` sent to a local session."""
         room, what = target.name, message.name
         session = self._hub.sessions.get(target.text)
-        if session is None or session.realm.name != realm:
+        if session is None or session.realm.name != realm or room in self._barred.get(session, ()):
             if what == messages.BEAT:
                 back = Target(ROOM, room, text=target.text, node=node)
                 self._nodes.tell(node, realm, back, Message(kinds.PUSH, messages.AWAY))

@@ -153,9 +153,7 @@ class SessionRights:
             except errors.Unauthenticated as error:
                 channels.revoke(session, name, errors.Denied(f"the subscription token is no longer valid: {error}"))
                 continue
-            if token is not grant.token:
-                grant = SubscriptionGrant.of(token, name)
-                channels.permits.set(session, name, grant)
+            renewed = grant if token is grant.token else SubscriptionGrant.of(token, name)
             if token.user not in ("", session.user):
                 channels.revoke(session, name, errors.Denied("the subscription token is for the previous user"))
             elif action := _missing(session, renewed.permissions, name):
