@@ -1,0 +1,111 @@
+"""The Python and browser clients renew subscription tokens, and notice when the server ends one of their rights."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThread
+from twisted.trial.unittest import SkipTest, TestCase
+
+import relay.client
+from relay import errors
+from relay.client import tx
+from relay.config.auth import EVERYTHING, Permit
+from relay.core.identity import Identity
+from relay.core.permissions import Permissions
+from relay.test.support import js
+from relay.test.support.servers.client_node import ClientNode
+
+
+class TokenCase(TestCase):
+    """A node whose tokens are ``all``, ``none``, or ``CHANNEL LIFETIME_S`` for a subscription."""
+
+    timeout = 60
+
+    async def setUp(self):
+        directory = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, directory)
+        self.node = ClientNode(reactor, directory)
+        self.node.gate.identify = self.identify
+        self.presented = []
+        await self.node.start()
+        self.addCleanup(lambda: Deferred.fromCoroutine(self.node.stop()))
+
+    def identify(self, hello, peer):
+        channel, _, lifetime_s = hello.token.partition(" ")
+        if not lifetime_s:
+            return Identity("ann", "default", Permissions(EVERYTHING if channel == "all" else Permit()), "test")
+        self.presented.append(hello.token)
+        if float(lifetime_s) < 0:
+            raise errors.Expired("the token has expired")
+        expires_at = time.time() + float(lifetime_s)
+        return Identity("ann", "default", Permissions(Permit()), "test", expires_at=expires_at, channel=channel)
+
+
+class PythonClientTests(TokenCase):
+    async def connect(self, token):
+        client = await tx.connect(self.node.url("tcp"), token=token)
+        self.addCleanup(lambda: Deferred.fromCoroutine(client.close()))
+        return client
+
+    async def until(self, condition):
+        while not condition():
+            await self.node.turn()
+
+    def expiry(self):
+        """Return when the token of the subscription to ``chat`` expires, or 0 if there is none."""
+        grants = [each.grants for each in self.node.hub.sessions.values() if each.grants]
+        return grants[0]["chat"].token.expires_at if grants else 0
+
+    async def assert_renewed(self, *tokens):
+        client, ended = await self.connect("none"), []
+        subscription = await client.subscribe("chat", token=iter(tokens).__next__, on_end=ended.append)
+        await self.until(lambda: ended or self.expiry() > time.time() + 100)
+        await (await self.connect("all")).publish("chat", "hello")
+        self.assertEqual(((await anext(aiter(subscription))).value, ended), ("hello", []))
+        self.assertEqual(self.presented, list(tokens))
+
+    async def test_renewed_before_it_expires(self):
+        await self.assert_renewed("chat 4", "chat 600")
+
+    async def test_replaced_after_it_has_expired(self):
+        await self.assert_renewed("chat 0.1", "chat 600")
+
+    async def test_callback_that_returns_expired_tokens_ends_the_subscription(self):
+        client, ended = await self.connect("none"), []
+        await client.subscribe("chat", token=iter(["chat 0.1", "chat -1"]).__next__, on_end=ended.append)
+        await self.until(lambda: ended)
+        self.assertIsInstance(ended[0], errors.Expired)
+
+    async def test_failing_callback_fails_the_subscription(self):
+        client = await self.connect("none")
+        with self.assertRaises(errors.Unauthenticated):
+            await client.subscribe("chat", token=lambda: "")
+
+    async def test_registration_and_consumer_end_with_their_permission(self):
+        client = await self.connect("all")
+        await client.register("double", lambda call: 2)
+        consumer = await client.consume("jobs")
+        await client.refresh("none")
+        with self.assertRaises(errors.Denied):
+            await anext(aiter(consumer))
+        await client.refresh("all")
+        await client.register("double", lambda call: 2)  # a conflict, had the client kept the first one
+
+
+class BrowserClientTests(TokenCase):
+    async def test_renewal_and_ended_rights(self):
+        if shutil.which("node") is None:
+            raise SkipTest("needs node")
+        script = Path(js.__path__[0], "subscription_tokens.mjs")
+        modules = Path(relay.client.__file__).with_name("browser")
+        command = ["node", "--experimental-websocket", script, modules.as_uri(), self.node.url("ws").partition("?")[0]]
+        done = await deferToThread(subprocess.run, command, capture_output=True, text=True, timeout=50)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(self.presented, ["chat 0.1", "chat 4", "chat 600"])

@@ -1,0 +1,123 @@
+"""Tickets, logins and streams end no later than the key or token that they came from."""
+
+from __future__ import annotations
+
+import json
+
+from twisted.internet.defer import Deferred
+
+from relay.admin.auth import WRONG_KEY_S, hash_of
+from relay.admin.rest.api import RestApi
+from relay.admin.schema import traces
+from relay.config.api import Api, ApiKey
+from relay.test.support.fixtures.api import AWAY, ApiCase
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
+from relay.test.support.fixtures.events import KEYS, READER, EventsNode
+from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.majula_web import WebCase
+
+KEY = "relay_" + "k" * 43
+API = Api(keys=(ApiKey(name="ops", role="operate", hash=hash_of(KEY)),), login_s=20)
+
+
+class DerivedCredentialTests(ApiCase):
+    def make_core(self):
+        return Core(CONFIG)
+
+    def setUp(self):
+        super().setUp()
+        self.node = Credentials(self.mktemp(), self.core)
+        self.node.reload(api=API)
+        self.api = RestApi(self.desk, self.node.keys, 10_000)
+        self.connect()
+
+    def connect(self):
+        self.talk = Talk(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+
+    def ticket(self, credential):
+        return self.json("ticket", Authorization=f"Bearer {credential}")["ticket"]
+
+    def login(self, credential):
+        return self.json("login", Authorization=f"Bearer {credential}")["key"]
+
+    def status(self, credential):
+        self.connect()
+        self.send("channel.list", method="GET", Authorization=f"Bearer {credential}")
+        self.core.pass_time(1.5 * WRONG_KEY_S)
+        return self.answer().status
+
+    def test_login_and_ticket_end_with_a_revoked_token(self):
+        admin = token("ann", role="admin", jti="one")
+        key, unused = self.login(self.ticket(admin)), self.ticket(admin)
+        self.assertEqual(self.status(key), 200)
+        self.node.revoke(token="one")
+        self.assertEqual((self.status(key), self.status(unused)), (401, 401))
+
+    def test_login_ends_with_an_expired_token(self):
+        key = self.login(self.ticket(token("ann", role="admin", exp=self.core.hub.wall() + 5)))
+        self.core.pass_time(6)
+        self.assertEqual(self.status(key), 401)
+
+    def test_login_cannot_renew_itself(self):
+        first = self.login(KEY)
+        self.core.pass_time(15)
+        second = self.login(self.ticket(first))
+        self.assertEqual(self.status(second), 200)
+        self.core.pass_time(5)
+        self.assertEqual(self.status(second), 401)
+
+    def test_subscription_token_gets_no_ticket(self):
+        self.send("ticket", Authorization=f"Bearer {token('ann', channel='a', role='admin')}")
+        self.core.pass_time(1.5 * WRONG_KEY_S)
+        self.assertEqual(self.answer().status, 401)
+
+    def test_trace_ends_with_its_credential(self):
+        closed, now = [], self.core.hub.wall
+
+        async def idle(request, caller):
+            try:
+                yield await Deferred()
+            finally:
+                closed.append(caller)
+
+        self.desk.take_stream(traces.FOLLOW, idle)
+        for credential, end, text in (
+            (lambda: token("ann", role="read", jti="one"), lambda: self.node.revoke(token="one"), "revoked"),
+            (lambda: token("ann", role="read", exp=now() + 5), lambda: self.core.pass_time(3), "expired"),
+            (lambda: self.login(KEY), lambda: self.core.pass_time(18), "login has expired"),
+            (lambda: KEY, lambda: self.node.reload(api=Api()), "removed"),
+        ):
+            self.connect()
+            closed.clear()
+            self.send("trace?user=ops", method="GET", Authorization=f"Bearer {credential()}")
+            self.core.pass_time(3)
+            self.assertEqual(closed, [])
+            end()
+            self.core.pass_time(2)
+            self.assertEqual(len(closed), 1)
+            last = self.talk.transport.take().partition(b"event: error\n")[2].partition(b"data: ")[2].splitlines()[0]
+            self.assertIn(text, json.loads(last)["message"])
+
+    def test_events_stream_ends_with_its_key(self):
+        events = EventsNode()
+        listener = events.ask("?channel=news.a", Authorization=f"Bearer {READER}")
+        for keys, sessions in ((KEYS, 1), (KEYS[1:], 0)):
+            events.keys.configure(Api(keys=keys))
+            events.core.sessions.rights.review_all()
+            said = listener.heard()
+            self.assertEqual(len(events.core.hub.sessions), sessions)
+        self.assertIn(b"the API key was changed or removed", said)
+
+
+class MajulaTests(WebCase):
+    def test_streams_end_with_their_key(self):
+        self.use(api=API)
+        self.socket("/majula/ws/ann", far=True, Authorization=f"Bearer {KEY}")
+        self.begin("/majula/sub/bob?topic=news", far=True, Authorization=f"Bearer {KEY}")
+        self.pass_time(0.1)
+        self.assertEqual(len(self.core.hub.sessions), 2)
+        self.keys.configure(Api())
+        self.core.sessions.rights.review_all()
+        self.pass_time(0.1)
+        self.assertEqual(self.core.hub.sessions, {})

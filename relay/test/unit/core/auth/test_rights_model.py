@@ -1,0 +1,252 @@
+"""A stateful property test: whatever happens to credentials, a session holds exactly what its current one allows.
+
+The model knows nothing of the implementation. It keeps each client's token as plain data, works out from that and the
+configuration what the client may hold, and compares the result with the server's tables after every step.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+
+import attrs
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer
+from relay.test.support.fixtures.mqtt import MqttNode, subscribe
+from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.token import sign
+from relay.test.support.strategies import runs
+from relay.test.unit.core.test_stored_sessions import Disk
+from relay.wire import kinds
+
+ACTIONS = ("subscribe", "register", "consume")
+PATTERNS = ("a", "b", "u.{user}")
+NAMES = ("a", "b", "u.ann", "u.bob")
+REQUESTS = {"channel": kinds.SUBSCRIBE, "group": kinds.SUBSCRIBE, "procedure": kinds.REGISTER, "queue": kinds.CONSUME}
+NEEDS = {"channel": "subscribe", "group": "subscribe", "procedure": "register", "queue": "consume"}
+GROUP = "$group.g."
+DEVICE = 2
+"""The client that uses MQTT, and whose session is stored."""
+LIFETIME_S = 5
+STEP_S = 7
+
+users = st.sampled_from(("ann", "bob"))
+slots = st.sampled_from((0, 1))
+permissions = st.fixed_dictionaries({
+    each: st.sampled_from((PATTERNS, PATTERNS, ("a",), ("b", "u.{user}"), ())) for each in ACTIONS
+})  # fmt: skip
+contents = st.tuples(st.none() | permissions, st.booleans())
+"""A token's own permissions, and whether it expires."""
+
+
+@attrs.frozen
+class Token:
+    id: str
+    user: str
+    permissions: dict | None
+    issued_at: int
+    expires_at: float | None
+    secret: str
+    channel: str = ""
+
+    @property
+    def text(self):
+        claims = {"sub": self.user, "jti": self.id, "iat": self.issued_at, "exp": self.expires_at}
+        claims |= {"permissions": self.permissions, "channel": self.channel}
+        return sign({name: value for name, value in claims.items() if value}, key=self.secret)
+
+
+@attrs.define
+class Client:
+    token: Token
+    user: str
+    session: object
+    guest: object
+    welcome: object = None
+    held: dict = attrs.Factory(dict)
+    """The subscription token, or None, for each (kind, name) that the client should hold."""
+
+
+class RightsMachine(RuleBasedStateMachine):
+    def __init__(self):
+        super().__init__()
+        self.directory, self.disk = tempfile.mkdtemp(), Disk()
+        self.defaults, self.secret = dict.fromkeys(ACTIONS, PATTERNS), "0" * 32
+        self.tokens, self.revoked, self.clients = [], set(), {}
+        self.start(0.0)
+
+    def teardown(self):
+        shutil.rmtree(self.directory)
+
+    def start(self, at):
+        self.core = QueueCore(config=CONFIG)
+        self.core.ahead = at
+        self.node = Credentials(self.directory, self.core)
+        self.configure()
+        self.mqtt = MqttNode(self.disk, at, self.core)
+
+    def configure(self):
+        self.node.reload(jwt=issuer(secret=self.secret, permissions=self.defaults))
+
+    def issue(self, user, content, channel=""):
+        own, expires = content
+        now = self.core.hub.wall()
+        expires_at = now + LIFETIME_S if expires else None
+        self.tokens.append(Token(f"t{len(self.tokens)}", user, own, int(now), expires_at, self.secret, channel))
+        return self.tokens[-1]
+
+    def connected(self, slot):
+        client = self.clients.get(slot)
+        return client if client is not None and client.session.peer is not None else None
+
+    # --- the model ----------------------------------------------------------------------------------------------------
+
+    def is_valid(self, token):
+        expired = token.expires_at is not None and token.expires_at <= self.core.hub.wall()
+        return token.secret == self.secret and token.id not in self.revoked and not expired
+
+    def may_hold(self, client, kind, name, token):
+        if token is not None:
+            return self.is_valid(token) and token.user == client.user
+        patterns = (client.token.permissions or self.defaults)[NEEDS[kind]]
+        return name in [each.replace("{user}", client.user) for each in patterns]
+
+    @invariant()
+    def sessions_hold_what_their_credentials_allow(self):
+        self.mqtt.turn()
+        for slot, client in list(self.clients.items()):
+            session, router = client.session, self.core.router
+            if not self.is_valid(client.token):
+                assert session.ended, client
+                del self.clients[slot]
+                continue
+            assert not session.ended, client
+            client.held = {key: token for key, token in client.held.items() if self.may_hold(client, *key, token)}
+            assert set(client.held) == {
+                *(("channel", name) for name in session.subscriptions),
+                *(("group", name.removeprefix(GROUP)) for name in router.channels.groups.of(session)),
+                *(("procedure", name) for name in session.registrations),
+                *(("queue", name) for name in router.queues.sessions.sessions.get(session, ())),
+            }, client
+        assert len(self.core.hub.sessions) == len(self.clients)
+
+    # --- the steps ----------------------------------------------------------------------------------------------------
+
+    @initialize(content=contents)
+    def begin(self, content):
+        self.login(0, "ann", content)
+        self.login_device(content)
+
+    @rule(slot=slots, user=users, content=contents)
+    def login(self, slot, user, content):
+        if slot in self.clients:
+            self.core.sessions.close(self.clients[slot].session, kinds.KICKED)
+        token, guest = self.issue(user, content), Guest(self.core)
+        welcome = guest.hello(token=token.text, features=["resume"])
+        self.clients[slot] = Client(token, user, guest.connection.session, guest, welcome)
+        self.acquire(slot)
+
+    @rule(content=contents)
+    def login_device(self, content):
+        """Log in over MQTT, which continues the stored session if there is one."""
+        token, before = self.issue("ann", content), self.clients.get(DEVICE)
+        guest = self.mqtt.client("d", clean=False, user="ann", password=token.text.encode())
+        guest.heard()
+        session = self.core.hub.realms["default"].devices["ann", "d"]
+        client = self.clients[DEVICE] = Client(token, "ann", session, guest)
+        if before is None:
+            guest.asked(subscribe(1, *(name.replace(".", "/") for name in NAMES), options=1))
+        client.held = before.held if before is not None else {("channel", name): None for name in NAMES}
+
+    @rule(slot=slots)
+    def acquire(self, slot):
+        """Request every right. The invariant then checks that exactly the permitted ones were given."""
+        if client := self.connected(slot):
+            for kind, frame in REQUESTS.items():
+                for name in NAMES:
+                    body = {"policy": "round_robin"} if kind == "procedure" else None
+                    client.guest.send(frame, GROUP + name if kind == "group" else name, body)
+                    if self.may_hold(client, kind, name, None):
+                        client.held[kind, name] = None
+
+    @rule(slot=slots, user=users, name=st.sampled_from(NAMES), expires=st.booleans())
+    def subscribe_with_token(self, slot, user, name, expires):
+        if client := self.connected(slot):
+            token = self.issue(user, (None, expires), name)
+            client.guest.send(kinds.SUBSCRIBE, name, {"token": token.text})
+            if user == client.user:
+                client.held["channel", name] = token
+
+    @rule(slot=slots, user=users, content=contents, kind=st.sampled_from((kinds.BIND, kinds.REFRESH)))
+    def bind_or_refresh(self, slot, user, content, kind):
+        if client := self.connected(slot):
+            token = self.issue(user, content)
+            client.guest.send(kind, body={"token": token.text})
+            if kind == kinds.BIND or user == client.user:
+                client.token, client.user = token, user
+
+    @rule(slot=slots)
+    def unbind(self, slot):
+        if client := self.connected(slot):
+            client.guest.send(kinds.BIND, body={})
+            client.user = ""
+
+    @rule(back=st.integers(1, 4))
+    def revoke_token(self, back):
+        token = self.tokens[-min(back, len(self.tokens))]
+        self.revoked.add(token.id)
+        self.node.revoke(token=token.id)
+
+    @rule(user=users)
+    def revoke_user(self, user):
+        self.revoked |= {each.id for each in self.tokens if each.user == user}
+        self.node.revoke(user=user)
+
+    @rule(defaults=permissions, rotate=st.sampled_from((False, False, False, True)), restart=st.booleans())
+    def change_configuration(self, defaults, rotate, restart):
+        self.defaults = defaults
+        if rotate:
+            self.secret = f"{int(self.secret) + 1:032}"
+        if restart:
+            self.restart(0)
+        else:
+            self.configure()
+
+    @rule(down_s=st.sampled_from((0, STEP_S)))
+    def restart(self, down_s):
+        device = self.clients.get(DEVICE)
+        self.start(self.core.ahead + self.core.now + down_s)
+        self.clients = {}
+        if device is not None and self.is_valid(device.token):
+            (device.session,) = self.core.hub.sessions.values()
+            self.clients[DEVICE] = device
+
+    @rule(slot=slots)
+    def disconnect_or_resume(self, slot):
+        client = self.clients.get(slot)
+        if self.connected(slot):
+            client.guest.vanish()
+        elif client is not None:
+            resume = {"session": client.welcome.session, "secret": client.welcome.secret}
+            client.guest = Guest(self.core)
+            assert client.guest.hello(resume=resume | {"received": client.session.sent}, features=["resume"]).resumed
+
+    @rule()
+    def let_tokens_expire(self):
+        for slot in (0, 1):  # resumed first, because the end of the resume window is not modelled
+            if not self.connected(slot):
+                self.disconnect_or_resume(slot)
+        self.core.pass_time(STEP_S)
+        for client in self.clients.values():
+            if isinstance(client.guest, Guest) and not client.session.ended:
+                client.guest.send(kinds.PING, seq=0)
+
+
+class RightsModelTests(SynchronousTestCase):
+    def test_no_right_outlives_its_credential(self):
+        run_state_machine_as_test(RightsMachine, settings=settings(runs(40), stateful_step_count=25))

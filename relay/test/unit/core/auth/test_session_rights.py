@@ -1,0 +1,388 @@
+"""Lasting rights end with their credential: after bind, refresh, revocation, reload, restart and migration."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+
+import attrs
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
+from relay.core.permissions import Permissions
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.sessions.persistence import CORE, core_state
+from relay.core.system_topics import NAME as SYSTEM
+from relay.core.system_topics import SystemTopics
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, issuer, token
+from relay.test.support.fixtures.mqtt import MqttNode
+from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.rooms import RoomCase
+from relay.test.support.fixtures.wamp import WampNode
+from relay.test.unit.core.test_session_migration import Traveller
+from relay.test.unit.core.test_stored_sessions import Disk
+from relay.wire import kinds
+
+WIDE = {"subscribe": ["secret.**"], "register": ["secret.**"], "consume": ["secret.**"], "presence": ["**"]}
+HELD = (
+    (kinds.SUBSCRIBE, "secret.a"), (kinds.SUBSCRIBE, "$group.g.secret.b"), (kinds.SUBSCRIBE, "$user.bob"),
+    (kinds.REGISTER, "secret.c"), (kinds.CONSUME, "secret.d"),
+)  # fmt: skip
+UNDO = {kinds.SUBSCRIBE: kinds.UNSUBSCRIBE, kinds.REGISTER: kinds.UNREGISTER, kinds.CONSUME: kinds.UNCONSUME}
+
+
+def hashed(password):
+    salt = b"0123456789abcdef"
+    key = hashlib.scrypt(password.encode(), salt=salt, n=1024, r=8, p=1, dklen=32)
+    return "scrypt$1024$8$1$" + "$".join(base64.b64encode(each).decode() for each in (salt, key))
+
+
+class RightsCase(SynchronousTestCase):
+    def setUp(self):
+        self.node = Credentials(self.mktemp(), QueueCore(config=CONFIG))
+        self.core = self.node.core
+
+    def ask(self, guest, kind, name="", body=None):
+        return guest.answer(guest.send(kind, name, body))
+
+    def succeeds(self, guest, kind, name="", body=None):
+        answer = self.ask(guest, kind, name, body)
+        self.assertEqual(answer.kind, kinds.REPLY, answer.body)
+
+    def denied(self, guest, kind, name="", body=None):
+        answer = self.ask(guest, kind, name, body)
+        self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Denied.code, answer.body)
+        return answer.body.decode()
+
+    def ended(self, guest):
+        """Return the kind and name of each right that the server has ended as denied."""
+        found = guest.take(*UNDO.values())
+        self.assertEqual({each.get(kinds.ERROR_CODE) for each in found} - {errors.Denied.code}, set())
+        return {(each.kind, each.name) for each in found}
+
+
+class IdentityChangeTests(RightsCase):
+    def holder(self, credential):
+        guest = self.core.guest(token=credential)
+        for kind, name in HELD:
+            self.succeeds(guest, kind, name)
+        self.session = guest.connection.session
+        return guest
+
+    def assert_holds_nothing(self, guest):
+        self.assertEqual(self.ended(guest), {(UNDO[kind], name) for kind, name in HELD})
+        session, router = self.session, self.core.router
+        self.assertEqual((session.subscriptions, session.registrations), ({}, {}))
+        self.assertEqual(router.channels.groups.of(session), ())
+        self.assertFalse(router.queues.sessions.consumes(session))
+
+    def test_refresh_with_a_narrower_token(self):
+        guest = self.holder(token("ann", WIDE))
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {})})
+        self.assert_holds_nothing(guest)
+
+    def test_bind_to_another_token(self):
+        guest = self.holder(token("ann", WIDE))
+        self.succeeds(guest, kinds.BIND, body={"token": token("eve", {})})
+        self.assert_holds_nothing(guest)
+
+    def test_reload_with_narrower_permissions(self):
+        guest = self.holder(token("ann"))
+        self.node.reload(jwt=issuer(permissions={}))
+        self.assert_holds_nothing(guest)
+
+    def test_rights_that_are_still_allowed_stay(self):
+        guest = self.holder(token("ann", WIDE))
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", WIDE | {"register": []})})
+        self.assertEqual(self.ended(guest), {(kinds.UNREGISTER, "secret.c")})
+
+    def test_unbinding_ends_what_depended_on_the_user_name(self):
+        guest = self.core.guest(token=token("ann", {"subscribe": ["inbox.{user}"]}))
+        self.succeeds(guest, kinds.SUBSCRIBE, "inbox.ann")
+        self.succeeds(guest, kinds.BIND, body={})
+        self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "inbox.ann")})
+
+    def test_watching_presence_needs_its_permission(self):
+        guest = self.core.guest(token=token("ann", WIDE))
+        self.succeeds(guest, kinds.SUBSCRIBE, "secret.a", {"presence": True})
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {"subscribe": ["**"]})})
+        self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "secret.a")})
+
+    def test_server_side_subscriptions_stay(self):
+        self.core.sessions.memberships.join("default", "ann", "secret.member", "")
+        guest = self.core.guest(token=token("ann", WIDE))
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {})})
+        self.assertEqual(list(guest.connection.session.subscriptions), ["secret.member"])
+
+    def test_system_topics(self):
+        self.core.hub.topics[SYSTEM] = SystemTopics(self.core.hub, lambda: "1", {}).subscribe
+        guest = self.core.guest(token=token("ann", {"subscribe": [f"{SYSTEM}.**"]}))
+        guest.peer.local = False
+        self.succeeds(guest, kinds.SUBSCRIBE, SYSTEM)
+        self.core.pass_time(0.1)
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {})})
+        self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, SYSTEM)})
+        self.core.pass_time(30)
+        self.assertEqual(guest.take(kinds.EVENT), [])
+
+    def test_open_call_to_a_builtin_procedure(self):
+        class Watch:
+            def pull(self, session, message, answer):
+                answer.reply(b"first", kinds.RAW, more=True)
+
+        self.core.hub.doors["$own"] = SystemProcedureGuard("$own", local=False)
+        self.core.hub.provide({"$own.watch": Watch()})
+        guest = self.core.guest(token=token("ann", {"call": ["$own.**"]}))
+        seq = guest.send(kinds.PULL, "$own.watch")
+        guest.got.clear()
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {"call": ["**"]})})
+        self.assertEqual(guest.answer(seq).get(kinds.ERROR_CODE), errors.Denied.code)
+
+    def test_wamp_subscriptions_registrations_and_meta_topics(self):
+        self.node.reload(order=("jwt", "anonymous"))
+        client = WampNode(self.core).client()
+        session = next(iter(self.core.hub.sessions.values()))
+        client.subscribe("secret", match="prefix")
+        client.subscribe("wamp.session.on_join")
+        client.register("secret.c")
+        self.node.reload(anonymous=Anonymous(permissions=Permit()))
+        client.heard()
+        self.core.guest(token=token("boss", ALL)).send(kinds.PUBLISH, "secret.a", {})
+        self.assertEqual((client.heard(), session.subscriptions, session.registrations), ([], {}, {}))
+
+
+class RevocationTests(RightsCase):
+    def test_unbound_session_keeps_its_user(self):
+        guest = self.core.guest(token=token("cy", WIDE))
+        self.succeeds(guest, kinds.BIND, body={})
+        self.assertEqual(self.node.revoke(user="cy"), 1)
+        self.assertEqual(guest.peer.closed, kinds.REVOKED)
+
+    def test_will_of_a_revoked_session_is_not_published(self):
+        listener, guest = self.core.guest(token=token("bob")), self.core.guest(token=token("eve", jti="stolen"))
+        self.succeeds(listener, kinds.SUBSCRIBE, "door")
+        self.succeeds(guest, kinds.WILL, "door", b"open")
+        self.assertEqual(self.node.revoke(token="stolen"), 1)
+        self.assertEqual(listener.take(kinds.EVENT), [])
+
+    def assert_refused_after(self, seconds, credential):
+        self.core.ahead += seconds
+        guest = Guest(self.core)
+        guest.send(kinds.HELLO, body={"token": credential}, seq=0)
+        self.assertIn("revoked", guest.goodbye().text)
+
+    def test_revocation_outlasts_a_shortened_session(self):
+        stolen = token("ann", jti="stolen", exp=self.core.hub.wall() + 3600)
+        self.core.guest(token=stolen)
+        self.node.ask("session.refresh", user="ann", within_s=60)
+        self.node.revoke(token="stolen")
+        self.assert_refused_after(3000, stolen)
+
+    def test_revocation_covers_the_leeway(self):
+        self.node.reload(jwt=issuer(leeway_s=30))
+        expires_at = int(self.core.hub.wall()) + 60
+        self.node.revoke(token="stolen", expires_at=expires_at)
+        self.assert_refused_after(80, token("ann", jti="stolen", exp=expires_at))
+
+    def test_second_revocation_does_not_shorten_the_first(self):
+        self.node.revoke(token="stolen")
+        self.node.revoke(token="stolen", expires_at=int(self.core.hub.wall()) + 1)
+        self.assert_refused_after(100, token("ann", jti="stolen"))
+
+
+class ReloadTests(RightsCase):
+    def test_cached_decisions_are_dropped(self):
+        guest = self.core.guest(token=token("ann"))
+        before = guest.connection.session.identity.permissions
+        self.succeeds(guest, kinds.PUBLISH, "b.1")
+        self.node.reload(jwt=issuer(permissions={"publish": ["a.*"]}))
+        self.denied(guest, kinds.PUBLISH, "b.1")
+        self.succeeds(guest, kinds.PUBLISH, "a.1")
+        # The C fast path compares this object with the one that it last saw allowed.
+        self.assertIsNot(guest.connection.session.identity.permissions, before)
+
+    def test_permissions_in_the_token_are_not_replaced(self):
+        guest = self.core.guest(token=token("ann", {"publish": ["b.*"]}))
+        self.node.reload(jwt=issuer(permissions={"publish": ["a.*"]}))
+        self.succeeds(guest, kinds.PUBLISH, "b.1")
+        self.denied(guest, kinds.PUBLISH, "a.1")
+
+    def test_replaced_secret_ends_its_sessions(self):
+        guest = self.core.guest(token=token("ann"))
+        self.node.reload(jwt=issuer(secret="n" * 32))
+        self.assertEqual(guest.peer.closed, kinds.REVOKED)
+
+    def test_rotation_that_keeps_the_old_secret_ends_none(self):
+        guest = self.core.guest(token=token("ann"))
+        self.node.reload(jwt=issuer(secret="n" * 32) + issuer(name="old"))
+        self.succeeds(guest, kinds.PUBLISH, "a")
+
+    def test_removed_user_and_changed_password(self):
+        users = {name: StaticUser(name=name, password_scrypt=hashed("secret")) for name in ("fired", "lost", "stays")}
+        self.node.reload(static=tuple(users.values()))
+        guests = {name: self.core.guest(name, password="secret") for name in users}
+        self.node.reload(static=(users["stays"], StaticUser(name="lost", password_scrypt=hashed("another"))))
+        closed = {name: each.peer.closed for name, each in guests.items()}
+        self.assertEqual(closed, {"fired": kinds.REVOKED, "lost": kinds.REVOKED, "stays": None})
+
+    def test_one_of_a_users_keys_is_removed(self):
+        keys = tuple(KeyUser(name="ann", key=letter * 43 + "=") for letter in "AB")
+        self.node.reload(keys=keys)
+        guests = [Guest(self.core), Guest(self.core)]
+        for guest, each in zip(guests, keys, strict=True):
+            guest.peer.key = each.key
+            guest.hello()
+        self.node.reload(keys=keys[1:])
+        self.assertEqual([each.peer.closed for each in guests], [kinds.REVOKED, None])
+
+    def test_anonymous_sessions(self):
+        self.node.reload(order=("jwt", "anonymous"))
+        guest = self.core.guest()
+        self.succeeds(guest, kinds.SUBSCRIBE, "b.1")
+        self.node.reload(anonymous=Anonymous(permissions=Permit(subscribe=("a.*",))))
+        self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "b.1")})
+        self.node.reload(order=("jwt",))
+        self.assertEqual(guest.peer.closed, kinds.REVOKED)
+
+    def test_session_bound_by_a_permission_that_is_removed(self):
+        self.node.reload(jwt=issuer(permissions={"bind": ["bob"]}))
+        guest = self.core.guest(token=token("gateway"))
+        self.succeeds(guest, kinds.BIND, body={"user": "bob"})
+        self.node.reload(jwt=issuer(permissions={}))
+        self.assertEqual(guest.peer.closed, kinds.REVOKED)
+
+    def test_disconnected_session_is_not_resumed(self):
+        guest = Guest(self.core)
+        welcome = guest.hello(token=token("ann"), features=["resume"])
+        guest.vanish()
+        self.node.reload(jwt=issuer(secret="n" * 32))
+        again = Guest(self.core)
+        resume = {"session": welcome.session, "secret": welcome.secret, "received": 0}
+        again.send(kinds.HELLO, body={"resume": resume, "features": ["resume"]}, seq=0)
+        self.assertEqual(again.peer.closed, kinds.UNAUTHORIZED)
+
+
+class StoredSessionTests(SynchronousTestCase):
+    def setUp(self):
+        self.disk, self.directory = Disk(), self.mktemp()
+        self.start()
+
+    def start(self, at=0.0, **auth):
+        core = Core(CONFIG)
+        core.ahead = at
+        self.node = Credentials(self.directory, core)
+        self.node.reload(**auth)
+        self.mqtt = MqttNode(self.disk, at, core)
+
+    def device(self, credential):
+        client = self.mqtt.client("d", clean=False, user="dev", password=credential.encode())
+        client.got = client.heard()[1:]
+        return client
+
+    def store(self, credential):
+        client = self.device(credential)
+        client.subscribe("secret/m", options=1)
+        client.lose()
+
+    def publish(self):
+        self.node.core.guest(token=token("boss", ALL)).send(kinds.PUBLISH, "secret.m", b"news")
+        self.mqtt.turn()
+
+    def test_revocation_after_a_restart(self):
+        self.store(token("dev", jti="one"))
+        self.start()
+        self.assertEqual(self.node.revoke(token="one"), 1)
+        self.mqtt.turn()
+        self.assertEqual(self.disk.sessions, {})
+
+    def test_expiry_during_and_after_a_restart(self):
+        self.store(token("dev", exp=self.node.core.hub.wall() + 100))
+        self.start(at=98)
+        self.assertEqual(len(self.node.core.hub.sessions), 1)
+        saved = dict(self.disk.sessions)
+        self.node.core.pass_time(4)
+        self.assertEqual(self.node.core.hub.sessions, {})
+        self.disk.sessions = saved
+        self.start(at=101)
+        self.assertEqual((self.node.core.hub.sessions, self.disk.sessions), ({}, {}))
+
+    def test_configuration_changed_while_the_node_was_down(self):
+        self.store(token("dev"))
+        self.start(jwt=issuer(permissions={}))
+        (session,) = self.node.core.hub.sessions.values()
+        self.assertEqual(session.subscriptions, {})
+        self.mqtt.turn()
+        self.start(jwt=issuer(secret="n" * 32))
+        self.assertEqual(self.node.core.hub.sessions, {})
+
+    def test_collected_messages_go_only_to_a_token_that_may_read_them(self):
+        for permissions, count in (({}, 0), (WIDE, 1)):
+            self.setUp()
+            self.store(token("dev", WIDE))
+            self.publish()
+            self.start()
+            client = self.device(token("dev", permissions))
+            self.assertEqual(len(client.got), count)
+            self.publish()
+            self.assertEqual(len(client.heard()), count)
+
+    def test_format_is_compatible_with_older_versions(self):
+        class Older(msgspec.Struct, array_like=True):
+            permit: Permit
+            away_s: float
+            subscriptions: dict[str, object]
+            groups: tuple[str, ...] = ()
+            wills: tuple[object, ...] = ()
+
+        self.store(token("dev", WIDE, jti="one"))
+        (stored,) = self.disk.sessions.values()
+        stored.parts[CORE] = msgspec.msgpack.encode(msgspec.msgpack.decode(stored.parts[CORE], type=Older))
+        self.assertEqual(core_state(stored.parts[CORE]).credential, {})
+        self.start()
+        (session,) = self.node.core.hub.sessions.values()
+        self.assertEqual(list(session.subscriptions), ["secret.m"])
+        self.device(token("dev", {}))
+        self.assertEqual(session.subscriptions, {})
+
+
+class MigrationTests(SynchronousTestCase):
+    def setUp(self):
+        self.cluster = MessageCluster(2, config=CONFIG)
+        self.cluster.settle(1)
+        self.nodes = {number: Credentials(self.mktemp(), core) for number, core in self.cluster.cores.items()}
+
+    def traveller(self, credential, body=None):
+        client = Traveller(self.cluster, 1, "ann", token=credential)
+        client.guest.send(kinds.SUBSCRIBE, "secret.a", body)
+        self.cluster.settle(0.2)
+        return client
+
+    def test_new_node_applies_its_own_configuration(self):
+        client = self.traveller(token("ann"))
+        self.nodes[2].reload(jwt=issuer(permissions={}))
+        self.assertTrue(client.go(2).resumed)
+        self.assertEqual(client.guest.connection.session.subscriptions, {})
+
+    def test_subscription_token_can_be_revoked_on_the_new_node(self):
+        client = self.traveller(token("ann", {}), {"token": token("ann", channel="secret.a", jti="one")})
+        self.assertTrue(client.go(2).resumed)
+        session = client.guest.connection.session
+        self.assertEqual(list(session.subscriptions), ["secret.a"])
+        self.nodes[2].revoke(token="one")
+        self.assertEqual(session.subscriptions, {})
+
+
+class RoomTests(RoomCase):
+    def test_member_that_loses_the_permission_leaves(self):
+        player = self.player("ann")
+        player.join()
+        player.read()
+        core, session = self.nodes[-1].core, player.guest.connection.session
+        core.sessions.rebind(session, attrs.evolve(session.identity, permissions=Permissions(Permit())))
+        self.wait(3)
+        (left,) = player.guest.take(kinds.PUSH)
+        self.assertEqual(msgspec.json.decode(left.body)["name"], "denied")
