@@ -50,7 +50,7 @@ class TokenCase(TestCase):
 
 class PythonClientTests(TokenCase):
     async def connect(self, token):
-        client = await tx.connect(self.node.url("tcp"), token=token)
+        client = await tx.connect(reactor, self.node.url("tcp"), token=token)
         self.addCleanup(lambda: Deferred.fromCoroutine(client.close()))
         return client
 
@@ -95,6 +95,7 @@ class PythonClientTests(TokenCase):
         await client.refresh("none")
         with self.assertRaises(errors.Denied):
             await anext(aiter(consumer))
+        self.assertEqual(len(self.flushLoggedErrors(errors.Denied)), 1)  # the registration has no other way to report it
         await client.refresh("all")
         await client.register("double", lambda call: 2)  # a conflict, had the client kept the first one
 

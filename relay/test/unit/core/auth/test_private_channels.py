@@ -127,13 +127,14 @@ class OtherProtocolTests(TokenCase):
         self.assertEqual(len(client.heard()), 1)
 
     def test_wamp(self):
-        self.node.reload(order=("jwt", "anonymous"), anonymous=Anonymous(permissions=Permit()))
+        self.node.reload(allow_anonymous=True, anonymous=Anonymous(permissions=Permit()))
         client = WampNode(self.core).client()
         (session,) = self.core.hub.sessions.values()
         self.core.sessions.bind(session, "eve")
-        self.assertEqual(client.ask(32, {"x_token": CHAT}, "chat.2")[0], 8)
-        client.subscribe("chat.1", x_token=CHAT)
-        self.publish()
+        chat = token("eve", channel="chat.1", realm=session.realm.name)
+        self.assertEqual(client.ask(32, {"x_token": chat}, "chat.2")[0], 8)
+        client.subscribe("chat.1", x_token=chat)
+        self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "chat.1", {})
         self.assertEqual([each[0] for each in client.heard()], [36])
 
     def test_events(self):

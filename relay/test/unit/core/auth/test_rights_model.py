@@ -249,4 +249,4 @@ class RightsMachine(RuleBasedStateMachine):
 
 class RightsModelTests(SynchronousTestCase):
     def test_no_right_outlives_its_credential(self):
-        run_state_machine_as_test(RightsMachine, settings=settings(runs(40), stateful_step_count=25))
+        run_state_machine_as_test(RightsMachine, settings=settings(runs(100), stateful_step_count=25))

@@ -143,7 +143,7 @@ class IdentityChangeTests(RightsCase):
         self.assertEqual(guest.answer(seq).get(kinds.ERROR_CODE), errors.Denied.code)
 
     def test_wamp_subscriptions_registrations_and_meta_topics(self):
-        self.node.reload(order=("jwt", "anonymous"))
+        self.node.reload(allow_anonymous=True)
         client = WampNode(self.core).client()
         session = next(iter(self.core.hub.sessions.values()))
         client.subscribe("secret", match="prefix")
@@ -151,7 +151,7 @@ class IdentityChangeTests(RightsCase):
         client.register("secret.c")
         self.node.reload(anonymous=Anonymous(permissions=Permit()))
         client.heard()
-        self.core.guest(token=token("boss", ALL)).send(kinds.PUBLISH, "secret.a", {})
+        self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "secret.a", {})
         self.assertEqual((client.heard(), session.subscriptions, session.registrations), ([], {}, {}))
 
 
