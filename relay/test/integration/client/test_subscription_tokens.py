@@ -95,7 +95,7 @@ class PythonClientTests(TokenCase):
         await client.refresh("none")
         with self.assertRaises(errors.Denied):
             await anext(aiter(consumer))
-        self.assertEqual(len(self.flushLoggedErrors(errors.Denied)), 1)  # the registration has no other way to report it
+        self.assertEqual(len(self.flushLoggedErrors(errors.Denied)), 1)  # the registration logs its end
         await client.refresh("all")
         await client.register("double", lambda call: 2)  # a conflict, had the client kept the first one
 
