@@ -177,8 +177,8 @@ class ServerStreamingMethod(UnaryMethod):
 
     __slots__ = ("_answers", "_blocked", "_drained")
 
-    def __init__(self, function: Answers, call: GrpcCall, bytes_max: int) -> None:
-        super().__init__(_nothing, call, bytes_max)
+    def __init__(self, function: Answers, call: GrpcCall, bytes_max: int, admit: Admit | None = None) -> None:
+        super().__init__(_nothing, call, bytes_max, admit)
         self._answers = function
         self._blocked = False
         self._drained: Deferred[None] | None = None

@@ -204,6 +204,7 @@ class WhoTests(ApiCase):
         self.json("publish/a", b"x")
         self.json("publish/a", b"x", Origin="https://localhost")
         self.problem(401, "publish/a", b"x", Origin="https://evil.example")
+        self.problem(401, "publish/a", b"x", Sec_Fetch_Site="cross-site")
         self.use(config, HttpPeer(host="192.0.2.7", secure=True, certificate="other"))
         self.problem(401, "publish/a", b"x")
 
