@@ -1,8 +1,8 @@
-"""Other people's clients against a node, each meeting relay's own: what is tried with them, and whether it is right.
+"""Checks that third-party clients interoperate with relay's own client through a node.
 
-    python -m relay.test.interop clients                prints a table; exit status 1 when something was not right
+    python -m relay.test.interop clients                prints a table; exit status 1 if any check fails
 
-A further client is a row: a program that does all of it and prints "ok" as its last line.
+To add a client, add a row for a program that runs its checks and prints "ok" as its last line.
 """
 
 from __future__ import annotations

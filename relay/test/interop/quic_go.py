@@ -1,4 +1,4 @@
-"""quic-go's client against relay's server, on loopback: ``python -m relay.test.interop quic``.
+"""Runs quic-go's client against relay's QUIC server on loopback: ``python -m relay.test.interop quic``.
 
 The client is a small Go program (``bench/quic``, built on demand: quic-go 0.59 with Go 1.24 or newer, else 0.33). The
 servers are the product's port in a process of its own (``relay.test.interop.peers.quic_peer``), and a node.

@@ -1,17 +1,18 @@
-"""relay against other people's implementations, on loopback: the same bytes have to come back.
+"""Runs relay against third-party implementations on loopback, and checks that data arrives unchanged.
 
     python -m relay.test.interop kcp [--bytes 1000000]
-        prints a table; exit status 1 when something was not equal
+        prints a table; exit status 1 if any data differs
     python -m relay.test.interop quic
-        likewise; relay.test.interop.quic_go says what
+        the same for QUIC: relay.test.interop.quic_go
     python -m relay.test.interop clients
         WAMP, MQTT, Centrifuge: relay.test.interop.clients
     python -m relay.test.interop five [--only WORD]
         due, Teleport, Cable, Fabrica, Majula: relay.test.interop.compat
 
-Peers of KCP: ``kcp-go`` and ``smux`` in a small Go program (``bench/kcp``, built on demand: kcp-go 5.6.72 with Go 1.24
-or newer, else kcp-go 5.6.2, which has no AES-GCM), and ``kcptun`` as Debian packages it. Direction ``to us``: the peer
-is the client. Loss is of what both sides send (for kcptun: of what relay sends).
+The KCP peers are Debian's ``kcptun`` and a small Go program that uses ``kcp-go`` and ``smux`` (``bench/kcp``). The
+program is built on demand, with kcp-go 5.6.72 on Go 1.24 or newer, and otherwise with 5.6.2, which lacks AES-GCM. The
+direction ``to us`` means that the peer is the client. Packet loss applies in both directions, except with kcptun, where
+it applies only to relay's packets.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The plugins of ``docs/examples``, loaded as the configuration says, in a node's core on a fake clock."""
+"""Tests for the plugins in ``docs/examples``, loaded from their configuration into a core with a fake clock."""
 
 from __future__ import annotations
 

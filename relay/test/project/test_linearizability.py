@@ -1,4 +1,4 @@
-"""The linearizability checker: small histories by hand, and a twin that tries every order."""
+"""Tests for the linearizability checker, using small fixed histories and a brute-force reference implementation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The samples of ``docs/node.md``, run as they stand in a node's core."""
+"""Runs the samples in ``docs/node.md``, unchanged, in a node's core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What docs/operating.md gives operators to copy, each by the program that it is for."""
+"""Checks each snippet that docs/operating.md tells operators to copy, using the program it is written for."""
 
 from __future__ import annotations
 

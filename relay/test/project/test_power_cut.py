@@ -1,4 +1,4 @@
-"""The power cut itself: what a killed program synced stays, what it did not is gone."""
+"""Tests for the power cut simulator: synced data survives and unsynced data is lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``docs/examples/production``: its files as they stand, but for ports and paths, with the programs that read them."""
+"""Runs the files in ``docs/examples/production`` with the real programs, changing only ports and paths."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The vectors of the protocol, as ``python -m relay.test.tools.check_vectors`` checks them."""
+"""Checks the protocol test vectors, as ``python -m relay.test.tools.check_vectors`` does."""
 
 from __future__ import annotations
 

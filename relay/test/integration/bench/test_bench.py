@@ -1,7 +1,7 @@
-"""The bench, in its quick form: relay's reactor beside Twisted's, and a call to a handler beside a bare echo.
+"""A quick benchmark that compares relay's reactor with Twisted's, and a handler call with a bare echo.
 
-Ratios only, of processor time of the server for one delivery, measured in turns in the same run: whatever else the
-machine does takes time from all of them alike. ``bench/compare`` is the long form.
+The tests check only ratios of server CPU time per delivery. Both sides are measured alternately in the same run, so
+other load on the host affects them equally. ``bench/compare`` is the full benchmark.
 """
 
 from __future__ import annotations

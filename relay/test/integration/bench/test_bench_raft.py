@@ -1,4 +1,4 @@
-"""``relay bench raft``: three nodes that only replicate, three of relay, and etcd's where it is installed."""
+"""Tests for ``relay bench raft`` with three replication-only nodes, three relay nodes, and etcd if installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The way of spans to a collector: its limits, its thread, its end."""
+"""Tests for exporting spans to an OTLP collector: limits, the export thread and shutdown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Services outside relay as providers: which instance is asked; real servers of Twisted's and of grpcio."""
+"""Tests for calls to external services and the choice of instance, using real Twisted and grpcio servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Traces over the borders of a real node: HTTP ─▶ node ─▶ client's handler ─▶ node ─▶ webhook, in a real collector."""
+"""Tests that a trace reaches a real collector intact after passing through HTTP, a node, a client and a webhook."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Webhooks over sockets: failures, restarts, and the receiver of the documentation."""
+"""Tests for webhooks over real sockets: failures, restarts and the sample receiver in the documentation."""
 
 from __future__ import annotations
 

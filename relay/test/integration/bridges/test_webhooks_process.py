@@ -1,4 +1,4 @@
-"""Webhooks and last-seen times of a real node with its store on the disk: killed, stopped, started again."""
+"""Tests that webhooks and last-seen times on disk survive when a real node is killed or restarted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands that talk to a node, as processes against a node over real sockets."""
+"""Tests for the client commands, run as processes against a node over real sockets."""
 
 from __future__ import annotations
 

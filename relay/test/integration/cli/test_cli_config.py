@@ -1,4 +1,4 @@
-"""Tests of the command ``relay``: its frame, and ``relay config``."""
+"""Tests for the ``relay`` entry point and ``relay config``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``relay key``, and the commands' way through the secure channel, against a node in a process of its own."""
+"""Tests for ``relay key`` and for commands that use the secure channel, against a node process."""
 
 from __future__ import annotations
 

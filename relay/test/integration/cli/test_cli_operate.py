@@ -1,4 +1,4 @@
-"""``relay session`` and ``relay token``, as an operator uses them against a node with tokens."""
+"""Tests for ``relay session`` and ``relay token`` against a node that uses token authentication."""
 
 from __future__ import annotations
 

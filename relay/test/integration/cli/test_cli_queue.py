@@ -1,4 +1,4 @@
-"""``relay queue``, as processes against a node over real sockets."""
+"""Tests for ``relay queue``, run as a process against a node over real sockets."""
 
 from __future__ import annotations
 

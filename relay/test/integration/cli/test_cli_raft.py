@@ -1,4 +1,4 @@
-"""``relay raft`` against a cluster of real nodes, and the cluster of docs/examples as one command."""
+"""Tests for ``relay raft`` against real nodes, and for the command that starts the cluster in docs/examples."""
 
 from __future__ import annotations
 

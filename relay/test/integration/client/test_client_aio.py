@@ -1,4 +1,4 @@
-"""The client on asyncio, in a thread of its own, against a node over real sockets."""
+"""Tests for the asyncio client, run in its own thread against a node over real sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client on Twisted, against a node over real sockets."""
+"""Tests for the Twisted client against a node over real sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Conversations between two clients in Python, on both event loops, through a real node on loopback."""
+"""Tests for peer-to-peer conversations between Python clients on both event loops, using a real node."""
 
 from __future__ import annotations
 

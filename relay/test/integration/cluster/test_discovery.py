@@ -1,4 +1,4 @@
-"""Tests of finding other nodes: announcements, names, and how many are let in."""
+"""Tests for node discovery: announcements, name lookups and the limit on discovered nodes."""
 
 from __future__ import annotations
 

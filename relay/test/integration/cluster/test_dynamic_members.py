@@ -1,4 +1,4 @@
-"""Nodes that join a running cluster by themselves: who is let in, and real ones that come and go."""
+"""Tests for nodes that join a running cluster dynamically: admission, and real nodes joining and leaving."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Tests of how links end on sockets, on Twisted's reactor and on relay's: whatever somebody writes on the wire, a link
-that ended is lost soon, and another one comes."""
+"""Tests that a closed cluster link is dropped promptly and replaced, whatever the peer sends, on both reactors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links between nodes over a Unix socket, as workers of one machine have them."""
+"""Tests for cluster links over Unix sockets, which workers on the same host use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real processes over TCP: founded, the leader killed, an emptied voter refused, another node in its place."""
+"""Tests for a Raft cluster of real processes: bootstrap, leader failure, and rejecting and replacing a wiped voter."""
 
 from __future__ import annotations
 

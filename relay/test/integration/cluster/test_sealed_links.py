@@ -1,6 +1,6 @@
-"""Tests of links between nodes that have a secret: what is on the wire, and what somebody in between can do.
+"""Tests for encrypted cluster links: the bytes on the wire and resistance to tampering.
 
-``docs/cluster.md`` has the bytes.
+``docs/cluster.md`` describes the format.
 """
 
 from __future__ import annotations

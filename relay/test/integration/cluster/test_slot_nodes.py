@@ -1,4 +1,4 @@
-"""A cluster of real nodes: what is acknowledged is there for every client, whatever node dies."""
+"""Tests that acknowledged data stays available to every client when any node of a real cluster dies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""All mistakes of a configuration at once, with the lines that were meant, and what ``relay config check`` tries."""
+"""Tests that all configuration errors are reported at once with suggested fixes, and tests for ``relay config check``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The call-out, and both users of HTTP against a real server on loopback."""
+"""Tests for HTTP call-out authentication and for fetching an issuer's keys, including against a real server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions that move between real nodes: clients behind a balancer that sends them to another one each time."""
+"""Tests for session migration between real nodes, with a load balancer that picks a new node on each reconnect."""
 
 from __future__ import annotations
 

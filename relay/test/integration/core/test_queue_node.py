@@ -1,4 +1,4 @@
-"""Queues of a whole node on SQLite that is killed and started again, under clients that stay."""
+"""Tests that SQLite-backed queues survive when their node is killed and restarted while clients keep running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client that stalls over real sockets gets the newest state, not the megabytes that the kernel would have taken."""
+"""Tests that a stalled client receives the newest state instead of megabytes of stale, kernel-buffered messages."""
 
 from __future__ import annotations
 

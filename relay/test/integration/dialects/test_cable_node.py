@@ -1,4 +1,4 @@
-"""Cable against a node that runs: its transports, and its back ends over HTTP and gRPC."""
+"""Tests for the Cable protocol against a running node: transports, and HTTP and gRPC back ends."""
 
 from __future__ import annotations
 

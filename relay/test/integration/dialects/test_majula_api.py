@@ -1,4 +1,4 @@
-"""Majula's API over HTTP and WebSocket, with clients of relay on the other side."""
+"""Tests for Majula's HTTP and WebSocket API, exchanging messages with relay clients."""
 
 from __future__ import annotations
 

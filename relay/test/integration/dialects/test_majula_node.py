@@ -1,4 +1,4 @@
-"""Majula's links, tunnels and files on real sockets."""
+"""Tests for Majula links, tunnels and file transfers over real sockets."""
 
 from __future__ import annotations
 

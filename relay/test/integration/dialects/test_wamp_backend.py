@@ -1,4 +1,4 @@
-"""Procedures that decide about logins and permissions, written as for Crossbar.io, in a program of their own."""
+"""Tests for Crossbar.io-style dynamic authenticators and authorizers that run in a separate process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP over real sockets, with a client that is not ours: large bodies both ways, and a refusal in the middle."""
+"""Tests for HTTP with a third-party client over real sockets: large bodies and rejection during an upload."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files from client to client and through the node's store, with a real node."""
+"""Tests for file transfers between clients, and through a real node's file store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tunnels for TCP and UDP, with a real node, real services and real visitors."""
+"""Tests for TCP and UDP tunnels with a real node, real services and real external clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP tunnels: visitors come through the reverse proxy of a real node."""
+"""Tests for HTTP tunnels that external clients reach through a real node's reverse proxy."""
 
 from __future__ import annotations
 

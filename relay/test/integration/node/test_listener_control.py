@@ -1,4 +1,4 @@
-"""What operators change while a node runs: clients sent elsewhere, listeners started and stopped, levels of the log."""
+"""Tests for run-time controls: draining clients, starting and stopping listeners, and changing log levels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node under what looks after services: sockets that systemd passes, logrotate, starts that fail."""
+"""Tests for running under a service manager: systemd socket activation, logrotate and failed starts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``twistd relay`` as an operator starts and stops it: ports that are taken, daemons, pid files, another user."""
+"""Tests for starting and stopping ``twistd relay``: ports in use, daemon mode, pid files and switching user."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One node as several processes: real ones, which the tests of this module share."""
+"""Tests for a node with several worker processes. The tests in this module share the processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster of real nodes, two of them with workers: clients of every process have all of it."""
+"""Tests that clients of every worker can use all features in a real cluster where two nodes have workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of a node with several workers, without processes."""
+"""Tests for the components of a multi-worker node, without starting processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Listeners on real sockets: addresses of all kinds, what is in the way of them, and changes while they run."""
+"""Tests for listeners on real sockets: address types, bind failures and reconfiguration at run time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A peer that sends without a pause: the other sockets of the uvloop reactor have their turns all the same."""
+"""Tests that a peer that sends continuously does not starve other sockets on the uvloop reactor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Back-pressure and TLS on streams of the uvloop reactor."""
+"""Tests for backpressure and TLS on the uvloop reactor's streams."""
 
 from __future__ import annotations
 

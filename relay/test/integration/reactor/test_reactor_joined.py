@@ -1,4 +1,4 @@
-"""Joined writes: the same bytes in the same order as writing each at once, in as few sends as turns."""
+"""Tests that write coalescing preserves bytes and order, and uses one send per reactor iteration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Listeners, connectors and adopted sockets of the uvloop reactor."""
+"""Tests for the uvloop reactor's listeners, connectors and adopted sockets."""
 
 from __future__ import annotations
 

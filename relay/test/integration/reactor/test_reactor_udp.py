@@ -1,4 +1,4 @@
-"""Datagram ports of the uvloop reactor."""
+"""Tests for the uvloop reactor's UDP ports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""UNIX sockets of the uvloop reactor, and descriptors passed over them."""
+"""Tests for the uvloop reactor's Unix sockets, including file descriptor passing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Streams of the uvloop reactor: delivery, pausing, closing, half-closing, errors; and what twistd sees of it."""
+"""Tests for the uvloop reactor's streams (delivery, pausing, closing, half-closing, errors) and its twistd plugin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store without room where SQLite does not say "full": errors of the kernel, put in by strace."""
+"""Tests for a full disk that SQLite does not report as full, using kernel errors injected by strace."""
 
 from __future__ import annotations
 

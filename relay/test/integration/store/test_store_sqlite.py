@@ -1,4 +1,4 @@
-"""What only a store in a file can do: come back after a restart, be full, be damaged, be of an earlier version."""
+"""Tests for the SQLite store's file: restarts, a full disk, corruption and older formats."""
 
 from __future__ import annotations
 

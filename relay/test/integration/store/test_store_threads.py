@@ -1,4 +1,4 @@
-"""The stores of a node: the SQLite store with its threads on the reactor, and which store is made when."""
+"""Tests for the SQLite store's threads on a real reactor, and for how a node chooses its stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timers when somebody sets the machine's clock: they are due when they were."""
+"""Tests that timers fire on schedule when the system clock is changed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three nodes of a cluster, each a process, asked in all ways: HTTP, commands, ``$admin`` and the console."""
+"""Tests that query a real three-node cluster through HTTP, the command line, ``$admin`` and the console."""
 
 from __future__ import annotations
 

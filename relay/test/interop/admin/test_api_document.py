@@ -1,4 +1,4 @@
-"""The OpenAPI document against the API: a program that knows nothing but the document asks what it describes."""
+"""Tests that a client that knows only the OpenAPI document can use the API it describes."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The console as an operator uses it, in Chromium: signing in, finding a session among many, looking after queues,
-following messages."""
+"""Tests for the console in Chromium: signing in, searching sessions, managing queues and tracing messages."""
 
 from __future__ import annotations
 

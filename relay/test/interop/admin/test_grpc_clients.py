@@ -1,5 +1,4 @@
-"""grpcio's own client against real nodes, on relay's reactor and epoll: with what grpcio-tools make of the ``.proto``
-file, and without it by reflection."""
+"""Tests for the gRPC API with grpcio's client, using generated stubs and reflection, on both reactors."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Nodes with the real Kafka, NATS, RabbitMQ and Mosquitto, and those brokers' usual clients at the other side.
+"""Tests for bridges to real Kafka, NATS, RabbitMQ and Mosquitto brokers, using each broker's usual client.
 
-A broker is started once, so each has one test, which goes through all steps.
+Each broker is started once, so it has a single test that runs all the steps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Histories and last-seen times in a real Redis, against the contracts of all stores."""
+"""Runs the store contract tests for histories and last-seen times against a real Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links by a real Redis in this process: order, loss, limits, logins, nodes that come and go."""
+"""Tests for links between nodes through a real Redis: ordering, loss, limits, logins, and nodes joining and leaving."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two nodes without a cluster that share a real Redis: what clients see, also when it is stopped, killed, restarted."""
+"""Tests for two unclustered nodes that share a real Redis, including when Redis is stopped, killed or restarted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Users whose channels and passwords a back end keeps in a real Redis, and a Redis that Sentinels watch."""
+"""Tests for users whose channels and passwords are stored in a real Redis, and for Redis Sentinel."""
 
 from __future__ import annotations
 

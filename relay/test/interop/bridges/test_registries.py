@@ -1,4 +1,5 @@
-"""The registries: real etcd, Consul and ZooKeeper; for Kubernetes a mock, written from its documentation."""
+"""Tests for service registries: real etcd, Consul and ZooKeeper, and a mock of Kubernetes based on its documentation.
+"""
 
 from __future__ import annotations
 

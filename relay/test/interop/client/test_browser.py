@@ -1,4 +1,4 @@
-"""Two pages in Chromium and a Python client talk through a real node; one loses its connection and misses nothing."""
+"""Tests that two Chromium pages and a Python client exchange messages, and miss none after a reconnect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A chat on three nodes behind a balancer: a page on each, and one of the nodes is killed."""
+"""Tests for a browser chat on three load-balanced nodes, one of which is killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The browser module, run by node.js against a node over a real WebSocket; a script says "ok", or what is wrong."""
+"""Tests for the browser module, run by Node.js against a real WebSocket. Each script prints "ok" or an error."""
 
 from __future__ import annotations
 

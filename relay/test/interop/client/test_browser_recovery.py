@@ -1,7 +1,7 @@
-"""History in a browser: the module ``relay.js``, and the page that is offline longer than its session lives.
+"""Tests for history recovery in ``relay.js``, including a page that stays offline until its session expires.
 
-``python -m relay.test.interop.client.test_browser_recovery`` runs the page's absence at full length, a minute with 500
-messages; as a test it is shorter, but as much over the time for which the node keeps a session.
+``python -m relay.test.interop.client.test_browser_recovery`` runs the full outage: one minute and 500 messages. The
+test uses a shorter outage that exceeds the session's lifetime by the same proportion.
 """
 
 from __future__ import annotations

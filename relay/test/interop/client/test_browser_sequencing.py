@@ -1,4 +1,4 @@
-"""The browser's numbering of frames above two paths, run by node."""
+"""Tests for the browser module's frame sequencing across two paths, run by Node.js."""
 
 from __future__ import annotations
 

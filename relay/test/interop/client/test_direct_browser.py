@@ -1,4 +1,4 @@
-"""Browsers behind NATs talk directly, through TURN, and with Python; nothing is lost, doubled or reordered."""
+"""Tests that browsers behind NATs exchange messages reliably: directly, through TURN, and with Python clients."""
 
 from __future__ import annotations
 

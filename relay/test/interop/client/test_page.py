@@ -1,4 +1,4 @@
-"""The page at / in Chromium, as somebody sees it who has just written a configuration."""
+"""Tests for the demo page at ``/`` in Chromium, as a new user sees it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that find each other by themselves: real ones, by names on loopback, by multicast in network namespaces."""
+"""Tests for mesh discovery with real nodes: by name on loopback, and by multicast in network namespaces."""
 
 from __future__ import annotations
 

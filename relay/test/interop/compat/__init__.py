@@ -1,15 +1,13 @@
-"""Clients of due, Teleport, Cable, Fabrica, Janus and Majula that know their protocols and nothing of relay's dialects.
+"""Independent clients for the due, Teleport, Cable, Fabrica, Janus and Majula protocols.
 
-They were written from the descriptions of the protocols, without a look at ``relay.dialects``; keep it so, or they
-will share its mistakes.
+They were written from the protocol descriptions without reading ``relay.dialects``. Keep it that way, or they will
+share its bugs.
 
-===============================  ======================================================================================
-``pipes``                        TCP, TLS, WebSocket, UDP, KCP, smux and QUIC under a client
-``due``, ``teleport`` …          the clients
-``stage``                        what a scenario is given, and the rows of the table
-``fields``                       numbers, varints and protobuf for them
-``plugin``                       the handlers in the node
-``with_due``, ``with_cable`` …   the listeners and scenarios of each
-``table``                        one node with all listeners, and the run: ``python -m relay.test.interop five``
-===============================  ======================================================================================
+- ``pipes``: the TCP, TLS, WebSocket, UDP, KCP, smux and QUIC transports.
+- ``due``, ``teleport`` and so on: the clients.
+- ``stage``: the context that a scenario receives, and the rows of the result table.
+- ``fields``: encoding of numbers, varints and protobuf fields.
+- ``plugin``: the handlers that run in the node.
+- ``with_due``, ``with_cable`` and so on: each protocol's listeners and scenarios.
+- ``table``: runs all scenarios against one node (``python -m relay.test.interop five``).
 """

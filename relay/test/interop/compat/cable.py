@@ -1,11 +1,11 @@
-"""A client of Cable.
+"""A client for the Cable protocol.
 
 ::
 
     type: 4 bits | further bytes of the length: 2 bits | length of the body: 10 bits, and those bytes | body
 
-Each body is a head that depends on the type, properties (u8 count, then u8 key and text), and a payload. Text has its
-length as a varint. Over UDP each packet names its client in property 3.
+Each body consists of a type-specific header, properties (a u8 count, then a u8 key and text for each) and a payload.
+Text is prefixed with its length as a varint. Over UDP, property 3 of each packet identifies the client.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What several of the protocols are made of: numbers, counted bytes, varints, and the fields of protobuf."""
+"""Encodings that several protocols share: integers, length-prefixed bytes, varints and protobuf fields."""
 
 from __future__ import annotations
 

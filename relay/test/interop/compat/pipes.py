@@ -1,4 +1,4 @@
-"""The transports under the clients, each as a ``Pipe`` to a port on loopback."""
+"""Transports for the compatibility clients. Each is a ``Pipe`` to a loopback port."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The handlers in the node: the logins that due and Fabrica leave to the application, and an echo."""
+"""The node's plugin for these tests: an echo handler, and the logins that due and Fabrica leave to the application."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a scenario is given: the way to a listener, connections that end with it, and relay's own client."""
+"""The context for a compatibility scenario: its listener's address, its connections and a relay client."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""One node with the listeners of all scenarios, and whether each is right.
+"""Runs every compatibility scenario against one node and reports the results.
 
-python -m relay.test.interop five [--only WORD]     prints a table; exit status 1 when something was not right
+    python -m relay.test.interop five [--only WORD]     prints a table; exit status 1 if any scenario fails
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The listeners and scenarios of Cable."""
+"""Listeners and compatibility scenarios for Cable clients."""
 
 from __future__ import annotations
 

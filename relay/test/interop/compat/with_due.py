@@ -1,4 +1,4 @@
-"""The listeners and scenarios of due's clients."""
+"""Listeners and compatibility scenarios for due clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scenarios of due's links: relay as a node behind a gate, and as a gate before a node."""
+"""Compatibility scenarios for due's cluster links, with relay acting as a due node and as a gate (gateway)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The listeners and scenarios of Fabrica Net and Janus."""
+"""Listeners and compatibility scenarios for Fabrica Net and Janus clients."""
 
 from __future__ import annotations
 

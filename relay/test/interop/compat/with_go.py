@@ -1,4 +1,4 @@
-"""Scenarios with ``bench/five``: those of the clients' own Go modules that the module proxy has. Built on demand."""
+"""Compatibility scenarios that use the original Go clients, where available. ``bench/five`` is built on demand."""
 
 from __future__ import annotations
 

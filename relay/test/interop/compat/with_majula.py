@@ -1,4 +1,4 @@
-"""The listeners and scenarios of Majula's nodes."""
+"""Listeners and compatibility scenarios for Majula nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The listeners and scenarios of Majula's API and of its signaling server. Keys only where the manual asks."""
+"""Compatibility scenarios for Majula's API and signaling server. They use keys only where the manual requires them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The listeners and scenarios of Teleport and erpc."""
+"""Listeners and compatibility scenarios for Teleport and erpc peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rooms on real nodes: the example in a cluster with Python's client, and its page in a browser."""
+"""Tests for the rooms example on a real cluster, with the Python client and in a browser."""
 
 from __future__ import annotations
 

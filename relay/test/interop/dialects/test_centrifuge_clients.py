@@ -1,4 +1,4 @@
-"""Real Centrifuge clients against a real node, meeting relay's own in the same channels."""
+"""Tests that real Centrifuge clients share channels with relay clients on a real node."""
 
 from __future__ import annotations
 

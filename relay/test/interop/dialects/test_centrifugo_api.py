@@ -1,4 +1,4 @@
-"""The HTTP API of Centrifugo, with the libraries that back ends have for it, against a real node."""
+"""Tests for the Centrifugo HTTP API, using its back-end libraries against a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The clients of ``relay.test.interop.compat``: against the bytes that the real ones send, and against a real node."""
+"""Checks the ``relay.test.interop.compat`` clients against captured traffic, and runs them against a real node."""
 
 from __future__ import annotations
 

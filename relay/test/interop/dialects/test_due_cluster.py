@@ -1,4 +1,4 @@
-"""relay as a gate and as a node among those of due; the other side is written out in bytes."""
+"""Tests for relay as a gate and as a node in a due cluster. The other side is scripted in raw bytes."""
 
 from __future__ import annotations
 

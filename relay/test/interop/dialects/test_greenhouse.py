@@ -1,4 +1,4 @@
-"""The example in which four protocols meet in one channel: as its one command starts it, driven in a browser."""
+"""Starts the greenhouse example, in which four protocols share one channel, and drives it in a browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real MQTT clients against a real node, meeting relay's own: paho-mqtt, mqtt.js, mosquitto_pub and mosquitto_sub."""
+"""Tests that paho-mqtt, mqtt.js, mosquitto_pub and mosquitto_sub interoperate with relay clients on a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real WAMP clients against a real node, meeting relay's own: autobahn-js in node and Chromium, autobahn-python."""
+"""Tests that autobahn-js (Node.js and Chromium) and autobahn-python interoperate with relay clients on a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files over HTTP, with tus's own client, and in a real browser."""
+"""Tests for file transfers over HTTP, with the official tus client and in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reverse proxy of real nodes, with each driver: the same table gives the same answers."""
+"""Tests that every reverse proxy driver gives the same responses for the same routing table, on real nodes."""
 
 from __future__ import annotations
 

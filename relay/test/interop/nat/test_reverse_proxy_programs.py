@@ -1,4 +1,4 @@
-"""Other programs of the reverse proxy: an nginx that somebody else runs, and how often the hook for ACME is."""
+"""Tests for the reverse proxy's external programs: a separately managed nginx, and how often the ACME hook runs."""
 
 from __future__ import annotations
 

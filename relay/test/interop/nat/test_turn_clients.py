@@ -1,4 +1,4 @@
-"""Others' clients use the node's STUN and TURN: coturn's, aioice and libnice. On loopback, with the test's peers."""
+"""Tests for the node's STUN and TURN server with coturn's clients, aioice and libnice, all on loopback."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Other programs at a broker, each by the broker's usual Python client; blocking.
+"""Blocking producers and consumers for each broker, built on its usual Python client.
 
-A *topic* is what keeps messages for a reader: a topic of Kafka, a stream of JetStream with one subject, a queue of
-RabbitMQ, a session at Mosquitto.
+Here a *topic* is whatever stores messages for a reader: a Kafka topic, a JetStream stream with one subject, a RabbitMQ
+queue or a Mosquitto session.
 """
 
 from __future__ import annotations

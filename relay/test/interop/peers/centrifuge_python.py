@@ -1,4 +1,4 @@
-"""What centrifuge-python and relay's client do with one another. Prints each behaviour that is right, then "ok".
+"""Checks that centrifuge-python interoperates with relay's client. Prints each check that passes, then "ok".
 
     python -m relay.test.interop.peers.centrifuge_python NATIVE_URL CENTRIFUGE_URL TICKET json|protobuf ...
 """

@@ -1,10 +1,10 @@
-"""relay's side in the KCP interop tests and measurements: servers in a process of its own, and a client on asyncio.
+"""relay's side of the KCP interop tests and benchmarks: a server process and an asyncio client.
 
     python -m relay.test.interop.peers.kcp_peer '[{"settings": {"cipher": "null"}, "serve": "echo", "loss": 0}, …]'
     [--reactor epoll]
 
-starts one port for each and prints their numbers as a JSON list; it serves until its standard input ends. ``serve`` is
-``echo`` or ``discard``. The ports are the product's ``KcpPort`` behind a factory whose protocols are plain.
+The command opens one port for each list entry, prints the port numbers as JSON, and serves until its standard input
+closes. ``serve`` is ``echo`` or ``discard``. Each port is a real ``KcpPort`` with plain Twisted protocols.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""mosquitto_pub and mosquitto_sub against a node, in each version and with each QoS. Prints "ok", or what is wrong.
+"""Runs mosquitto_pub and mosquitto_sub against a node with each MQTT version and QoS. Prints "ok" or the failure.
 
     python -m relay.test.interop.peers.mqtt_mosquitto PORT
 """

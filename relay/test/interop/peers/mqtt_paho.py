@@ -1,8 +1,8 @@
-"""What paho-mqtt and relay's client do with one another. Prints each behaviour that is right, then "ok".
+"""Checks that paho-mqtt interoperates with relay's client. Prints each check that passes, then "ok".
 
     python -m relay.test.interop.peers.mqtt_paho NATIVE_URL TICKET tcp:PORT|ws:PORT|tls:PORT ...
 
-Each behaviour is tried with MQTT 3.1.1 and 5, over WebSocket with 5; over TLS the first of them.
+Every check runs with MQTT 3.1.1 and 5 over TCP, and with MQTT 5 over WebSocket. Only the first runs over TLS.
 """
 
 from __future__ import annotations

@@ -1,17 +1,13 @@
-"""relay's server in the QUIC interop tests and measurements, in a process of its own.
+"""The relay server process for the QUIC interop tests and benchmarks.
 
     python -m relay.test.interop.peers.quic_peer FOLDER '[{"serve": "echo", "settings": {}}, …]'
 
-starts one port for each, with the certificate that it makes in FOLDER, and prints their numbers as a JSON list; it
-serves until its standard input ends. The ports are the product's ``QuicPort`` on relay's reactor.
+The command creates a certificate in FOLDER, opens one port for each list entry, prints the port numbers as JSON, and
+serves until its standard input closes. Each port is a real ``QuicPort`` on relay's reactor. ``serve`` is one of:
 
-=========  =============================================================================================
-``serve``
-=========  =============================================================================================
-echo       the bytes of the session's stream, back
-flow       two numbers of eight bytes: so many bytes back, after so many have come
-gate       relay's stream protocol: each message comes back the way that it came
-=========  =============================================================================================
+- ``echo``: echoes the bytes of the session's stream.
+- ``flow``: reads two eight-byte numbers, which are the bytes to send back and the bytes to receive first.
+- ``gate``: speaks relay's stream protocol, and echoes each message on the path it arrived on.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A service as one is written for Crossbar.io: it decides who comes in, and what they may do.
+"""A Crossbar.io-style service that authenticates and authorizes WAMP clients.
 
     python -m relay.test.interop.peers.wamp_backend URL SECRET
 
-Prints "ready" when its procedures are registered, then works until it is killed.
+Prints "ready" once its procedures are registered, then runs until it is killed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What autobahn-python and relay's client do with one another. Prints "ok", or what is wrong.
+"""Checks that autobahn-python interoperates with relay's client. Prints "ok" or the failure.
 
     python -m relay.test.interop.peers.wamp_python NATIVE_URL TICKET URL[#SERIALIZER] ...
 

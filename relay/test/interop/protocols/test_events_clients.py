@@ -1,4 +1,4 @@
-"""``/events`` of a real node, heard by curl and by an EventSource."""
+"""Tests for a real node's ``/events`` endpoint with curl and EventSource."""
 
 from __future__ import annotations
 

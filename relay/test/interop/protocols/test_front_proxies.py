@@ -1,4 +1,4 @@
-"""The configurations of ``docs/examples/proxies``, with nginx, HAProxy and Caddy themselves in front of a node."""
+"""Tests for the configurations in ``docs/examples/proxies``, with real nginx, HAProxy and Caddy in front of a node."""
 
 from __future__ import annotations
 

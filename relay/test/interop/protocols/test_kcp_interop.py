@@ -1,6 +1,6 @@
-"""KCP with other people's implementations: a share of ``python -m relay.test.interop kcp``, and the whole way.
+"""Tests for KCP against third-party implementations: a sample of ``python -m relay.test.interop kcp``, and a full node.
 
-What has to be there (Go, and Debian's ``kcptun``) is installed by ``.ci/run``.
+They need Go and Debian's ``kcptun``, which ``.ci/run`` installs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""QUIC with quic-go's client: the rows of ``python -m relay.test.interop quic``. ``.ci/run`` installs Go."""
+"""Tests for QUIC with quic-go's client, using the cases of ``python -m relay.test.interop quic``. They need Go."""
 
 from __future__ import annotations
 

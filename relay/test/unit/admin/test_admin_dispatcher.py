@@ -1,4 +1,4 @@
-"""The table of operations, the desk that carries them out, and those on sessions and tokens, on a node's core."""
+"""Tests for the admin operation table, its dispatcher, and the session and token operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any node of a cluster answers for all: sums, lists and pages, whoever is asked, and who did not answer."""
+"""Tests for cluster-wide admin requests: totals, lists, pagination and reporting nodes that do not respond."""
 
 from __future__ import annotations
 

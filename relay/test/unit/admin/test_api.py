@@ -1,4 +1,4 @@
-"""The operations over HTTP: messages in all forms, and what is said of mistakes."""
+"""Tests for the HTTP admin API: messages in each encoding, batches and error responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Channels looked at and changed over HTTP."""
+"""Tests for inspecting and changing channels through the HTTP API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The configuration over HTTP: what is in force, what its file would change; tokens made from its secrets."""
+"""Tests for the HTTP API's configuration operations: active settings, pending changes and token creation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may ask over HTTP: keys, roles, this machine; and what the log says of it."""
+"""Tests for HTTP API access control (keys, roles and local clients) and its logging."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who and what is there, over HTTP: users, sessions, channels and procedures, searched, sorted and page by page."""
+"""Tests for searching, sorting and paginating users, sessions, channels and procedures through the HTTP API."""
 
 from __future__ import annotations
 

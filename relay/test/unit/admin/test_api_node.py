@@ -1,4 +1,4 @@
-"""The node itself over HTTP: what it is, what it did lately, what it refused and logged, and its configuration."""
+"""Tests for the HTTP API's node operations: status, statistics, rejections, logs and configuration."""
 
 from __future__ import annotations
 

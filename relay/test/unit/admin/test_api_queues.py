@@ -1,4 +1,4 @@
-"""Queues over HTTP: what waits in them, and what is to become of it."""
+"""Tests for inspecting and managing queues through the HTTP API."""
 
 from __future__ import annotations
 

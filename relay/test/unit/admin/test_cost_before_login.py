@@ -1,4 +1,4 @@
-"""What a client without credentials or permissions can make the node compute and keep."""
+"""Tests that a client without credentials or permissions can use only bounded CPU time and memory."""
 
 from __future__ import annotations
 

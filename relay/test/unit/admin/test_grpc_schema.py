@@ -1,4 +1,4 @@
-"""The table as messages of Protocol Buffers: what programs were generated from stays, and values pass both ways."""
+"""Tests that the admin API's protobuf schema stays compatible, and that values convert in both directions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a listener serves: the page and the browser's modules, health, and metrics in the form that is asked for."""
+"""Tests for a listener's built-in HTTP resources: the demo page, browser modules, health checks and metrics."""
 
 from __future__ import annotations
 

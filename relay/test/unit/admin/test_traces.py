@@ -1,4 +1,4 @@
-"""Following messages: their steps, who may see them, and what it costs when nobody looks."""
+"""Tests for message tracing: the recorded steps, who may view them, and the cost when tracing is off."""
 
 from __future__ import annotations
 

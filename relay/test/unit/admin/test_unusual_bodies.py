@@ -1,4 +1,4 @@
-"""A body that some reader cannot represent does not affect other readers or other messages."""
+"""Tests that a body that one reader cannot represent does not affect other readers or messages."""
 
 from __future__ import annotations
 

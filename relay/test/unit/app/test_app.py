@@ -1,4 +1,4 @@
-"""Handlers under way: errors, waiting, cancelling, several replies, and what the context gives them."""
+"""Tests for running handlers: errors, asynchronous results, cancellation, streamed replies and the context."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bodies become arguments, results become bodies."""
+"""Tests for converting message bodies to handler arguments, and results to bodies."""
 
 from __future__ import annotations
 

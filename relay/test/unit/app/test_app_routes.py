@@ -1,4 +1,4 @@
-"""Which method answers which name."""
+"""Tests for routing names to handler methods."""
 
 from __future__ import annotations
 

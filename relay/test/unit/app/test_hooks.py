@@ -1,4 +1,4 @@
-"""Hooks of plugins: composed, in order, refusing what they refuse, and never the reason that anything else stops."""
+"""Tests for plugin hooks: composition, order, rejections and isolation of failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sources and sinks between a core on a fake clock and a broker that does what the test says."""
+"""Tests for broker sources and sinks, using a scripted broker and a core with a fake clock."""
 
 from __future__ import annotations
 

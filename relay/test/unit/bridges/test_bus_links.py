@@ -1,5 +1,4 @@
-"""Links over a bus that loses, doubles and delays (``relay.bridges.brokers.bus_transport``), and NATS' protocol as
-bytes."""
+"""Tests for links over a message bus that drops, duplicates and delays messages, and for the NATS wire protocol."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What a node hears of histories in a Redis, when it could not hear for a while
-(``relay.bridges.redis.history_subscriber``)."""
+"""Tests that the Redis history subscriber recovers the publications it missed while disconnected."""
 
 from __future__ import annotations
 

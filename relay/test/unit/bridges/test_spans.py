@@ -1,4 +1,4 @@
-"""Spans of messages on a core without sockets: their parents, which are recorded, and what it costs when none are."""
+"""Tests for tracing spans: parent relationships, sampling and the cost when nothing is recorded."""
 
 from __future__ import annotations
 

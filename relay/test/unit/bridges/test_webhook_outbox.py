@@ -1,4 +1,4 @@
-"""The outbox of a webhook: order, failures, limits, restarts (``relay.bridges.outbox.outbox``)."""
+"""Tests for the webhook outbox: ordering, failures, limits and restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Webhooks: what is told, how it is signed, and what happens when the receiver does not take it."""
+"""Tests for webhooks: the events sent, their signatures and delivery failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What commands write to a terminal, which may be no UTF-8 one, of texts that others wrote."""
+"""Tests for printing untrusted text to a terminal, including one that does not use UTF-8."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``relay store``: what it prints and changes, on sound and damaged files."""
+"""Tests for ``relay store`` on intact and corrupt files."""
 
 from __future__ import annotations
 

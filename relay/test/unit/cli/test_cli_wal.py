@@ -1,4 +1,4 @@
-"""``relay wal``: what it prints, its exit statuses, and that it changes nothing."""
+"""Tests for ``relay wal``: its output, its exit statuses, and that it never modifies the log."""
 
 from __future__ import annotations
 

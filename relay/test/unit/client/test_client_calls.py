@@ -1,4 +1,4 @@
-"""What others ask of the client's core: calls to answer, pushes to take."""
+"""Tests for how the client core handles incoming calls and pushes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client core's part for queues: consume, settle, new sessions, the end."""
+"""Tests for the client core's queue consumers: consuming, acknowledging, new sessions and closing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client's core against a server that the test plays: no sockets, no clock but the test's."""
+"""Tests for the client core against a scripted server, with a fake clock and no sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Addresses, and the bytes of a client's connection."""
+"""Tests for the client's address parsing and its stream and WebSocket framing."""
 
 from __future__ import annotations
 

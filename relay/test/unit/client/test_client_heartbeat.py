@@ -1,4 +1,4 @@
-"""The client core when nothing is heard: heartbeats, and what ends a connection."""
+"""Tests for the client core's heartbeats and idle timeouts."""
 
 from __future__ import annotations
 

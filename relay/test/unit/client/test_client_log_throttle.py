@@ -1,4 +1,4 @@
-"""What a client logs has a limit."""
+"""Tests that the client's log messages are rate-limited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several ways to one server: which is tried when, who gets the hello, and what is remembered."""
+"""Tests for racing several addresses of one server: the order of attempts, the winner and remembering it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the client's core keeps through reconnects: resume, subscriptions, the user it is bound to."""
+"""Tests for the state that the client core preserves across reconnects: the session, subscriptions and user."""
 
 from __future__ import annotations
 

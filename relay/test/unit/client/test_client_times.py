@@ -1,4 +1,4 @@
-"""When a message is due, as an application may say it."""
+"""Tests for the ways in which an application can specify when a message is due."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client's part in an application's traces: what is sent within a span, and spans around handlers."""
+"""Tests for the client's trace propagation and the spans it creates around handlers."""
 
 from __future__ import annotations
 

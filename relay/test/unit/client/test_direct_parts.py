@@ -1,4 +1,4 @@
-"""The parts of a conversation that need no network: numbering, the link, the survey, the puncher's limits."""
+"""Tests for the peer-to-peer components that need no network: sequencing, links, NAT detection and hole punching."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client's connection over UDP, without sockets."""
+"""Tests for the client's UDP connection, without sockets."""
 
 from __future__ import annotations
 

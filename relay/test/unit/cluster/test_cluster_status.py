@@ -1,4 +1,4 @@
-"""The verdict of ``cluster.status``, and its text."""
+"""Tests for the health verdict that ``cluster.status`` reports."""
 
 from __future__ import annotations
 

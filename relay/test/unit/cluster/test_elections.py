@@ -1,4 +1,4 @@
-"""Elections of both kinds: one on duty, hand-over, failures; by a fake clock, members in one process."""
+"""Tests for Raft-based and heartbeat-based elections: a single leader, handover and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of groups while members, snapshots, disks and links change or fail."""
+"""Tests for Raft groups during membership changes, snapshots, and disk and link failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``group_start``, ``identity`` and ``requests``: restarts, audits and certain outcomes."""
+"""Tests for Raft group start-up: restarts, audits, node identity and definite request outcomes."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Tests of ``relay.cluster.multiraft.manager`` and what it is made of: nodes over disks, links and a clock in
-memory."""
+"""Tests for ``relay.cluster.multiraft.manager`` and its components, with in-memory disks and links and a fake clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The key-value state machine, one rule at a time; every limit is reached."""
+"""Tests for each rule and limit of the key-value state machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The key-value state on real groups: the production code of three nodes over disks, links and a clock in memory."""
+"""Tests for the key-value store on three in-process Raft nodes with in-memory disks and links."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The key-value state machine against a model made of plain dicts, and its snapshots."""
+"""Compares the key-value state machine and its snapshots with a model made of plain dicts."""
 
 from __future__ import annotations
 

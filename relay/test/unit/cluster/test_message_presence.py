@@ -1,4 +1,4 @@
-"""Presence over several nodes: lists, joined and left, occupied and vacated, users (``cluster.messages.mirror``)."""
+"""Tests for presence across nodes: member lists, join and leave events, occupied and vacated channels, and users."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Procedures, users and sessions on other nodes, asked (``relay.core.rpc.remote_calls``,
-``cluster.messages.providers``)."""
+"""Tests for calls to procedures, users and sessions on other nodes (``relay.core.rpc.remote_calls``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages between nodes: what clients on several of them see of each other (``relay.cluster.routing.exchange``)."""
+"""Tests for message delivery between clients on different nodes (``relay.cluster.routing.exchange``)."""
 
 from __future__ import annotations
 

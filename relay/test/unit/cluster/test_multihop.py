@@ -1,4 +1,4 @@
-"""Messages through other nodes: over links in memory that are cut, fall silent, fill up and come late."""
+"""Tests for multi-hop routing over in-memory links that break, stall, fill up or connect late."""
 
 from __future__ import annotations
 

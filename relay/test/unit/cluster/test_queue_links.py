@@ -1,4 +1,4 @@
-"""Queues over links that are crowded, or silent one way: no request and no delivery is lost unnoticed."""
+"""Tests that no queue request or delivery is silently lost when links are congested or stall in one direction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The procedures $raft.… as clients call them, through the core and its door; and what stands under them."""
+"""Tests for the ``$raft.…`` procedures and their access checks, called through the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.cluster.membership.removed_nodes``: nodes that were removed are not dialled any more, others are."""
+"""Tests that removed nodes are no longer dialled, while the others still are."""
 
 from __future__ import annotations
 

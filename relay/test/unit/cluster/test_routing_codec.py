@@ -1,4 +1,4 @@
-"""Records between nodes (``relay.cluster.routing.codec``), and who has what (``interest``, ``directory``)."""
+"""Tests for the encoding of routing records between nodes, and for tracking each node's subscriptions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Last values in a cluster: stored by its log, known on every node, whatever has become of it meanwhile."""
+"""Tests that last values (retained messages) are stored in the cluster's log and reach every node after failures."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What all nodes of a cluster have (``relay.cluster.coordination.shared_tables``,
-``relay.node.cluster.shared_tables``), over real groups in memory."""
+"""Tests for the tables that are replicated to every node, using real Raft groups in memory."""
 
 from __future__ import annotations
 

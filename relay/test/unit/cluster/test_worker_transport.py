@@ -1,4 +1,4 @@
-"""Ways between the workers of a cluster's nodes keep a link's promise (``relay.cluster.routing.worker_transport``)."""
+"""Tests that the transport between cluster nodes' workers gives the same guarantees as a link."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the section ``cluster``: what fits together, and what of it the groups and links get."""
+"""Tests for validating the ``cluster`` section and deriving Raft group and link options from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.config``: what the structs promise, whatever their values."""
+"""Tests for the invariants of the configuration structs in ``relay.config``."""
 
 from __future__ import annotations
 

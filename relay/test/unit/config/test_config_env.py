@@ -1,4 +1,4 @@
-"""Tests of ``relay.config.loader.env``: what ``RELAY_…`` variables set, and the sentences for those that cannot."""
+"""Tests for settings from ``RELAY_…`` environment variables, and their error messages."""
 
 from __future__ import annotations
 

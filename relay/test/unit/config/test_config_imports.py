@@ -1,4 +1,4 @@
-"""``relay config import``: what it prints is a configuration that does what the old one did."""
+"""Tests that ``relay config import`` prints a configuration equivalent to the original."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.config.loader.load`` and what it is made of: files, environment, secrets, sentences, changes."""
+"""Tests for loading the configuration: files, environment, secrets, error messages and changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Credentials are masked wherever an operator can see text, and a placeholder never becomes a secret."""
+"""Tests that credentials are masked in all operator-facing text, and that a placeholder never becomes a secret."""
 
 from __future__ import annotations
 

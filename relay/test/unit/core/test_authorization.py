@@ -1,4 +1,4 @@
-"""The name that is authorized is the one that is acted on, and private messages reach only their receivers."""
+"""Tests that the authorized name is the one acted on, and that private messages reach only their recipients."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A pull from a user or a session: who may ask."""
+"""Tests for the permission to call a user or a session."""
 
 from __future__ import annotations
 

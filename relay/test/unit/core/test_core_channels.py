@@ -1,4 +1,4 @@
-"""Channels: members, publications, presence (``relay.core.channels.channels``)."""
+"""Tests for channel subscriptions, publications and presence (``relay.core.channels.channels``)."""
 
 from __future__ import annotations
 

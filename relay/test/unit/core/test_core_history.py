@@ -1,4 +1,4 @@
-"""Publications of channels with history: offsets, safety before delivery, order, idempotency (``relay.core``)."""
+"""Tests for publishing to channels with history: offsets, storage before delivery, ordering and idempotency."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading history on request, and subscriptions that do not take every event."""
+"""Tests for history requests and filtered subscriptions."""
 
 from __future__ import annotations
 

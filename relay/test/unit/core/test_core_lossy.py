@@ -1,4 +1,4 @@
-"""Transports that may lose frames: what they may lose is not counted, all else is as on any other transport."""
+"""Tests that lossy transports leave droppable frames out of the sequence count, and otherwise behave normally."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Procedures and pushes: who is asked, who answers, and what becomes of it (``relay.core.rpc.procedures``,
-``router``)."""
+"""Tests for registering procedures and for routing calls, replies and pushes (``relay.core.rpc``)."""
 
 from __future__ import annotations
 

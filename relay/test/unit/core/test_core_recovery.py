@@ -1,4 +1,4 @@
-"""Subscribing to channels with history: recovery, positions, retained values, filters, and ``history``."""
+"""Tests for subscribing to channels with history: recovery, positions, retained values, filters and ``history``."""
 
 from __future__ import annotations
 

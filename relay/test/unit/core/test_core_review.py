@@ -1,4 +1,4 @@
-"""What a hostile reader tried against the core: each test is a way in, or a way to a wrong answer, that is shut."""
+"""Regression tests for attacks on the core that could bypass permissions or produce a wrong reply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions: handshake, heartbeats, limits, identity, the end (``connection``, ``sessions``, ``gate``)."""
+"""Tests for sessions: the handshake, heartbeats, admission limits, identity and closing."""
 
 from __future__ import annotations
 

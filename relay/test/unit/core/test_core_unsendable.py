@@ -1,4 +1,4 @@
-"""Messages that cannot be sent: they cost themselves, and neither a count, nor a kept frame, nor an answer."""
+"""Tests that an unsendable message does not disturb sequence counts, buffered frames or replies."""
 
 from __future__ import annotations
 

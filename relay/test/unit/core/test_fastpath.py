@@ -1,4 +1,4 @@
-"""The lane (``relay.core.fastpath``) beside the long way: which frames take it, and that nobody can tell."""
+"""Tests which frames take the C fast path (``relay.core.fastpath``), and that it behaves like the Python path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Durable publications in the lane (``relay.core.channels.publish_batch``) beside the long way."""
+"""Compares batched durable publications on the fast path (``relay.core.channels.publish_batch``) with the slow path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pushes between nodes in the lane (``relay/core/fastpath/links.c``): which take it, and that nobody can tell."""
+"""Tests which pushes between nodes take the C fast path (``links.c``), and that it behaves like the Python path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Last values of channels: for any channel, by name and by pattern, within limits, over a restart."""
+"""Tests for last values (retained messages): lookup by name and pattern, limits and restarts."""
 
 from __future__ import annotations
 

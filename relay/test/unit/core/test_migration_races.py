@@ -1,4 +1,4 @@
-"""What happens at the same moment as a move, or as a node's start; ``relay.test.sim.moves`` tries much more of it."""
+"""Tests for races with session migration and node start-up. ``relay.test.sim.moves`` covers many more."""
 
 from __future__ import annotations
 

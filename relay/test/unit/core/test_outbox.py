@@ -1,4 +1,4 @@
-"""Joined writes and slow peers (``relay.core.sessions.outbox``)."""
+"""Tests for write coalescing and slow clients (``relay.core.sessions.outbox``)."""
 
 from __future__ import annotations
 

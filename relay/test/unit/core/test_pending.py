@@ -1,4 +1,4 @@
-"""Pulls that a handler in the node answers: what is known of them until then (``relay.core.rpc.pending_calls``)."""
+"""Tests for tracking pending calls to the node's own handlers (``relay.core.rpc.pending_calls``)."""
 
 from __future__ import annotations
 

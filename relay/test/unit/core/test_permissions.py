@@ -1,4 +1,4 @@
-"""Permissions: which names a session may use, and that no user name widens what it may."""
+"""Tests which names a session's permissions allow, and that no user name can widen them."""
 
 from __future__ import annotations
 

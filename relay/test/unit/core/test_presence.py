@@ -1,4 +1,4 @@
-"""Who comes and goes: grace times, events, counts, users (``presence``, ``grace``, ``users``)."""
+"""Tests for presence: grace periods, events, counts and users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Joined and left, added up, are the list of members (``relay.core.channels.presence``)."""
+"""Tests that replaying join and leave events reproduces a channel's member list."""
 
 from __future__ import annotations
 

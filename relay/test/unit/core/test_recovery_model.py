@@ -1,7 +1,7 @@
-"""A client that loses connections, sessions and frames sees every publication once, in order, or hears of the hole.
+"""Tests that a reconnecting client receives every publication once and in order, or is notified of the gap.
 
-The real client on the real core (``relay.test.support.fixtures.in_memory_client``), driven at random and held against
-what was published.
+The real client runs against the real core (``relay.test.support.fixtures.in_memory_client``) with random losses of
+connections, sessions and frames. Its events are compared with what was published.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""Sessions that go on at another node (``relay.core.sessions.migration``): nothing lost, nothing twice, calls
-answered."""
+"""Tests that sessions migrate between nodes without losing or duplicating messages, and that calls complete."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Fresh state: what is worth nothing any more is left out of a resume, and of what waits for a slow client; all counts
-stay right (``docs/protocol.md`` section 6)."""
+"""Tests that stale messages are dropped on resume and for slow clients, while sequence counts stay correct.
+
+See ``docs/protocol.md`` section 6.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watchers and sessions that move, over links that stall, are crowded, or break one way."""
+"""Tests for presence watchers and migrating sessions when links stall, are congested or fail in one direction."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Calls for certain providers, by label or bound key, on one node and among several
-(``relay.core.rpc.sticky_routes``)."""
+"""Tests for routing calls to specific providers by label or bound key, on one node and across nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions that wait for their clients for days: over restarts and crashes, within limits."""
+"""Tests for sessions that are stored for days while their clients are offline: restarts, crashes and limits."""
 
 from __future__ import annotations
 

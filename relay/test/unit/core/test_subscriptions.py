@@ -1,4 +1,4 @@
-"""What a subscription may be beside plain: a share in a group, without one's own, allowed by a token; and wills."""
+"""Tests for shared subscriptions, skipping one's own publications, subscription tokens and wills."""
 
 from __future__ import annotations
 

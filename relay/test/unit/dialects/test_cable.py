@@ -1,4 +1,4 @@
-"""Clients of Cable, with the bytes of its own."""
+"""Tests for the Cable protocol, using the original client's bytes."""
 
 from __future__ import annotations
 

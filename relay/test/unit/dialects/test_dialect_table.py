@@ -1,4 +1,4 @@
-"""What dialects are built on: the table's questions, numbers for acknowledgements, and lines to write to."""
+"""Tests for the building blocks of dialects (protocol adapters): the dialect table, acknowledgement IDs and outputs."""
 
 from __future__ import annotations
 

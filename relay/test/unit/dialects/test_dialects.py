@@ -1,4 +1,4 @@
-"""A dialect is a row: a small protocol of our own, spoken by a node that knows nothing of it but its row.
+"""Tests that a new dialect (client protocol) needs only an entry in the dialect table, using this toy protocol:
 
     hello CLIENT USER          ◀ hello new | hello known       the client's session, by its id
     resume SESSION SECRET      ◀ hello new | hello known       the same, by its secret

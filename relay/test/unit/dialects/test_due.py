@@ -1,4 +1,4 @@
-"""Clients of due, with the bytes that were captured of its own."""
+"""Tests for the due protocol, using bytes captured from the original client."""
 
 from __future__ import annotations
 

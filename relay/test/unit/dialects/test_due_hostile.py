@@ -1,4 +1,4 @@
-"""A link of due carries the frames of many clients: neither they nor a failing instance cost the others."""
+"""Tests that neither a misbehaving client nor a failing instance harms other clients on a shared due link."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients of Fabrica Net and of Janus."""
+"""Tests for the Fabrica Net and Janus protocols."""
 
 from __future__ import annotations
 

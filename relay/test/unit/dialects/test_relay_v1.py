@@ -1,4 +1,4 @@
-"""relay's own protocol as dialects: the contract, the encodings, the WebSocket frames around messages."""
+"""Tests for the dialects of relay's native protocol: their contract, encodings and WebSocket framing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peers of Teleport and erpc, with the bytes that were captured of their own."""
+"""Tests for the Teleport and erpc protocols, using bytes captured from the original peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP/2 for gRPC on a connection in memory, ``h2`` as the client: windows, limits, deadlines and broken clients."""
+"""Tests for the HTTP/2 server for gRPC, with ``h2`` as the client: flow control, limits, deadlines and bad clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Server-sent events, and files that clients may have already."""
+"""Tests for server-sent events and conditional requests for files."""
 
 from __future__ import annotations
 

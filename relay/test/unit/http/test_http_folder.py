@@ -1,4 +1,4 @@
-"""The files of a directory over HTTP."""
+"""Tests for serving a directory over HTTP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where bodies end: any way of cutting them gives the same, and no other reader disagrees."""
+"""Tests that HTTP body framing is independent of chunking and agrees with other parsers."""
 
 from __future__ import annotations
 

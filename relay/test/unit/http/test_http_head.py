@@ -1,4 +1,4 @@
-"""Request heads: what the parser leaves to us, and the mistakes by which other servers were deceived."""
+"""Tests for HTTP request header validation, including input that has misled other servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A connection that speaks HTTP/1.1: requests in their turn, bodies both ways, and an end to all that is waited for."""
+"""Tests for the HTTP/1.1 connection: request ordering, request and response bodies, and timeouts."""
 
 from __future__ import annotations
 

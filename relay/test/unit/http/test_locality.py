@@ -1,4 +1,4 @@
-"""Who is on this machine, and whom a trusted proxy speaks for."""
+"""Tests for detecting local clients, and for client addresses forwarded by trusted proxies."""
 
 from __future__ import annotations
 

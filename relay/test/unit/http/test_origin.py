@@ -1,4 +1,4 @@
-"""Which pages may open a WebSocket."""
+"""Tests for the WebSocket origin check."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the reverse proxy makes of requests and answers, in memory."""
+"""Tests for how the reverse proxy forwards requests and responses, in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reverse proxy's table, in memory: routes, policies, health, what tunnels offer, versions."""
+"""Tests for the reverse proxy's routing table: routes, policies, health, tunnel routes and versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls between sessions: who may, who accepts, what is handed on, and how they end. On a core without transports."""
+"""Tests for peer-to-peer call signaling: permissions, accepting, forwarding signals and hanging up."""
 
 from __future__ import annotations
 

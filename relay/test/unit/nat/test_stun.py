@@ -1,4 +1,4 @@
-"""STUN messages: the published vectors, round trips, and what a server says to anything at all."""
+"""Tests for STUN: the published vectors, round trips and the server's response to arbitrary input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tunnels do as time passes: a node's registry and a client's multiplexer in memory, on a clock of the test."""
+"""Tests for tunnel timeouts, using an in-memory registry and multiplexer with a fake clock."""
 
 from __future__ import annotations
 

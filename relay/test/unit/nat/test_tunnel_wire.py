@@ -1,4 +1,4 @@
-"""The multiplexer of tunnels, its shortcut for datagrams and the PROXY header, in memory."""
+"""Tests for the tunnel multiplexer, its direct UDP path and the PROXY header, in memory."""
 
 from __future__ import annotations
 

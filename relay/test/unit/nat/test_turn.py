@@ -1,4 +1,4 @@
-"""The TURN server without I/O: no packet leaves, whatever address a test names."""
+"""Tests for the TURN server without I/O. No packet is sent, whatever address a test uses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``$config.…``: applications' configuration in the cluster's keys."""
+"""Tests for the ``$config.…`` procedures, which store application configuration in the cluster's key-value store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.node.cluster.metrics``: what an operator sees of groups, elections, snapshots, links and the log."""
+"""Tests for the cluster metrics for Raft groups, elections, snapshots, links and the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.node.checks.config``: what does not fit together, is not there, or would be unsafe."""
+"""Tests that ``relay.node.checks.config`` reports conflicting, missing and unsafe settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the start says about a configuration that works."""
+"""Tests for the start-up warnings about a valid configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The service over what a node can do: order, reloads that are refused, mistakes at the end."""
+"""Tests for the node's services: start-up order, rejected reloads and errors during shutdown."""
 
 from __future__ import annotations
 

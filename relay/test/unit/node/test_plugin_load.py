@@ -1,4 +1,4 @@
-"""Plugins are found, by discovery and by name, and mistakes in them stop the start."""
+"""Tests that plugins load by discovery and by name, and that a broken plugin aborts start-up."""
 
 from __future__ import annotations
 

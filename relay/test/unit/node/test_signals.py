@@ -1,4 +1,4 @@
-"""What signals do, and in which order they may come."""
+"""Tests for the node's handling of signals, in any order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much a datagram port takes in one turn of the reactor: others are waiting, and so are all of its own clients."""
+"""Tests for the limit on how many datagrams a port reads in one reactor iteration."""
 
 from __future__ import annotations
 

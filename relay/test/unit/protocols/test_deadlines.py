@@ -1,4 +1,4 @@
-"""Deadlines of many connections on one timer (``relay.protocols.datagram.timers``)."""
+"""Tests for many connection deadlines that share one timer (``relay.protocols.datagram.timers``)."""
 
 from __future__ import annotations
 

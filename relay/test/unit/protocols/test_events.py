@@ -1,4 +1,4 @@
-"""``/events``: channels for clients without a library."""
+"""Tests for ``/events``, which streams channels over HTTP to clients without an SDK."""
 
 from __future__ import annotations
 

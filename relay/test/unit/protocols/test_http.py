@@ -1,4 +1,4 @@
-"""HTTP on a listener: the way to its functions, its limits, and the way from it to WebSocket."""
+"""Tests for HTTP on a listener: routing, limits and the upgrade to WebSocket."""
 
 from __future__ import annotations
 

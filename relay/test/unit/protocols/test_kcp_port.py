@@ -1,4 +1,4 @@
-"""KCP's port, sessions and streams on a ``Clock``: who comes in, who moves, what an unproven address gets, and ends."""
+"""Tests for KCP ports, sessions and streams: admission, address changes, unvalidated addresses and closing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The peer: frames out, pauses by reason, the orderly close; and the fakes that stand for the core."""
+"""Tests for the peer object (sending, pausing and graceful close), and for the fakes that replace the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The PROXY protocol: its parser on anything, and what a listener does with the address."""
+"""Tests for parsing the PROXY protocol, and for how a listener uses the client address."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""QUIC without sockets: how connections begin, what travels apart, who may move, and what costs nothing."""
+"""Tests for QUIC without sockets: connection setup, address migration, garbage input and certificates."""
 
 from __future__ import annotations
 

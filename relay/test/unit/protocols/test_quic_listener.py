@@ -1,4 +1,4 @@
-"""A QUIC listener of the configuration: what it needs, what it says when something is missing, and its key log."""
+"""Tests for configured QUIC listeners: requirements, error messages and the key log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What QUIC carries apart from the session's stream, and who comes back with a ticket and early data."""
+"""Tests for QUIC messages sent outside the session's stream, and for resumption with early data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may not stay hears why, and the log has the cause; who types by hand, or asks the wrong port, is helped."""
+"""Tests that rejections are explained to the client and logged, with hints for manual and wrong-port connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The secure channel on a listener, without sockets: a client's handshake and records against the door."""
+"""Tests for the secure channel's handshake and records on a listener, without sockets."""
 
 from __future__ import annotations
 

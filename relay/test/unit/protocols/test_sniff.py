@@ -1,4 +1,4 @@
-"""Protocols told apart by their first bytes."""
+"""Tests for detecting a connection's protocol from its first bytes."""
 
 from __future__ import annotations
 

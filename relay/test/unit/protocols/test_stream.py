@@ -1,4 +1,4 @@
-"""The stream forms: from the first byte of a connection to the core, and every limit on the way."""
+"""Tests for stream connections, from the first byte to the core, including every limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TLS on a listener: certificates made here, reloaded when they change, asked of clients; and plain text refused."""
+"""Tests for TLS listeners: certificate reloading, client certificates and rejection of plain text."""
 
 from __future__ import annotations
 

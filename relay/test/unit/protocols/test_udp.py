@@ -1,4 +1,4 @@
-"""A UDP listener without sockets: what costs state, what is sent to whom, and connections that move."""
+"""Tests for a UDP listener without sockets: when it allocates state, what it sends, and address changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients of a UDP listener whose address changes, without sockets."""
+"""Tests for UDP clients whose address changes, without sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WebSocket on a listener: the handshake and its refusals, the small object after it, and extensions on Autobahn."""
+"""Tests for WebSocket listeners: the handshake, rejections, messaging and extensions handled by Autobahn."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""permessage-deflate on a listener: Autobahn's protocol keeps such connections, and they mean the same to the core."""
+"""Tests that permessage-deflate connections, which Autobahn handles, look the same to the core as any other."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""How long ago something was, by a clock that is set (``relay.store.age_clock``), and what that means for what is
-stored."""
+"""Tests for measuring the age of stored data when the system clock changes (``relay.store.age_clock``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.store.filesystem``: directories whose names outlive the power."""
+"""Tests that ``relay.store.filesystem`` creates directories that survive a power cut."""
 
 from __future__ import annotations
 

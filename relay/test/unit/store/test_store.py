@@ -1,4 +1,4 @@
-"""The stores: each against the contract, and what only one of them has."""
+"""Runs the contract tests against each store, and tests the behaviour specific to each."""
 
 from __future__ import annotations
 

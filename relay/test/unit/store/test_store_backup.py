@@ -1,4 +1,4 @@
-"""``relay store backup`` and ``restore`` beside a store in use, and plain copies, which hold less than they seem to."""
+"""Tests for ``relay store backup`` and ``restore`` on a live store, and for the data that a plain file copy misses."""
 
 from __future__ import annotations
 

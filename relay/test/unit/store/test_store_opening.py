@@ -1,4 +1,4 @@
-"""The file of the SQLite store when it is opened: refused, brought to this version, settings, what is warned of."""
+"""Tests for opening the SQLite store: rejected files, schema upgrades, settings and warnings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store that shows a log: the same on every node, whatever was in one transaction there, and after any start."""
+"""Tests that a store built from a replicated log is identical on every node, regardless of batching and restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store that went back in time notices, and gives no offset or number for the same thing twice."""
+"""Tests that a store detects being rolled back, and never reuses an offset or message number."""
 
 from __future__ import annotations
 

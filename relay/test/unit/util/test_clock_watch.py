@@ -1,4 +1,4 @@
-"""What is due at a time of day when the machine's clock is set, and what lasts for a length of time."""
+"""Tests for how wall-clock deadlines and durations behave when the system clock changes."""
 
 from __future__ import annotations
 

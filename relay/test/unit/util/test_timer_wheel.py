@@ -1,4 +1,4 @@
-"""Deadlines on one timer (``relay.util.timer_wheel``)."""
+"""Tests for many deadlines that share one timer (``relay.util.timer_wheel``)."""
 
 from __future__ import annotations
 

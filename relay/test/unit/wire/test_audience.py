@@ -1,4 +1,4 @@
-"""Publications for some of the subscribers (``relay.wire.audience``), on all nodes of a cluster."""
+"""Tests for publications addressed to a subset of subscribers (``relay.wire.audience``), including across nodes."""
 
 from __future__ import annotations
 

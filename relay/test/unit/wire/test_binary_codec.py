@@ -1,4 +1,4 @@
-"""The binary form: round trips, any chunking, garbage, limits."""
+"""Tests for the binary encoding: round trips, arbitrary chunking, garbage and limits."""
 
 from __future__ import annotations
 

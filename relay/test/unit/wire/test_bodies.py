@@ -1,4 +1,4 @@
-"""Bodies as values."""
+"""Tests for converting message bodies to and from Python values."""
 
 from __future__ import annotations
 

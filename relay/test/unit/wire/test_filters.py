@@ -1,4 +1,4 @@
-"""Transfer filters: round trips, the order, bombs, damage, those of applications."""
+"""Tests for transfer filters: round trips, ordering, decompression bombs, corruption and custom filters."""
 
 from __future__ import annotations
 

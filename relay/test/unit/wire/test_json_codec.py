@@ -1,4 +1,4 @@
-"""The JSON form: round trips, the bijection with the binary form, any chunking, garbage."""
+"""Tests for the JSON encoding: round trips, equivalence with the binary encoding, arbitrary chunking and garbage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ciphers, error correction and smux under KCP: the bytes of the originals, and garbage."""
+"""Tests for KCP's ciphers, forward error correction and smux, using the original implementations' bytes and garbage."""
 
 from __future__ import annotations
 

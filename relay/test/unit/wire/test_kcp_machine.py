@@ -1,4 +1,4 @@
-"""KCP without a network, and over a bad one that is simulated: the same bytes come out, within every bound."""
+"""Tests that the KCP state machine delivers data intact and within its limits, also over a simulated bad network."""
 
 from __future__ import annotations
 

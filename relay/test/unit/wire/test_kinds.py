@@ -1,4 +1,4 @@
-"""The tables of docs/protocol.md and the numbers in the code are the same."""
+"""Tests that the numbers in the code match the tables in docs/protocol.md."""
 
 from __future__ import annotations
 

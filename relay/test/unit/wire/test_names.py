@@ -1,4 +1,4 @@
-"""Names, patterns, and the table that finds patterns by name."""
+"""Tests for the grammar of names and patterns, and for the table that matches names to patterns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The secure channel: vectors, both sides against each other, and an attacker on the way."""
+"""Tests for the secure channel: test vectors, round trips and man-in-the-middle attacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compiled plain frames (``relay/wire/_plain.c``) beside their plain twin, the pure Python of ``relay.wire.binary``."""
+"""Compares the C frame codec (``relay/wire/_plain.c``) with the pure Python one in ``relay.wire.binary``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``traceparent`` and ``tracestate`` as the W3C's Trace Context has them."""
+"""Tests for W3C Trace Context ``traceparent`` and ``tracestate`` values."""
 
 from __future__ import annotations
 

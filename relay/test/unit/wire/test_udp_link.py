@@ -1,4 +1,4 @@
-"""Connections over datagrams: what arrives, whatever the network does; and the datagrams' bytes."""
+"""Tests for the UDP connection layer: delivery over an unreliable network, and the datagram format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The short opening handshake (``relay.wire.upgrade``) beside its plain twin, Autobahn's."""
+"""Compares the fast WebSocket opening handshake (``relay.wire.upgrade``) with Autobahn's."""
 
 from __future__ import annotations
 

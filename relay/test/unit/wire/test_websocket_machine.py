@@ -1,4 +1,4 @@
-"""The WebSocket machine, compared event for event with Autobahn's protocols."""
+"""Compares the WebSocket state machine with Autobahn's protocols, event by event."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of ``relay.cluster.links.link_log``: what the log has of links."""
+"""Tests for the log messages about cluster links (``relay.cluster.links.link_log``)."""
 
 from __future__ import annotations
 

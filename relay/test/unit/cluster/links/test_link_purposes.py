@@ -1,4 +1,4 @@
-"""Links for messages beside Raft's on one port, and nodes of the version before there were any."""
+"""Tests for message links that share a port with Raft links, and for older nodes that have only Raft links."""
 
 from __future__ import annotations
 

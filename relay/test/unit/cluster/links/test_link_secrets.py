@@ -1,4 +1,4 @@
-"""Tests of the handshake of nodes that have a secret: with one another, with nodes that have none, with others."""
+"""Tests for the link handshake when the nodes have the same secret, different secrets or none."""
 
 from __future__ import annotations
 

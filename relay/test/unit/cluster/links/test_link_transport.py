@@ -1,4 +1,4 @@
-"""Tests of ``relay.cluster.links.transport``: dialling, accepting, and what bad peers get."""
+"""Tests for ``relay.cluster.links.transport``: dialling, accepting and rejecting bad peers."""
 
 from __future__ import annotations
 

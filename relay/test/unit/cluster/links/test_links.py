@@ -1,4 +1,4 @@
-"""Tests of one link between two nodes: ``relay.cluster.links.handshake`` and ``link``."""
+"""Tests for the handshake, framing and output of a single link between two nodes."""
 
 from __future__ import annotations
 

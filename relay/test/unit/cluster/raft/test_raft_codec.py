@@ -1,4 +1,4 @@
-"""Messages and changes as bytes: there and back, and nothing but refusals for anything else."""
+"""Tests for encoding Raft messages and configuration changes: round trips, and rejection of invalid input."""
 
 from __future__ import annotations
 

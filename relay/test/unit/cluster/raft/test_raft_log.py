@@ -1,4 +1,4 @@
-"""The log and its storage against plain lists."""
+"""Compares the Raft log and its storage with a model made of plain lists."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The Raft paper, claim by claim: terms, elections and replication (sections 5.1 to 5.3).
+"""Tests for the Raft paper's claims about terms, elections and replication (sections 5.1 to 5.3).
 
-"In Search of an Understandable Consensus Algorithm (Extended Version)", Ongaro and Ousterhout, 2014. The claim that a
-test checks is its docstring.
+The paper is "In Search of an Understandable Consensus Algorithm (Extended Version)", Ongaro and Ousterhout, 2014. Each
+test's docstring states the claim that it checks.
 """
 
 from __future__ import annotations

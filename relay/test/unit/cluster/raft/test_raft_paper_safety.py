@@ -1,4 +1,4 @@
-"""The Raft paper, claim by claim: safety and log compaction (sections 5.4 and 7). See ``test_raft_paper``."""
+"""Tests for the Raft paper's claims about safety and log compaction (sections 5.4 and 7). See ``test_raft_paper``."""
 
 from __future__ import annotations
 

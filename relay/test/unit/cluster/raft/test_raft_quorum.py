@@ -1,4 +1,4 @@
-"""Majorities and configurations against the plain definitions, on arbitrary input."""
+"""Property tests that compare Raft quorums and configurations with their plain definitions."""
 
 from __future__ import annotations
 

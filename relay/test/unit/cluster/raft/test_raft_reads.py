@@ -1,4 +1,4 @@
-"""Linearizable reads without an entry in the log (thesis 6.4)."""
+"""Tests for linearizable reads with ReadIndex, which need no log entry (Raft thesis, section 6.4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules that keep a node within its limits, and the contract of the door to the core."""
+"""Tests for the Raft core's resource limits and the contract of its public interface."""
 
 from __future__ import annotations
 

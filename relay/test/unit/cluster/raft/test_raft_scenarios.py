@@ -1,4 +1,4 @@
-"""The scenario files of the project hold, and the interpreter would say so if they did not."""
+"""Runs the Raft scenario files, and checks that the interpreter reports a scenario that fails."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Ongaro's thesis, claim by claim: what goes beyond the paper.
+"""Tests for the claims in Ongaro's Raft thesis that go beyond the paper.
 
-"Consensus: Bridging Theory and Practice", 2014. Sections: 3.8 persisted state, 3.10 leadership transfer, 4 membership,
-6.2 and 6.4 clients, 9.6 pre-vote, 10.2 performance. The claim that a test checks is its docstring.
+The thesis is "Consensus: Bridging Theory and Practice", 2014. The sections covered are 3.8 (persisted state), 3.10
+(leadership transfer), 4 (membership), 6.2 and 6.4 (clients), 9.6 (pre-vote) and 10.2 (performance). Each test's
+docstring states the claim that it checks.
 """
 
 from __future__ import annotations

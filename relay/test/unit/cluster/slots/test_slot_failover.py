@@ -1,4 +1,4 @@
-"""Groups of slots behind a change of leader, and at their limits: they go on soon, in order, and with their keys."""
+"""Tests that slots (shards) recover promptly from failover and overload, preserving order and idempotency keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Histories in memory of a cluster: one order, offset and epoch at all nodes, on the leader of the channel's group."""
+"""Tests that a cluster's in-memory histories have the same order, offsets and epoch on every node."""
 
 from __future__ import annotations
 

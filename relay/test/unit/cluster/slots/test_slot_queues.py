@@ -1,4 +1,4 @@
-"""Queues of a cluster: clients of one node, queues that another one leads, and leaders that change."""
+"""Tests for clustered queues when the leader is on another node or changes."""
 
 from __future__ import annotations
 

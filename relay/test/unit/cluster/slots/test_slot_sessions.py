@@ -1,4 +1,4 @@
-"""Stored sessions and wills of a cluster outlive the node that has them."""
+"""Tests that stored sessions and wills in a cluster survive the loss of their node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Durable histories of a cluster: one order and one content on all nodes, whatever becomes of the leader."""
+"""Tests that a cluster's durable histories have the same order and content on every node, even if the leader fails."""
 
 from __future__ import annotations
 

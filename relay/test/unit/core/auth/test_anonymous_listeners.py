@@ -1,4 +1,4 @@
-"""Anonymous access is decided for each listener, and does not let a client pose as a user."""
+"""Tests that anonymous access is set per listener, and does not let a client impersonate a user."""
 
 from types import SimpleNamespace
 

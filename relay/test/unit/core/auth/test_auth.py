@@ -1,4 +1,4 @@
-"""Authentication: the order of those who are asked, anonymous sessions, static users, realms, refresh."""
+"""Tests for authentication: authenticator order, anonymous sessions, static users, realms and refresh."""
 
 from __future__ import annotations
 

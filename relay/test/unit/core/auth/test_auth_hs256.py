@@ -1,4 +1,4 @@
-"""The short way to verify HS256 tokens beside its plain twin, PyJWT alone."""
+"""Compares the fast HS256 token verifier with PyJWT."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The keys of tokens: JSON Web Key Sets, and the URL that they are fetched from."""
+"""Tests for JSON Web Key Sets and for fetching them from a URL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""JSON Web Tokens: what is believed, and everything that is not."""
+"""Tests for JSON Web Token validation: claims, times, signatures and configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Password hashes: what they verify, and what they refuse to read."""
+"""Tests for verifying password hashes and rejecting malformed ones."""
 
 from __future__ import annotations
 

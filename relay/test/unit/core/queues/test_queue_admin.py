@@ -1,4 +1,4 @@
-"""Looking after queues, where pushes go, and who may."""
+"""Tests for queue administration, routing pushes to queues, and the permissions for both."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``/metrics`` says of single queues."""
+"""Tests for the per-queue metrics in ``/metrics``."""
 
 from __future__ import annotations
 

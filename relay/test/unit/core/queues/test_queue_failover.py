@@ -1,4 +1,4 @@
-"""Races at a change of a queue's leader: who holds a message holds it still, and its acknowledgement counts."""
+"""Tests that a consumer's lease and acknowledgement remain valid when the queue's leader changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Consumers that are at work for longer than their leases, and say so."""
+"""Tests for consumers that renew their leases during long jobs."""
 
 from __future__ import annotations
 

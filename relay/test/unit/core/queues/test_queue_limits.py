@@ -1,4 +1,4 @@
-"""Queues of parts of the node, and every limit of queues."""
+"""Tests for the node's internal queues and for every queue limit."""
 
 from __future__ import annotations
 

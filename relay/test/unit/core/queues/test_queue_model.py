@@ -1,4 +1,4 @@
-"""Queues against the record of a checker, in random histories (``relay.test.support.models.queue_model``)."""
+"""Runs random operations on queues and checks them against ``relay.test.support.models.queue_model``."""
 
 from __future__ import annotations
 

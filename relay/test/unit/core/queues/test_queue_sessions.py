@@ -1,4 +1,4 @@
-"""Consumers of queues whose sessions end, are resumed, or vanish."""
+"""Tests for queue consumers whose sessions end, resume or are lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is on its way between queues and their store: in which order, and what becomes of it when there is no room."""
+"""Tests for writes from queues to their store: ordering, and behaviour when the store is full."""
 
 from __future__ import annotations
 

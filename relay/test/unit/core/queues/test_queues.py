@@ -1,4 +1,4 @@
-"""Consumers of queues: credit, turns, leases, redelivery, order."""
+"""Tests for queue consumers: credit, round-robin delivery, leases, redelivery and ordering."""
 
 from __future__ import annotations
 

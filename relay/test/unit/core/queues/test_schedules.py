@@ -1,4 +1,4 @@
-"""Recurring jobs: one message at each time, whatever happens to the node and its clock."""
+"""Tests that a recurring job produces one message per scheduled time, despite restarts and clock changes."""
 
 from __future__ import annotations
 

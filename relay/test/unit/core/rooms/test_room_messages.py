@@ -1,4 +1,4 @@
-"""The encoding of the room requests that nodes exchange."""
+"""Tests for the encoding of the room requests that nodes exchange."""
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase

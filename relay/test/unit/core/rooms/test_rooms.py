@@ -1,4 +1,4 @@
-"""Rooms on a fake clock: on one node, and on three with links in memory."""
+"""Tests for rooms with a fake clock, on one node and on three nodes with in-memory links."""
 
 from __future__ import annotations
 

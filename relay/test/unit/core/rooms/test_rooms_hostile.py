@@ -1,4 +1,4 @@
-"""Rooms with clients that take more than their share, games that make mistakes, and things that cross."""
+"""Tests for rooms with greedy clients, buggy games and race conditions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Centrifuge's client protocol, frame by frame; test_centrifuge_clients has its SDKs."""
+"""Frame-level tests for the Centrifuge protocol. ``test_centrifuge_clients`` tests the real SDKs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deltas for Centrifuge's clients; test_centrifuge_clients has an SDK that applies them."""
+"""Tests for Centrifuge delta compression. ``test_centrifuge_clients`` applies deltas with a real SDK."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Centrifuge's clients over HTTP, request by request; test_centrifuge_clients has its SDK."""
+"""Tests for Centrifuge's HTTP transports. ``test_centrifuge_clients`` tests them with a real SDK."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The protobuf form of Centrifuge's protocol, against Google's parser with the tables of centrifuge-python."""
+"""Compares the Centrifuge protobuf codec with Google's parser, using centrifuge-python's schema."""
 
 from __future__ import annotations
 

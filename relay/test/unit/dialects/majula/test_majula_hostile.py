@@ -1,4 +1,4 @@
-"""A link of Majula carries the messages of many clients and nodes: what one of them sends costs no other."""
+"""Tests that one client or node cannot harm the others that share its Majula link."""
 
 from __future__ import annotations
 

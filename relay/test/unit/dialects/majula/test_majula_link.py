@@ -1,4 +1,4 @@
-"""relay as a node of Majula: routes, topics, functions and P2P messages."""
+"""Tests for relay as a Majula node: routes, topics, functions and P2P messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Majula's signaling server: nodes register, ask each other for an address, and are listed."""
+"""Tests for the Majula signaling server: node registration, address exchange and listing."""
 
 from __future__ import annotations
 

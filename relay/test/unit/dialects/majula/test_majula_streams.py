@@ -1,4 +1,4 @@
-"""Majula's streams and files, in memory."""
+"""Tests for Majula streams and file transfers, in memory."""
 
 from __future__ import annotations
 

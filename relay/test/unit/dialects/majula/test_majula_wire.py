@@ -1,4 +1,4 @@
-"""Majula's names, fragments and register."""
+"""Tests for Majula's wire format: names, fragments and registration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""MQTT clients of both versions publish and subscribe, with others in the same channels."""
+"""Tests for publishing and subscribing with MQTT 3.1.1 and 5, in channels shared with other protocols."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""MQTT's parser: what is written is read, in any pieces; what is broken costs nothing but its connection."""
+"""Tests that the MQTT parser round-trips packets in any chunking, and that bad input affects only its connection."""
 
 from __future__ import annotations
 

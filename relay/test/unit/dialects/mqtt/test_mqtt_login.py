@@ -1,4 +1,4 @@
-"""MQTT clients of both versions connect, prove who they are, and leave."""
+"""Tests for connecting, authenticating and disconnecting with MQTT 3.1.1 and 5."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an MQTT client has when it comes back, also to a node that was started again, and the limits of that."""
+"""Tests for persistent MQTT sessions: reconnects, node restarts and limits."""
 
 from __future__ import annotations
 

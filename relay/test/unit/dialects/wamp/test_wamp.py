@@ -1,4 +1,4 @@
-"""WAMP message by message: what a client says, and exactly what it hears."""
+"""Message-level tests for WAMP, which check the router's exact response to each client message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Users of ``auth.wamp``: the methods' vectors, and clients who sign."""
+"""Tests for WAMP authentication (``auth.wamp``): test vectors for each method, and clients that sign challenges."""
 
 from __future__ import annotations
 

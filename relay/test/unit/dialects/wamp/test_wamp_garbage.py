@@ -1,4 +1,4 @@
-"""WAMP's parser: what is written is read, and what is broken costs nothing but its connection."""
+"""Tests that the WAMP parser round-trips messages, and that bad input affects only its connection."""
 
 from __future__ import annotations
 

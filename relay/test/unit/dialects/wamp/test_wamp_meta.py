@@ -1,4 +1,4 @@
-"""WAMP's questions about a realm."""
+"""Tests for the WAMP meta API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WAMP's calls in parts, and payloads that are for the other end alone."""
+"""Tests for WAMP progressive calls and end-to-end encrypted payloads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WAMP's patterns, shared registrations and cancel modes."""
+"""Tests for WAMP pattern matching, shared registrations and cancellation modes."""
 
 from __future__ import annotations
 

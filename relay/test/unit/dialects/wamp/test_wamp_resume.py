@@ -1,4 +1,4 @@
-"""WAMP clients that come back to their sessions, as autobahn-python's options have it."""
+"""Tests for WAMP session resumption with autobahn-python's options."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What WAMP's router keeps for its clients: last values, histories, testaments."""
+"""Tests for WAMP retained events, event history and testaments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WAMP over RawSocket and in batches, byte by byte."""
+"""Byte-level tests for WAMP RawSocket and batched transports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshots beside the log: whole under their name or not there, the newest two kept, damage noticed."""
+"""Tests for snapshot files: atomic creation, retention of the newest two, and detection of corruption."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The write-ahead log while nothing breaks: format, group commit, limits, segments, storages. Crashes are next door."""
+"""Tests for the write-ahead log's format, group commit, limits and segments. ``test_wal_crash`` covers crashes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The crash matrix of the write-ahead log: whatever happens to the disk, what was acknowledged is there or it refuses.
+"""Tests that after any disk fault the write-ahead log either has all acknowledged data or refuses to open.
 
-``python -m relay.test.unit.store.wal.test_wal_crash [SEEDS]`` runs it at length: every bit of both segments, and many
-more seeds.
+``python -m relay.test.unit.store.wal.test_wal_crash [SEEDS]`` runs the full version, which covers every bit of both
+segments and many more seeds.
 """
 
 from __future__ import annotations

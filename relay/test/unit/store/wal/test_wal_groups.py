@@ -1,4 +1,4 @@
-"""The groups of a write-ahead log: their segments, and what the Raft core reads of them."""
+"""Tests for Raft groups that share a write-ahead log: their segments, and the storage interface that Raft reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The queue before the log's writer, in the order in which two threads may meet there."""
+"""Tests for races between threads on the write-ahead log's write queue."""
 
 from __future__ import annotations
 

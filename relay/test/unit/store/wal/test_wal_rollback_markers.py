@@ -1,4 +1,4 @@
-"""A member of a cluster whose log went back in time does not take part."""
+"""Tests that a node whose log was rolled back does not take part in the cluster."""
 
 from __future__ import annotations
 
