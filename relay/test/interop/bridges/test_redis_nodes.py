@@ -58,7 +58,7 @@ class SharedRedisTests(SynchronousTestCase):
     def test_nodes(self):
         """What one client says reaches those on the other node, and Redis may fail. The nodes may do there what the
         documentation says, and no more."""
-        page = (DOCS / "integrations/brokers.md").read_text()
+        page = (DOCS / "integrations/redis.md").read_text()
         (user,) = re.findall(r"^ACL SETUSER (relay .*)$", page, re.MULTILINE)
         login = {"username": "relay", "password": "PASSWORD"}
         config = {
