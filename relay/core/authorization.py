@@ -11,6 +11,8 @@ both are authorized.
 
 The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. It replies
 asynchronously, so it is consulted before the handler runs, about the targets that ``requests_of`` finds in the frame.
+A handler that finds its target in the body uses ``authorize_async`` instead.
+
 The C fast path repeats decisions of ``is_allowed``, and is off while an external authorizer is configured.
 
 No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
@@ -18,7 +20,7 @@ No other module may evaluate ``Permissions``; ``test_architecture`` enforces thi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from relay.core.permissions import Action, Permissions, Rule, covers
 from relay.errors import Denied
@@ -46,6 +48,13 @@ class AccessRequest(NamedTuple):
     action: Action
     kind: TargetKind
     name: str
+
+
+class ExternalAuthorizer(Protocol):
+    """A service outside the node that has to approve requests, in addition to the permissions."""
+
+    async def approve(self, session: Session, request: AccessRequest) -> None:
+        """Raise ``RelayError`` unless the request is approved."""
 
 
 # --- decisions --------------------------------------------------------------------------------------------------------
@@ -92,6 +101,21 @@ def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> 
         return
     if not session_may(session, action, kind, name):
         raise _denial(rule, action, kind, name)
+
+
+async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
+    """Like ``authorize``, for a target that ``requests_of`` cannot see, such as a room named in the body of a call.
+
+    This also consults the external authorizer. It does not suspend unless there is one.
+    """
+    authorize(session, action, kind, name)
+    await consult_authorizer(session, action, kind, name)
+
+
+async def consult_authorizer(session: Session, action: Action, kind: TargetKind, name: str) -> None:
+    """Raise ``RelayError`` unless the external authorizer, if any, approves. The permissions are not checked."""
+    if session.hub.authorizer is not None:
+        await session.hub.authorizer.approve(session, AccessRequest(action, kind, name))
 
 
 def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:

@@ -46,6 +46,7 @@ from relay.wire.filters import unwrap
 from relay.wire.message import Fields, Message, latest_key, place_of
 
 if TYPE_CHECKING:
+    from relay.core.authorization import ExternalAuthorizer
     from relay.core.identity import Identity
     from relay.core.lifecycle_events import LifecycleEvent
     from relay.core.realm import IRealmObserver, Realm
@@ -95,6 +96,7 @@ class Hub:
         "_collaborators",
         "_rules",
         "apart",
+        "authorizer",
         "calls",
         "clock",
         "clock_watch",
@@ -150,6 +152,8 @@ class Hub:
         """Procedures implemented inside this node, available in every realm."""
         self.doors: dict[str, Callable[[Session, str], None]] = {}
         """Access checks for ``$`` procedures, by the first segment of the name. Each raises ``Denied`` to reject."""
+        self.authorizer: ExternalAuthorizer | None = None
+        """The external authorizer, once one has been configured."""
         self.inlets: dict[str, Callable[[Session, Message], None]] = {}
         """Handlers for pushes to the server, by full ``$`` name. They may raise ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None

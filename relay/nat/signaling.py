@@ -28,7 +28,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.config.direct import Direct
-from relay.core.authorization import Delegation, authorize, session_may
+from relay.core.authorization import Delegation, authorize_async, consult_authorizer, session_may
 from relay.core.hub import error_message
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces import ISignaling
@@ -110,7 +110,9 @@ class SignalingService:
         if bool(user) == bool(session):
             raise errors.BadBody("$direct.call needs one of user and session")
         if user:
-            authorize(caller, "direct", "user", user)
+            await authorize_async(caller, "direct", "user", user)
+        else:
+            await consult_authorizer(caller, "direct", "session", session)  # its node checks the permissions
         limit = self.config.calls_per_session_max
         if sum(1 for each in self._of.get(caller, {}).values() if each.calling or each.other) >= limit:
             raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")

@@ -14,7 +14,7 @@ from twisted.python.threadpool import ThreadPool
 
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, elsewhere, proofs
-from relay.core.auth.dynamic import ProcedureAuthorizer, ProcedureCaller
+from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.interfaces import IPeer
@@ -44,7 +44,6 @@ class AuthService(NodeService):
         self._realms = _realms(config)
         self._warn_about_plugins(config)
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._authentication.review(identity)
-        self._authorizes = False
         self._authorize(config)
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -86,10 +85,9 @@ class AuthService(NodeService):
     def _authorize(self, config: Config) -> None:
         """Install the authorizer hook, once, if one is configured. The hook reads the current settings on each use."""
         procedures = config.auth.procedures
-        if procedures is not None and procedures.authorizer and not self._authorizes:
-            self._authorizes = True
+        if procedures is not None and procedures.authorizer:
             core = self._node[CoreService]
-            core.hooks.add(ProcedureAuthorizer(core.hub, ProcedureCaller(core.hub, core.router)))
+            install_authorizer(core.hub, core.router)
 
     def _made(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]

@@ -19,7 +19,7 @@ import msgspec
 from zope.interface import implementer
 
 from relay import errors
-from relay.config.auth import EVERYTHING, Procedures
+from relay.config.auth import EVERYTHING, Auth, Procedures
 from relay.core.auth.grant import Grant, check_permit, identity_of
 from relay.core.auth.wamp import WampAuthenticator, WampCredentials, key_of, signing
 from relay.core.authorization import USER_KINDS, AccessRequest, requests_of
@@ -165,12 +165,25 @@ class ProcedureAuthenticator:
         return principal, attrs.evolve(identity, authrole=principal.role, extra=principal.extra)
 
 
+def authorizer_for(auth: Auth, role: str) -> Procedures | None:
+    """Return the settings of the authorizer that is responsible for sessions with ``role``, or None."""
+    settings = auth.procedures
+    return settings if settings is not None and settings.authorizer and role in settings.authorized_roles else None
+
+
 class AuthorizerQuery(NamedTuple):
     """The arguments for the authorizer procedure after the session. This is also the key of a cached result."""
 
     uri: str
     action: str
     options: tuple[tuple[str, str], ...]
+
+
+def install_authorizer(hub: Hub, router: Router) -> None:
+    """Route the node's requests past the authorizer, unless that is already so. It follows configuration changes."""
+    if hub.authorizer is None:
+        hub.authorizer = ProcedureAuthorizer(hub, ProcedureCaller(hub, router))
+        hub.hooks.add(hub.authorizer)
 
 
 class ProcedureAuthorizer:
@@ -186,8 +199,8 @@ class ProcedureAuthorizer:
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
         """Authorize ``message`` if the session's role is in ``authorized_roles``. This is a plugin hook."""
-        settings = self._hub.config.auth.procedures
-        if settings is None or not settings.authorizer or session.identity.known_as not in settings.authorized_roles:
+        settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
+        if settings is None:
             return None
         queries = [_query(each, message) for each in requests_of(session, message)]
         if not queries:
@@ -198,6 +211,13 @@ class ProcedureAuthorizer:
         for query in queries:
             _apply_result(cached[query], query, session, message)
         return message
+
+    async def approve(self, session: Session, request: AccessRequest) -> None:
+        """Raise ``RelayError`` unless the authorizer approves a request, or is not responsible for the session."""
+        settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
+        if settings is not None:
+            query = _query(request, None)
+            _check_result(await self._ask(settings, session, query), query)
 
     def _cached(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
         """Return the session's cached results. They are discarded when its identity changes."""
@@ -231,25 +251,31 @@ class ProcedureAuthorizer:
         return result
 
 
-def _query(request: AccessRequest, message: Message) -> AuthorizerQuery:
+def _query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
     """Describe a request in WAMP's terms. A target that WAMP does not have is also given as an option of its kind."""
     action, kind, name = request
     options = () if kind in ("channel", "procedure") else ((kind, name),)
     wamp_action = WAMP_ACTIONS.get(action, action)
     if kind in USER_KINDS:
-        if action not in ("push", "call"):
+        if message is None or action not in ("push", "call"):
             return AuthorizerQuery(name, wamp_action, options)
         name = message.name  # the receiver chooses its handler by this name
     # Only subscriptions and registrations are narrowed by a prefix. The field is True for a Centrifuge token.
-    beyond = message.get(kinds.BEYOND) if message.kind in (kinds.SUBSCRIBE, kinds.REGISTER) else None
+    beyond = None
+    if message is not None and message.kind in (kinds.SUBSCRIBE, kinds.REGISTER):
+        beyond = message.get(kinds.BEYOND)
     match, uri = uri_and_match(name.removeprefix("$"), beyond if isinstance(beyond, str) else "")
     return AuthorizerQuery(uri, wamp_action, options if match == EXACT else (*options, ("match", match)))
 
 
-def _apply_result(result: AuthorizerResult, query: AuthorizerQuery, session: Session, message: Message) -> None:
-    """Raise ``Denied`` if the authorizer refused. Otherwise, disclose the sender if it asked for that."""
+def _check_result(result: AuthorizerResult, query: AuthorizerQuery) -> None:
     if not result.allow:
         raise errors.Denied(f"the authorizer does not allow {query.action} of {query.uri}")
+
+
+def _apply_result(result: AuthorizerResult, query: AuthorizerQuery, session: Session, message: Message) -> None:
+    """Raise ``Denied`` if the authorizer refused. Otherwise, disclose the sender if it asked for that."""
+    _check_result(result, query)
     if result.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):
         fields = message.fields or {}
         metadata = fields.get(kinds.METADATA, {}) | {DISCLOSE: session.identity.known_as}

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
-from relay.core.authorization import authorize, is_allowed, session_may, subscription_request
+from relay.core.authorization import authorize_async, is_allowed, session_may, subscription_request
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import survey
 from relay.core.rooms.room_types import RoomTypes
@@ -200,7 +200,7 @@ class RoomProcedures:
     async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
         """Join or create a room, and return the seat."""
         session, most = ctx.session, self._hub.config.rooms.rooms_per_session_max
-        pattern = self._check(ctx, wish.room)
+        pattern = await self._check(ctx, wish.room)
         if wish.key and (wish.create or wish.room == pattern):
             raise errors.BadBody("a seat key requires a specific room name, and cannot be combined with create")
         if wish.private and (wish.join or not wish.create):
@@ -233,7 +233,7 @@ class RoomProcedures:
     @app.pull
     async def listed(self, ctx: app.Context, room: Name, properties: Properties | None = None) -> list[RoomListing]:
         """List the public rooms of a class, fullest first."""
-        if self._check(ctx, room) != room:
+        if await self._check(ctx, room) != room:
             raise errors.BadName(f"listing rooms requires a pattern, such as {self._room_types.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
         found = await survey(self._nodes, ctx.session.realm.name, find, require_all=False)
@@ -260,10 +260,10 @@ class RoomProcedures:
             leave = messages.LeaveRequest(room, session.id, member)
             await self._nodes.ask(place.node, session.realm.name, leave, type(None), 2)
 
-    def _check(self, ctx: app.Context, room: str) -> str:
+    async def _check(self, ctx: app.Context, room: str) -> str:
         """Check the request's size and the caller's permission, and return the pattern of the room's class."""
         self._check_size(ctx)
-        authorize(ctx.session, "call", "room", room)
+        await authorize_async(ctx.session, "call", "room", room)
         return self._room_types.of(room).pattern
 
     def _check_size(self, ctx: app.Context) -> None:

@@ -55,6 +55,7 @@ class FileHttpApi:
     Args:
         identify: Authenticates a bearer token.
         shared: Returns the CORS headers for a request, or raises ``HttpError`` if its origin is not allowed.
+        approve: Asks the external authorizer whether an identity may upload a file for a user.
     """
 
     def __init__(
@@ -62,10 +63,12 @@ class FileHttpApi:
         repository: FileRepository,
         identify: Callable[[str], Awaitable[Identity]],
         shared: Callable[[Request], Headers],
+        approve: Callable[[Identity, str], Awaitable[None]],
     ) -> None:
         self._store = repository
         self._identify = identify
         self._shared = shared
+        self._approve = approve
 
     def routes(self) -> list[Route]:
         """Return the routes to add to a ``Site``."""
@@ -112,7 +115,9 @@ class FileHttpApi:
         who, repository, metadata = await self._authenticate(request), self._store, _metadata(request)
         size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), metadata.get("keep_s", "0").encode()
         name = metadata.get("filename") or metadata.get("name", "")
-        stored = await repository.begin(who, metadata.get("to", who.user), name, size, "", _number(keep_s, "keep_s"))
+        to = metadata.get("to", who.user)
+        await self._approve(who, to)
+        stored = await repository.begin(who, to, name, size, "", _number(keep_s, "keep_s"))
         if not size:
             await repository.finish(stored)
         # The location is relative, so that it works behind a proxy that adds a prefix.

@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay import app, errors
+from relay.core.authorization import consult_authorizer
 from relay.nat.files.partial_file import PartialFile
 from relay.nat.files.store import FileRepository
 from relay.wire import files
@@ -32,6 +33,7 @@ class FileProcedures:
     @app.pull
     async def offer(self, ctx: app.Context, offer: Offer) -> OfferAccepted:
         """Start or resume uploading a file for a user."""
+        await consult_authorizer(ctx.session, "push", "user", offer.to)
         stored = await self._store.begin(
             ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from relay import app
+from relay.core.authorization import authorize_async
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGrant, TunnelRequest
 
@@ -20,8 +21,10 @@ class TunnelProcedures:
         return self._registry.lease(ctx.session, ticket)
 
     @app.pull
-    def open(self, ctx: app.Context, number: Number, wanted: TunnelRequest) -> TunnelGrant:
+    async def open(self, ctx: app.Context, number: Number, wanted: TunnelRequest) -> TunnelGrant:
         """Open a tunnel under a number that the client chooses."""
+        if wanted.name:
+            await authorize_async(ctx.session, "expose", "tunnel", wanted.name)
         return self._registry.open(ctx.session, number, wanted)
 
     @app.pull

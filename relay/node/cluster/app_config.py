@@ -28,7 +28,7 @@ from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Delete, Event, Put, Txn
 from relay.config.loader.parsers import parse_json, parse_yaml
-from relay.core.authorization import require
+from relay.core.authorization import consult_authorizer, require
 from relay.wire.names import check_name
 
 PREFIX: Final = "$config"
@@ -124,7 +124,7 @@ class AppConfig:
 
         If ``revision`` is given, raise ``Conflict`` unless the entry is at that revision. Use 0 to require a new entry.
         """
-        key = _key(ctx, name, "publish")
+        key = await _key(ctx, name, "publish")
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
         result = await self._keys.execute(Txn((Put(key, await self._aside(stored, text, format)),), compare))
         if not result.succeeded:
@@ -134,13 +134,13 @@ class AppConfig:
     @app.pull
     async def delete(self, ctx: app.Context, asked: ConfigName) -> dict[str, bool]:
         """Delete an entry and report whether it existed."""
-        result = await self._keys.execute(Txn((Delete(_key(ctx, asked.name, "publish")),)))
+        result = await self._keys.execute(Txn((Delete(await _key(ctx, asked.name, "publish")),)))
         return {"deleted": bool(result.outputs[0])}
 
     @app.pull
     async def get(self, ctx: app.Context, asked: ConfigName) -> dict[str, object]:
         """Return the current entry, or raise ``NotFound``."""
-        name, key = asked.name, _key(ctx, asked.name, "subscribe")
+        name, key = asked.name, await _key(ctx, asked.name, "subscribe")
         await self._keys.barrier()
         if not self._revision(key):
             raise errors.NotFound(f"there is no configuration {name}")
@@ -149,14 +149,15 @@ class AppConfig:
     @app.pull
     async def watch(self, ctx: app.Context, asked: ConfigName) -> AsyncGenerator[dict[str, object], None]:
         """Stream the current entry and each later change."""
-        name, key = asked.name, _key(ctx, asked.name, "subscribe")
+        name, key = asked.name, await _key(ctx, asked.name, "subscribe")
         if not self._listens:  # all clients share one watcher, because a node has a limited number
             self._keys.listen(KEYS, self._changed)
             self._listens = True
         await self._keys.barrier()
         while True:
+            await _key(ctx, name, "subscribe")  # permissions may have changed
             told = self._revision(key)
-            yield self._shown(_key(ctx, name, "subscribe"), name)  # permissions may have changed
+            yield self._shown(key, name)
             while self._revision(key) == told:
                 await self._change(key)
 
@@ -195,8 +196,9 @@ def _wake(watching: set[Deferred[None]]) -> None:
             each.callback(None)
 
 
-def _key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
+async def _key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
     """Return the storage key for ``name``. Raise ``BadName`` if it is invalid, or ``Denied`` without permission."""
     check_name(f"config.{name}")
     require(ctx.session.identity.permissions, action, "channel", f"config.{name}")
+    await consult_authorizer(ctx.session, action, "channel", f"config.{name}")
     return f"{KEYS}{quote(ctx.session.realm.name, safe='')}/{name}"

@@ -17,6 +17,9 @@ from twisted.python.threadpool import ThreadPool
 
 from relay import errors
 from relay.config import Config
+from relay.core.authorization import consult_authorizer
+from relay.core.identity import Identity
+from relay.core.sessions.internal_session import InternalSession
 from relay.http.site import Route
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
@@ -70,7 +73,10 @@ class FileService(NodeService):
             return []
         from relay.nat.files.http_api import FileHttpApi
 
-        return FileHttpApi(self.shelf, self._node[AuthService].of_token, shared).routes()
+        return FileHttpApi(self.shelf, self._node[AuthService].of_token, shared, self._approve_upload).routes()
+
+    async def _approve_upload(self, identity: Identity, to: str) -> None:
+        await consult_authorizer(InternalSession(self._node[CoreService].hub, identity), "push", "user", to)
 
     def startService(self) -> None:
         """Load the metadata of the stored files."""

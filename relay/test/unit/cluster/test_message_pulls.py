@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 from relay import errors
@@ -127,6 +128,29 @@ class ProcedureTests(PullTestCase):
         self.assertEqual((self.code(answer), answer.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
         self.assertEqual(self.code(self.ann.answer(self.pull())), errors.NoProvider.code)
         self.nothing_is_left()
+
+    def test_falls_back_to_the_handler_for_unknown_names(self):
+        """A call that finds no provider on the other node after all is treated as if there had been none."""
+        provider = self.provider(2)
+        self.ann.core.hub.local_unknown = SimpleNamespace(
+            pull=lambda session, message, answer: answer.reply(b"unknown", kinds.RAW)
+        )
+        provider.send(kinds.UNREGISTER, "add")
+        seq = self.ann.send(kinds.PULL, "add")
+        self.assertIn(seq, self.session.calls)  # the first node has not yet learned that the provider is gone
+        self.all.settle()
+        self.assertEqual(self.ann.answer(seq).body, b"unknown")
+        self.nothing_is_left()
+
+    def test_user_on_another_node_does_not_run_a_denied_procedure(self):
+        provider = self.provider(2, user="shop")
+        self.ann.core.permit = Permit(call=("shop",), push=("shop",))
+        eve = self.all.guest(1, "eve")
+        for kind in (kinds.PULL, kinds.PUSH):
+            self.assertEqual(self.code(self.ask(eve, kind, "add", user="shop")), errors.Denied.code)
+            eve.send(kind, "hello", user="shop")
+            self.all.settle()
+            self.assertEqual([each.name for each in provider.take()], ["hello"])
 
     def test_node_is_lost(self):
         """With its node likewise; the provider of a lost caller is told to stop."""

@@ -6,10 +6,17 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.app import Application
 from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.internode.outbound import addressed, target_of
+from relay.core.rooms.gateway import RoomProcedures
 from relay.dialects.mqtt import codec
+from relay.nat.files.procedures import FileProcedures
+from relay.nat.procedures import DirectProcedures
+from relay.nat.signaling import SignalingService
+from relay.nat.tunnels.procedures import TunnelProcedures
+from relay.node.cluster.app_config import AppConfig
 from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import V5, MqttNode, Published
@@ -98,6 +105,33 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         ):
             seq = self.eve.send(kind, name, **fields)
             self.assertEqual(self.authorizer.answer(False), [expected])
+            self.assertIn("the authorizer does not allow", denial(self.eve, seq))
+
+    def test_targets_in_the_body_of_a_builtin_call(self):
+        """The handlers have no services behind them, because a refused request must not get that far."""
+        core, hub = self.core, self.core.hub
+        application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
+        self.addCleanup(application.stop)
+        signaling = SignalingService(hub, core.node, hub.config.direct, None, None)
+        for procedures in (
+            RoomProcedures(hub, None, None, None), TunnelProcedures(None), FileProcedures(None),
+            DirectProcedures(signaling, None), AppConfig(None, None),
+        ):  # fmt: skip
+            application.add(procedures, own=True)
+        hub.provide(application.providers())
+        tunnel = {"number": 1, "wanted": {"kind": "tcp", "name": "db"}}
+        offer = {"to": "boss", "name": "a.txt", "size": 1, "root": "0" * 64}
+        for name, body, expected in (
+            ("$room.join", {"room": "game.1"}, ("game.1", "call", {"room": "game.1"})),
+            ("$tunnel.open", tunnel, ("db", "expose", {"tunnel": "db"})),
+            ("$files.offer", offer, ("boss", "call", {"user": "boss"})),
+            ("$direct.call", {"user": "boss"}, ("boss", "direct", {"user": "boss"})),
+            ("$config.get", {"name": "db"}, ("config.db", "subscribe", {})),
+        ):
+            hub.doors[name.partition(".")[0]] = lambda session, name: None
+            seq = self.eve.send(kinds.PULL, name, body)
+            queries = self.authorizer.answer(lambda uri, name=name: uri == name[1:])
+            self.assertEqual(queries, [(name[1:], "call", {}), expected], self.eve.answer(seq).body)
             self.assertIn("the authorizer does not allow", denial(self.eve, seq))
 
     def test_will_is_authorized_again_after_its_session_has_ended(self):

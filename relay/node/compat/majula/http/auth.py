@@ -26,7 +26,9 @@ from relay.admin.dispatcher import Caller
 from relay.admin.rest import problems
 from relay.admin.rest.csrf import browser_would_tell, from_other_page
 from relay.config import Config
+from relay.config.auth import Permit
 from relay.core.auth.chain import anonymous_on
+from relay.core.auth.dynamic import authorizer_for
 from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -71,9 +73,11 @@ class ApiAccess:
         anonymous = anonymous_on(config, listener)
         if config.api.this_machine != "auto" or not anonymous.enabled:
             return self._keys.caller(request)
+        # Requests without a session would bypass an external authorizer, so they get no permissions if there is one.
+        permit = Permit() if authorizer_for(config.auth, "anonymous") else anonymous.permissions
         return Caller(
             who="a program", address=request.caller.address, realm=listener.realm,
-            permissions=PERMISSIONS["publish"], may=permissions_for(anonymous.permissions, ""),
+            permissions=PERMISSIONS["publish"], may=permissions_for(permit, ""),
             source=ANONYMOUS,
         )  # fmt: skip
 

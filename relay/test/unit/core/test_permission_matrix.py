@@ -1,0 +1,607 @@
+"""The permission matrix: every request of every protocol, and every admin operation, with and without permission.
+
+The tests are generated from the tables below, and ``CoverageTests`` compares those with the protocol registry, the
+router's frame kinds and the catalog of admin operations. Adding one of these fails until it has a row here.
+"""
+
+import json
+import re
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import msgspec
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.task import Clock
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.admin.auth import PERMISSIONS, ApiKeyAuthenticator
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.channels import ChannelOperations
+from relay.admin.handlers.messages import MessageOperations
+from relay.admin.handlers.procedures import ProcedureOperations
+from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.schema.base import Request
+from relay.admin.schema.catalog import OPERATIONS
+from relay.app import Application
+from relay.config import ChannelHistory, ChannelRule, Config
+from relay.config.auth import EVERYTHING, Anonymous, Auth, Permit, Procedures
+from relay.config.due import Due, DueRoute
+from relay.config.majula import Majula
+from relay.config.mqtt import Mqtt
+from relay.config.teleport import Teleport
+from relay.core.authorization import AccessRequest, requests_of
+from relay.core.fastpath import route_cache
+from relay.core.identity import Identity
+from relay.core.permissions import ACTIONS, permissions_for
+from relay.dialects import registry
+from relay.dialects.cable import packets as cable
+from relay.dialects.fabrica.packets import Packet
+from relay.dialects.majula import frames as majula_frames
+from relay.dialects.mqtt import codec as mqtt_codec
+from relay.dialects.teleport import frames as teleport_frames
+from relay.http.site import Site
+from relay.nat.ice.strategies import StrategyStats
+from relay.nat.procedures import DirectProcedures
+from relay.nat.signaling import SignalingService
+from relay.node.compat.majula.core_adapter import CoreAdapter
+from relay.node.compat.majula.http.api import MajulaApi
+from relay.node.compat.majula.http.auth import ApiAccess
+from relay.node.compat.majula.http.operations import MajulaOperations
+from relay.node.compat.majula.http.signaling import SignalingApi
+from relay.protocols.listener_context import ListenerContext
+from relay.test.support.fixtures import majula, mqtt
+from relay.test.support.fixtures.authorizer import Authorizer
+from relay.test.support.fixtures.listener import CLIENT, MASK, Door, binary_stream, json_lines, request_head
+from relay.test.support.fixtures.majula_web import HERE
+from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.models.fastpath_twins import Twins
+from relay.test.unit.dialects import test_cable, test_fabrica, test_teleport
+from relay.wire import kinds
+from relay.wire.handshake import Hello, write
+from relay.wire.message import Message
+from relay.wire.websocket import TEXT, client_frame
+
+CHANNELS = (ChannelRule(pattern="log", history=ChannelHistory()),)
+AUTHORIZER = Procedures(authorizer="may", authorized_roles=("user", "anonymous"))
+
+PUBLISH = AccessRequest("publish", "channel", "news")
+SUBSCRIBE = AccessRequest("subscribe", "channel", "news")
+HISTORY = AccessRequest("subscribe", "channel", "log")
+PRESENCE = AccessRequest("presence", "channel", "news")
+CALL = AccessRequest("call", "procedure", "sum")
+PUSH = AccessRequest("push", "procedure", "sum")
+PUSH_USER = AccessRequest("push", "user", "bob")
+REGISTER = AccessRequest("register", "procedure", "mine")
+WATCH_USER = AccessRequest("presence", "user", "bob")
+BOB = "s-1"
+"""The ID of bob's session, which is the first."""
+
+
+def only(*requests):
+    """Return the permissions for exactly these requests."""
+    return Permit(**{
+        action: tuple("bob" if each.kind == "session" else each.name for each in requests if each.action == action)
+        for action in ACTIONS
+    })  # fmt: skip
+
+
+def all_but(missing, requests=()):
+    """Return permissions for every other action, and for other names of the same action, but not for ``missing``."""
+    others = getattr(only(*(each for each in requests if each != missing)), missing.action)
+    return Permit(**dict.fromkeys(ACTIONS, ("**",)) | {missing.action: ("other", *others)})
+
+
+class World:
+    """A core in which the user bob receives everything, and clients that connect later have ``permit``.
+
+    Args:
+        verdict: If not None, there is an external authorizer that always gives this answer.
+    """
+
+    def __init__(self, case, permit, verdict=None):
+        auth = Auth(anonymous=Anonymous(permissions=permit), procedures=None if verdict is None else AUTHORIZER)
+        core = self.core = QueueCore(config=Config(channels=CHANNELS, auth=auth, majula=Majula(node="relay")))
+        core.identify = lambda hello, peer: Identity(
+            hello.user, "default", permissions_for(core.permit, hello.user), "test", authrole="trusted"
+        )
+        self.bob = core.guest("bob", device=registry.SIGNALING)  # Majula's invitations go only to this device
+        self.bob.send(kinds.SUBSCRIBE, "**")
+        self.bob.send(kinds.CONSUME, "jobs")
+        for name in ("sum", "product", "fabrica.1.0", "janus.3.1"):
+            self.bob.send(kinds.REGISTER, name)
+        self.authorizer = None if verdict is None else Authorizer(core)
+        self.case, self.permit, self.verdict, self.doors, self.errors = case, permit, verdict, [], []
+        core.hub.on_refused = lambda session, message, error: self.errors.append(error)
+        core.identify = lambda hello, peer: Identity("eve", "default", permissions_for(permit, "eve"), "test")
+        self.settle()
+        self.bob.take()
+
+    def connect(self, *protocols, address=CLIENT, **options):
+        return self.listen(*protocols, **options).connect(address)
+
+    def listen(self, *protocols, **options):
+        door = Door(*protocols, **options)
+        door.entrance.gate, door.entrance.wall = self.core.gate, self.core.hub.wall
+        self.doors.append(door)
+        return door
+
+    def settle(self):
+        for _ in range(3):
+            if self.authorizer is not None:
+                self.authorizer.answer(self.verdict)
+            self.core.turn()
+            for door in self.doors:
+                door.turn()
+
+    def feed(self, transport, *chunks):
+        """Send the chunks one by one, and return what the server sent after the last."""
+        for chunk in chunks:
+            transport.take()
+            transport.feed(chunk)
+            self.settle()
+        return transport.take()
+
+    def happened(self, request):
+        """Return whether the request has had its effect."""
+        realm = self.core.hub.realms["default"]
+        if request.action == "subscribe":
+            return request.name in realm.channels
+        if request.action == "register":
+            return request.name in realm.procedures
+        assert request.action in ("publish", "push", "call", "direct"), request
+        return bool(self.bob.take(kinds.EVENT, kinds.PUSH, kinds.PULL))
+
+
+class Row(NamedTuple):
+    """One request of a protocol.
+
+    Attributes:
+        needs: The permissions that the request needs, all of them.
+        perform: Makes the request in a ``World``. It returns whether it succeeded, or None to leave that to
+            ``World.happened``.
+        has_session: False if the external authorizer cannot be asked, so that its presence denies the request.
+    """
+
+    needs: tuple[AccessRequest, ...]
+    perform: Callable[[World], bool | None]
+    has_session: bool = True
+
+
+# --- relay's own protocol ---------------------------------------------------------------------------------------------
+
+
+def frame(kind, name="", body=None, **fields):
+    numbered = {kinds.FIELD_NUMBERS[key]: value for key, value in fields.items()}
+    if body is None:
+        return Message(kind, name, seq=1, fields=numbered or None)
+    return Message(kind, name, json.dumps(body).encode(), kinds.JSON, 0, 1, numbered or None)
+
+
+FRAMES = {
+    "publish": (frame(kinds.PUBLISH, "news"), PUBLISH),
+    "will": (frame(kinds.WILL, "news"), PUBLISH),
+    "subscribe": (frame(kinds.SUBSCRIBE, "news"), SUBSCRIBE),
+    "subscribe_pattern": (frame(kinds.SUBSCRIBE, "news.*"), SUBSCRIBE._replace(name="news.*")),
+    "subscribe_with_presence": (frame(kinds.SUBSCRIBE, "news", {"presence": True}), SUBSCRIBE, PRESENCE),
+    "subscribe_shared": (frame(kinds.SUBSCRIBE, "$group.g.news"), SUBSCRIBE),
+    "subscribe_user": (frame(kinds.SUBSCRIBE, "$user.bob"), WATCH_USER),
+    "history": (frame(kinds.HISTORY, "log"), HISTORY),
+    "last_values": (frame(kinds.LAST_VALUES, "news"), SUBSCRIBE),
+    "presence": (frame(kinds.PRESENCE, "news"), PRESENCE),
+    "presence_of_user": (frame(kinds.PRESENCE, "other", user="bob"), WATCH_USER),
+    "register": (frame(kinds.REGISTER, "mine"), REGISTER),
+    "call": (frame(kinds.PULL, "sum"), CALL),
+    "call_two_names": (frame(kinds.PULL, "product", procedure="sum"), CALL, CALL._replace(name="product")),
+    "call_user": (frame(kinds.PULL, "other", user="bob"), AccessRequest("call", "user", "bob")),
+    "call_session": (frame(kinds.PULL, "other", session=BOB), AccessRequest("call", "session", BOB)),
+    "push": (frame(kinds.PUSH, "sum"), PUSH),
+    "push_two_names": (frame(kinds.PUSH, "product", procedure="sum"), PUSH, PUSH._replace(name="product")),
+    "push_user": (frame(kinds.PUSH, "other", user="bob"), PUSH_USER),
+    "push_inbox": (frame(kinds.PUSH, "other", user="bob", level=1), PUSH_USER),
+    "push_session": (frame(kinds.PUSH, "other", session=BOB, user="other"), AccessRequest("push", "session", BOB)),
+    "push_queue": (frame(kinds.PUSH, "other", queue="jobs", user="other"), AccessRequest("push", "queue", "jobs")),
+    "broadcast": (frame(kinds.PUSH, "news", all=True), AccessRequest("broadcast", "message", "news")),
+    "consume": (frame(kinds.CONSUME, "jobs"), AccessRequest("consume", "queue", "jobs")),
+    "manage": (frame(kinds.QUEUE_KIND, "jobs", {"op": "pause"}), AccessRequest("manage", "queue", "jobs")),
+    "bind": (frame(kinds.BIND, "", {"user": "ann"}), AccessRequest("bind", "user", "ann")),
+}
+"""Frames, each followed by the permissions that it needs."""
+NEEDS_NO_PERMISSION = {
+    kinds.REPLY, kinds.ERROR, kinds.CANCEL, kinds.UNSUBSCRIBE, kinds.UNREGISTER, kinds.UNCONSUME, kinds.CREDIT,
+    kinds.ACK, kinds.NACK, kinds.RENEW, kinds.REFRESH,
+}  # fmt: skip
+"""The frame kinds that only use or give up something that the session already has."""
+
+
+def native(encode, message):
+    def perform(world):
+        transport = world.connect("relay")
+        hello = encode(write(kinds.HELLO, Hello()))
+        replied = world.feed(transport, hello, encode(message).removeprefix(kinds.PREFACE))
+        received = world.bob.take(kinds.EVENT, kinds.PUSH, kinds.PULL)
+        return bool(received) or (bool(replied) and not world.errors)
+
+    return perform
+
+
+def native_rows():
+    return {
+        f"{name}_{encode.__name__}": Row(tuple(needs), native(encode, message))
+        for name, (message, *needs) in FRAMES.items()
+        for encode in (binary_stream, json_lines)
+    }
+
+
+# --- other protocols --------------------------------------------------------------------------------------------------
+
+
+def stream(protocol, *chunks, hang_up=False, **options):
+    def perform(world):
+        transport = world.connect(protocol, **options)
+        world.feed(transport, *chunks)
+        if hang_up:
+            transport.lose()
+            world.settle()
+
+    return perform
+
+
+def websocket(protocol, path, subprotocol, *messages, expect=None, hang_up=False):
+    """Send JSON messages. ``expect`` is part of the answer to the last one if it succeeds."""
+
+    def perform(world):
+        transport = world.connect(protocol, "websocket", "http")
+        frames = [client_frame(TEXT, json.dumps(each).encode(), MASK) for each in messages]
+        answer = world.feed(transport, request_head(path, subprotocol), *frames)
+        if hang_up:
+            transport.lose()
+            world.settle()
+        return None if expect is None else expect in answer
+
+    return perform
+
+
+def wamp(*messages, **options):
+    hello = [1, "default", {"roles": {"publisher": {}, "subscriber": {}, "caller": {}, "callee": {}}}]
+    return websocket("wamp", "/ws", "wamp.2.json", hello, *messages, **options)
+
+
+def centrifuge(command, **options):
+    connect = {"id": 1, "connect": {}}
+    return websocket("centrifuge", "/connection/websocket", "", connect, {"id": 2, **command}, **options)
+
+
+def due(kind, name):
+    options = Due(routes=(DueRoute(route=1, name=name, kind=kind),))
+    return stream("due", bytes.fromhex("00000005 00 0001 0001"), due=options)
+
+
+def teleport(route, type_=teleport_frames.CALL, **meta):
+    return stream("teleport", test_teleport.call(route, b"1", type_, **meta))
+
+
+def cable_message(scope, name):
+    body = bytes((0, 1, scope)) + cable.text(name) + b"hi"
+    return stream("cable", test_cable.connect("eve"), cable.packet(cable.MESSAGE, body))
+
+
+def janus(world):
+    world.core.ahead = test_fabrica.NOW - world.core.hub.wall()
+    call = test_fabrica.secret(Packet(3, 1, 0, 1, b"hi"))
+    transport = world.connect("janus", janus=test_fabrica.KEYS)
+    world.case.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
+    world.feed(transport, test_fabrica.HANDSHAKE, call)
+
+
+def majula_link(type_, data, **more):
+    def perform(world):
+        core, door = world.core, world.listen("majula")
+        options = Majula(node="relay", token=majula.TOKEN, permissions=world.permit)
+        CoreAdapter(options, core.hub, door.entrance, lambda name: None, maybeDeferred)
+        majula.Neighbour(SimpleNamespace(core=core, door=door, options=options), "n1").send(type_, data, **more)
+        world.settle()
+
+    return perform
+
+
+def majula_http(world, protocol):
+    """Connect to Majula's HTTP routes from this machine."""
+    core, hub, dispatcher = world.core, world.core.hub, AdminDispatcher(world.core.clock)
+    MessageOperations(dispatcher, hub, core.router, RouterRequester(hub))
+    signaling = SignalingService(hub, core.node, hub.config.direct, lambda: ((), False), lambda: "call")
+    core.add_collaborators(signaling=signaling)
+    application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
+    application.add(DirectProcedures(signaling, StrategyStats()), own=True)
+    hub.provide(application.providers())
+    world.case.addCleanup(application.stop)
+    access = ApiAccess(ApiKeyAuthenticator(hub.config.api, hub.wheel), lambda: hub.config)
+    operations = MajulaOperations(hub, core.router, dispatcher, world.case.fail, world.case.fail)
+    routes = MajulaApi(operations, access).routes(4096) + SignalingApi(dispatcher, access, hub.wall).routes()
+    return world.connect(protocol, "http", address=HERE, site=Site(routes))
+
+
+def majula_socket(protocol, path, *messages):
+    def perform(world):
+        frames = [client_frame(TEXT, json.dumps(each).encode(), MASK) for each in messages]
+        world.feed(majula_http(world, protocol), request_head(path, "", {"Host": "localhost"}), *frames)
+
+    return perform
+
+
+def majula_client(method, **more):
+    return majula_socket("majula", "/majula/ws/eve", {"method": method, **more})
+
+
+def majula_get(target):
+    def perform(world):
+        world.feed(majula_http(world, "majula"), f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+
+    return perform
+
+
+MQTT_CALL = mqtt.publish("sum", level=mqtt.V5, properties={mqtt_codec.RESPONSE_TOPIC: "answers"})
+PROTOCOLS = {
+    "relay": native_rows(),
+    "wamp": {
+        "publish": Row((PUBLISH,), wamp([16, 1, {}, "news"])),
+        "subscribe": Row((SUBSCRIBE,), wamp([32, 1, {}, "news"])),
+        "call": Row((CALL,), wamp([48, 1, {}, "sum"])),
+        "register": Row((REGISTER,), wamp([64, 1, {}, "mine"])),
+        "testament": Row((PUBLISH,), wamp([48, 1, {}, "wamp.session.add_testament", ["news", [], {}]], hang_up=True)),
+    },
+    "mqtt": {
+        "publish": Row((PUBLISH,), stream("mqtt", mqtt.connect(), mqtt.publish("news"))),
+        "subscribe": Row((SUBSCRIBE,), stream("mqtt", mqtt.connect(), mqtt.subscribe(1, "news"))),
+        "call": Row((CALL,), stream("mqtt", mqtt.connect(level=mqtt.V5), MQTT_CALL, mqtt=Mqtt(procedures=("sum",)))),
+        "will": Row((PUBLISH,), stream("mqtt", mqtt.connect(will=("news", b"gone", 0, False)), hang_up=True)),
+    },
+    "centrifuge": {
+        "publish": Row((PUBLISH,), centrifuge({"publish": {"channel": "news", "data": {}}})),
+        "subscribe": Row((SUBSCRIBE,), centrifuge({"subscribe": {"channel": "news"}})),
+        "history": Row((HISTORY,), centrifuge({"history": {"channel": "log"}}, expect=b'"history"')),
+        "presence": Row((PRESENCE,), centrifuge({"presence": {"channel": "news"}}, expect=b'"presence"')),
+        "call": Row((CALL,), centrifuge({"rpc": {"method": "sum", "data": {}}})),
+    },
+    "due": {
+        "call": Row((CALL,), due("call", "sum")),
+        "push": Row((PUSH,), due("push", "sum")),
+        "publish": Row((PUBLISH,), due("publish", "news")),
+    },
+    "teleport": {
+        "call": Row((CALL,), teleport("/sum")),
+        "push": Row((PUSH,), teleport("/sum", teleport_frames.PUSH)),
+        "push_user": Row((PUSH_USER,), teleport("/other", teleport_frames.PUSH, user="bob")),
+        "publish": Row((PUBLISH,), teleport("/relay/publish", teleport_frames.PUSH, channel="news")),
+        "subscribe": Row((SUBSCRIBE,), teleport("/relay/subscribe", channel="news")),
+        "register": Row((REGISTER,), stream("teleport", b"", teleport=Teleport(provides=("mine",)))),
+    },
+    "cable": {
+        "push_user": Row((PUSH_USER,), cable_message(1, "bob")),
+        "publish": Row((PUBLISH,), cable_message(2, "news")),
+        "call": Row(
+            (CALL,), stream("cable", test_cable.connect("eve"), cable.packet(cable.REQUEST, b"\0\0\x03sum\0"))
+        ),
+    },
+    "fabrica": {"call": Row((CALL._replace(name="fabrica.1.0"),), stream("fabrica", test_fabrica.example(1, 0, b"")))},
+    "janus": {"call": Row((CALL._replace(name="janus.3.1"),), janus)},
+    "majula": {
+        "link_publish": Row((PUBLISH,), majula_link(majula_frames.PUBLISH, "news|1")),
+        "link_subscribe": Row((SUBSCRIBE,), majula_link(majula_frames.TOPIC_INIT, "news")),
+        "link_call": Row((CALL,), majula_link(majula_frames.REQUEST, {"Fun": "sum"}, entity="init", invoke_id=1)),
+        "publish": Row((PUBLISH,), majula_client("PUBLISH", topic="news")),
+        "subscribe": Row((SUBSCRIBE,), majula_client("SUBSCRIBE", topic="news")),
+        "register": Row((REGISTER._replace(name="eve.mine"),), majula_client("REGISTER_RPC", fun="mine")),
+        "http_publish": Row((PUBLISH,), majula_get("/majula/pub/eve?topic=news&msg=1"), has_session=False),
+    },
+    "majula-signaling": {
+        "connect": Row(
+            (AccessRequest("direct", "user", "bob"),),
+            majula_socket(
+                "majula-signaling", "/ws", {"type": "register", "data": {"node_id": "eve", "name": "Eve"}},
+                {"type": "request_kcp_connection", "data": {"to_node_id": "bob", "invoke_id": "1"}},
+            ),
+        ),
+    },
+}  # fmt: skip
+"""The requests of each protocol in the registry."""
+CARRIERS = {*registry.CARRIERS, registry.GRPC, registry.PROXY}
+"""These have no requests of their own. They carry the protocols above or admin operations, or bypass the core."""
+
+
+def generate(case, cases):
+    """Add a test to ``case`` for each entry of ``cases``. It calls ``case.check`` with the entry's arguments."""
+    for name, args in cases.items():
+        setattr(case, "test_" + re.sub(r"\W", "_", name), lambda self, args=args: self.check(*args))
+
+
+class ProtocolTests(SynchronousTestCase):
+    """A request succeeds with exactly the permissions that it needs, unless the external authorizer refuses it."""
+
+    def succeeds(self, row, permit, verdict=None):
+        world = World(self, permit, verdict)
+        result = row.perform(world)
+        return world.happened(row.needs[0]) if result is None else result
+
+    def check(self, row):
+        self.assertTrue(self.succeeds(row, only(*row.needs)), "denied although it has the permissions")
+        for missing in row.needs:
+            self.assertFalse(self.succeeds(row, all_but(missing, row.needs)), f"allowed without {missing}")
+        self.assertEqual(self.succeeds(row, only(*row.needs), True), row.has_session, "the authorizer approved")
+        self.assertFalse(self.succeeds(row, only(*row.needs), False), "allowed although the authorizer refused")
+        self.assertFalse(self.succeeds(row, Permit(), True), "the authorizer's approval replaced the permissions")
+
+
+generate(ProtocolTests, {f"{each}_{name}": (row,) for each, rows in PROTOCOLS.items() for name, row in rows.items()})
+
+
+class FrameTargetTests(SynchronousTestCase):
+    """The external authorizer is asked about the same targets that the frame's handler needs permission for."""
+
+    def check(self, message, *needs):
+        session = World(self, Permit()).bob.connection.session
+        # For the authorizer, a channel's subscribers may also see its presence.
+        expected = needs[:1] if message.kind == kinds.SUBSCRIBE else needs
+        self.assertEqual(requests_of(session, message), expected)
+
+
+generate(FrameTargetTests, FRAMES)
+
+
+class FastPathTests(SynchronousTestCase):
+    """The C fast path delivers what is allowed, and leaves the rest to Python, whatever it has cached."""
+
+    if not route_cache.COMPILED:
+        skip = "the C fast path is not compiled"
+
+    def check(self, message, needs):
+        twins = Twins()
+        bob = twins.client("tcp", "bob")
+        bob.send(frame(kinds.SUBSCRIBE, "news"), frame(kinds.REGISTER, "sum"))
+        for permit, allowed in ((EVERYTHING, True), (all_but(needs[-1], needs), False), (only(*needs), True)):
+            twins.both(lambda side, permit=permit: setattr(side.core, "permit", permit))
+            client = twins.client("tcp", "eve")
+            bob.take()
+            client.take()
+            routed_in_python = client.send(message, msgspec.structs.replace(message, seq=2))
+            denials = [each for each in client.take() if each.get(kinds.ERROR_CODE) == errors.Denied.code]
+            self.assertEqual((routed_in_python, len(bob.take()), len(denials)), (0, 2, 0) if allowed else (2, 0, 2))
+
+
+FAST = {
+    "publish": (frame(kinds.PUBLISH, "news"), (PUBLISH,)),
+    "call": (frame(kinds.PULL, "sum"), (CALL,)),
+    "push_user": (frame(kinds.PUSH, "note", user="bob"), (PUSH_USER,)),
+    "push_to_a_procedure_of_a_user": (frame(kinds.PUSH, "sum", user="bob"), (PUSH_USER, PUSH)),
+}
+generate(FastPathTests, FAST)
+
+
+# --- admin operations -------------------------------------------------------------------------------------------------
+
+ROLES = {
+    "publish": "publish push call broadcast batch",
+    "read": """
+        channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
+        user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
+        node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
+        drain.follow proxy.show proxy.get proxy.versions tunnel.list
+    """,
+    "operate": """
+        channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
+        queue.pause queue.resume session.end session.refresh token.revoke token.check webhook.retry tunnel.close
+    """,
+    "admin": """
+        token.issue cluster.transfer cluster.add cluster.promote cluster.remove node.reload listener.start listener.stop
+        logger.set logger.reset drain.start drain.cancel proxy.set proxy.add proxy.drain proxy.remove proxy.rollback
+        tunnel.open
+    """,
+}
+"""The operations by the least role that may run them."""
+INCLUDED_IN = {
+    "publish": {"publish", "operate", "admin"}, "read": {"read", "operate", "admin"}, "operate": {"operate", "admin"},
+    "admin": {"admin"},
+}  # fmt: skip
+
+MANAGE = AccessRequest("manage", "queue", "jobs")
+NAMED = {
+    "publish": ({"channel": "news"}, PUBLISH),
+    "push": ({"name": "sum"}, PUSH),
+    "call": ({"name": "sum"}, CALL),
+    "broadcast": ({"channels": ["news"]}, PUBLISH),
+    "batch": ({"steps": [{"publish": {"channel": "news"}}]}, PUBLISH),
+    "channel.show": ({"channel": "news"}, SUBSCRIBE),
+    "channel.presence": ({"channel": "news"}, PRESENCE),
+    "channel.history": ({"channel": "log"}, HISTORY),
+    "channel.purge": ({"channel": "log"}, AccessRequest("manage", "channel", "log")),
+    "channel.subscribe": ({"channel": "news", "user": "bob"}, SUBSCRIBE),
+    "channel.unsubscribe": ({"channel": "news", "user": "bob"}, SUBSCRIBE),
+    "channel.remove": ({"channel": "news", "user": "bob"}, SUBSCRIBE),
+    "procedure.show": ({"procedure": "sum"}, CALL),
+    **{f"queue.{each}": ({"queue": "jobs"}, MANAGE) for each in ("peek", "requeue", "purge", "pause", "resume")},
+    "queue.remove": ({"queue": "jobs", "offsets": [1]}, MANAGE),
+}
+"""The operations that name a target, each with a request and the permission that an API key needs for it."""
+FILTERS_ITS_OUTPUT = {"trace"}
+"""These accept any name, and leave out what the key may not see."""
+
+
+class RoleTests(SynchronousTestCase):
+    """An operation's handler is reached only with a role that includes the operation's."""
+
+    def check(self, name, least):
+        operation, dispatcher, ran = OPERATIONS[name], AdminDispatcher(Clock()), set()
+        register = dispatcher.take_stream if operation.follows else dispatcher.take
+        register(operation, lambda request, caller: succeed(ran.add(caller.who)))
+        for role, permissions in PERMISSIONS.items():
+            caller = Caller(who=role, permissions=permissions)
+            run = dispatcher.follow if operation.follows else dispatcher.carry_out
+            result = maybeDeferred(run, operation, Request(), caller)
+            self.successResultOf(result.addErrback(lambda failure: failure.trap(errors.Denied)))
+        self.assertEqual(ran, INCLUDED_IN[least])
+
+
+generate(RoleTests, {name: (name, role) for role, names in ROLES.items() for name in names.split()})
+
+
+class ApiKeyNameTests(SynchronousTestCase):
+    """An API key that is restricted to some names cannot act on others."""
+
+    def succeeds(self, name, fields, permit):
+        world, operation = World(self, Permit()), OPERATIONS[name]
+        core, hub = world.core, world.core.hub
+        dispatcher, requester = AdminDispatcher(core.clock), RouterRequester(hub)
+        MessageOperations(dispatcher, hub, core.router, requester)
+        ChannelOperations(dispatcher, hub, core.router, core.sessions.memberships, requester)
+        QueueOperations(dispatcher, hub, core.queues, requester)
+        ProcedureOperations(dispatcher, hub)
+        caller = Caller(who="key", realm="default", may=permissions_for(permit, ""))
+        results, request = [], msgspec.convert(fields, operation.request)
+        Deferred.fromCoroutine(dispatcher.carry_out(operation, request, caller)).addBoth(results.append)
+        for call in world.bob.take(kinds.PULL):
+            world.bob.send(kinds.REPLY, seq=call.seq)
+        core.turn()
+        core.pass_time(0.3)
+        (result,) = results
+        if isinstance(result, Failure):
+            result.trap(errors.Denied)
+            return False
+        if name == "procedure.show":
+            return bool(result.providers)  # it answers as if the procedure did not exist
+        return b"denied" not in msgspec.json.encode(result)  # batches report errors in their reply
+
+    def check(self, name, fields, needs):
+        self.assertTrue(self.succeeds(name, fields, only(needs)))
+        self.assertFalse(self.succeeds(name, fields, all_but(needs)))
+
+
+generate(ApiKeyNameTests, {name: (name, *row) for name, row in NAMED.items()})
+
+
+class CoverageTests(SynchronousTestCase):
+    """The tables are complete."""
+
+    def test_every_protocol(self):
+        self.assertEqual(set(PROTOCOLS) | CARRIERS, set(registry.protocols()))
+
+    def test_every_frame_kind(self):
+        covered = {message.kind for message, *_ in FRAMES.values()}
+        self.assertEqual(covered | NEEDS_NO_PERMISSION, set(World(self, Permit()).core.router.table))
+
+    def test_every_action(self):
+        covered = {each.action for rows in PROTOCOLS.values() for row in rows.values() for each in row.needs}
+        self.assertEqual(covered | {"expose"}, set(ACTIONS))  # tunnels need sockets; see test_tunnels
+
+    def test_every_frame_kind_of_the_fast_path(self):
+        self.assertEqual({message.kind for message, _ in FAST.values()}, set(route_cache.ACTIONS))
+
+    def test_every_operation_has_a_role(self):
+        self.assertEqual(sorted(" ".join(ROLES.values()).split()), sorted(OPERATIONS))
+
+    def test_every_operation_that_names_a_target(self):
+        fields = {"channel", "channels", "queue", "procedure"}
+        named = {name for name, each in OPERATIONS.items() if fields & set(each.request.__struct_fields__)}
+        self.assertEqual(named - set(NAMED), FILTERS_ITS_OUTPUT)
