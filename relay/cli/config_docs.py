@@ -40,7 +40,8 @@ correction. When a running node reloads a file with an error, it logs the error 
 
 **Safe by default.** Anonymous sessions, which need no password or token, are accepted from this machine until `auth`
 says how users log in. Until then, a node refuses to start with an address that other machines can reach, unless you set
-`auth.allow_anonymous: true`. [A proxy](proxies.md) on this machine must pass its clients' addresses to relay.
+`auth.allow_anonymous: true`, or `anonymous.access` on that listener.
+[A proxy](proxies.md) on this machine must pass its clients' addresses to relay.
 
 **Environment.** `RELAY_LIMITS__FRAME_BYTES_MAX=65536` sets `limits.frame_bytes_max`: two underscores separate
 levels. In lists, numbers count from 0 (`RELAY_LISTENERS__0__ADDRESS`), and the next unused number appends an entry.

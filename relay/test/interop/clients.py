@@ -24,7 +24,11 @@ from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
-AUTH: Final = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "order": ["static", "jwt", "anonymous"]}
+AUTH: Final = {
+    "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+    "order": ["static", "jwt", "anonymous"],
+    "anonymous": {"names": True},
+}
 PROGRAM_S: Final = 120
 LINES_SHOWN: Final = 12
 

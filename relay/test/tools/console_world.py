@@ -38,6 +38,7 @@ CONFIG: Final = {
     "auth": {
         "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": "a secret of 32 bytes or somewhat more"}],
         "allow_anonymous": True,
+        "anonymous": {"names": True},
     },
 }
 PAGES: Final = (

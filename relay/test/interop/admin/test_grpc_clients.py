@@ -51,6 +51,7 @@ CONFIG = {
     },
     "auth": {
         "allow_anonymous": True, "order": ["jwt", "anonymous"], "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "anonymous": {"names": True},
     },
     "slow": {"queue_bytes_max": 200_000, "stalled_s_max": 2},
 }  # fmt: skip

@@ -51,6 +51,7 @@ def serving(second: bool = False) -> Iterator[NodeProcess]:
     user, password = with_teleport.PASSWORD
     auth = {
         "order": ["static", "jwt", "anonymous"],
+        "anonymous": {"names": True},
         "allow_anonymous": True,  # the clients of a gate count as on other machines
         "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],

@@ -26,6 +26,7 @@ CONFIG = {
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}],
         "anonymous": {"permissions": PERMISSIONS},
         "order": ["static", "jwt", "anonymous"],
+        "anonymous": {"names": True},
     },
     "channels": [{"pattern": "kept.**", "history": {}}],
 }

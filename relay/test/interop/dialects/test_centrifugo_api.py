@@ -50,6 +50,7 @@ CONFIG = {
         }],
         "anonymous": {"permissions": {"publish": ALL, "subscribe": ALL, "register": ALL}},
         "order": ["jwt", "anonymous"],
+        "anonymous": {"names": True},
     },
     "api": {"keys": [
         {"name": "shop", "role": "operate", "hash": hash_of(KEY)},

@@ -20,7 +20,11 @@ from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
-AUTH = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "order": ["static", "jwt", "anonymous"]}
+AUTH = {
+    "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+    "order": ["static", "jwt", "anonymous"],
+    "anonymous": {"names": True},
+}
 PROGRAM_S = 90
 
 

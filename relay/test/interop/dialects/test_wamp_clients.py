@@ -24,7 +24,11 @@ from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
 EXAMPLE = EXAMPLES / "wamp"
-AUTH = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "order": ["static", "jwt", "anonymous"]}
+AUTH = {
+    "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+    "order": ["static", "jwt", "anonymous"],
+    "anonymous": {"names": True},
+}
 PROGRAM_S = 60
 
 

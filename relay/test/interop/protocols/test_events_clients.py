@@ -21,7 +21,7 @@ from relay.test.support.servers.node_process import NodeProcess
 CONFIG = {
     "auth": {
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": {"subscribe": ["room.**"]}}],
-        "anonymous": {}, "order": ["jwt", "anonymous"],
+        "anonymous": {"names": True}, "order": ["jwt", "anonymous"],
     },
     "api": {"this_machine": "operate"},
     "channels": [{"pattern": "kept.**", "history": {}}],

@@ -78,7 +78,11 @@ class ProxyTests(SynchronousTestCase):
     def setUp(self) -> None:
         """A node that lets anonymous sessions in as far as it can."""
         self.behind = free_port()
-        auth = {"jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET}], "order": ["jwt", "anonymous"]}
+        auth = {
+            "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET}],
+            "order": ["jwt", "anonymous"],
+            "anonymous": {"names": True},
+        }
         self.node = NodeProcess({"auth": auth})
         self.addCleanup(self.node.close)
         self.node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}

@@ -35,6 +35,7 @@ class Session:
     def __init__(self, user: str = "ann") -> None:
         self.identity = Identity(user, "default", Permissions(EVERYTHING), "test")
         self.user, self.realm, self.ended = user, SimpleNamespace(name="default"), False
+        self.grants = None
 
 
 class Timed(SynchronousTestCase):
