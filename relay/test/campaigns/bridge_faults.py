@@ -1,25 +1,25 @@
-"""Servers that nodes share, stopped, killed and restarted under load: what was acknowledged is there, once.
+"""Stops, kills and restarts shared servers under load, and checks that acknowledged messages are stored once.
 
-    python -m relay.test.campaigns.bridge_faults [--rounds 20] [--engine NAME] [--how killed,stopped,restarted] [--seed
-    1] [--json]
+    python -m relay.test.campaigns.bridge_faults [--rounds 20] [--engine NAME] [--how killed,stopped,restarted]
+        [--seed 1] [--json]
 
-The engine ``redis``: two nodes without a cluster share it. On both, clients publish all the time to a channel whose
-history is there, again with the same key when nobody knows what became of a publication; others are subscribed on both.
-In each round one thing goes wrong, for up to a second, and is mended. Then the history is read and compared:
+With the ``redis`` engine, two unclustered nodes share one Redis. Clients on both nodes subscribe and publish
+continuously to a channel whose history is in Redis. A publication with an unknown outcome is retried with the same
+idempotency key. Each round injects one fault for up to a second, repairs it, and then checks the history. The report
+has these columns:
 
-==============  ======================================================================================================
-lost            acknowledged, and not in the history
-doubled         twice in the history
-out of order    a subscriber missed something within one epoch, or got it twice or out of order, and was not told
-sessions lost   clients that were disconnected
-back ms         from the repair to the first acknowledgement of a publication begun after it: median, longest
-==============  ======================================================================================================
+- lost: acknowledged, but missing from the history.
+- doubled: stored twice.
+- out of order: a subscriber saw an unreported gap, duplicate or reordering within one epoch.
+- sessions lost: clients that were disconnected.
+- back ms: median and maximum time from the repair until a new publication is acknowledged.
 
-The Redis syncs each write (``appendfsync always``); with its defaults it may lose the last second when it is killed.
+Redis runs with ``appendfsync always``. With its defaults, it may lose the last second of writes when killed.
 
-``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` have a row for each way of
-``relay.test.campaigns.broker_faults``: the same is counted of what arrives at its other end, the order by each
-message's first arrival. ``allowed`` is what docs/bridges.md says may happen there. The engines run at the same time.
+The ``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` engines have one row for each route in
+``relay.test.campaigns.broker_faults``. The counts refer to what reaches the end of the route, and order is judged by
+each message's first arrival. ``allowed`` lists the anomalies that docs/bridges.md permits. The engines run
+concurrently.
 """
 
 from __future__ import annotations

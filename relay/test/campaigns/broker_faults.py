@@ -1,12 +1,11 @@
-"""The rounds of ``relay.test.campaigns.bridge_faults`` for brokers as bridges and as the bus: numbered messages on each
-way at once.
+"""The ``bridge_faults`` rounds for brokers that serve as bridges or as the bus between nodes.
 
-=========  ===========================================================================================================
-in         another program writes to the broker; a client takes them from relay's queue
-queue out  a client puts them into a queue; another program reads the broker
-out        a client publishes them; another program reads the broker
-bus        a client publishes them; another is subscribed on the other node
-=========  ===========================================================================================================
+Numbered messages travel on all of these routes at once:
+
+- in: an external program writes to the broker, and a client consumes from relay's queue.
+- queue out: a client enqueues, and an external program reads from the broker.
+- out: a client publishes, and an external program reads from the broker.
+- bus: a client publishes, and another client subscribes on the other node.
 """
 
 from __future__ import annotations

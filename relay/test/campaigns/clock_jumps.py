@@ -1,22 +1,20 @@
-"""A node whose clock is set while it works: nothing is closed, nothing comes early, nothing late by more than a second.
+"""Changes a running node's clock, and checks that no connection closes and no timer fires early or over a second late.
 
     python -m relay.test.campaigns.clock_jumps [--seconds 10] [--sessions 70] [--reactors uv,epoll] [--json]
 
-The node's own clock is set forward and back by an hour and by a day (``time.time`` is replaced in its process, the
-machine's clock stays), ``--seconds`` apart. Meanwhile, over every transport, sessions publish to one another and sit
-silent between their heartbeats, and one of each of these is always under way:
+The node's clock jumps forward and back by an hour and by a day, once every ``--seconds``. Only ``time.time`` in the
+node's process is replaced; the system clock is untouched. Meanwhile, sessions on every transport publish to each other
+or idle between heartbeats, and one of each of these probes is always running:
 
-=========  =============================================================================================================
-newcomer   connects and is let in
-silent     connects, says nothing and is closed after ``handshake_timeout_s``
-broken     loses its connection and resumes its session
-lease      holds a message without a word; it comes again when the lease and the back-off are over
-put off    gives a message back for a second
-scheduled  puts a message that is due by the node's clock in two seconds
-kept       publishes once more to a channel that keeps a day, and finds the first of all there
-=========  =============================================================================================================
+- newcomer: connects and authenticates.
+- silent: connects, sends nothing, and is closed after ``handshake_timeout_s``.
+- broken: loses its connection and resumes its session.
+- lease: never settles a message, which is redelivered after the lease and the backoff.
+- put off: returns a message with a delay of one second.
+- scheduled: enqueues a message that is due in two seconds by the node's clock.
+- kept: publishes to a channel with one day's retention, and checks that its first publication is still there.
 
-``lag_s`` is how late the campaign itself was at most; so much later than that second is not the node's fault.
+``lag_s`` is the campaign's own maximum scheduling delay. That much extra lateness is not blamed on the node.
 """
 
 from __future__ import annotations

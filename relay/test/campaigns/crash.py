@@ -1,18 +1,19 @@
-"""A node that dies at any moment loses nothing that it acknowledged: rounds of load, death, start, and reading.
+"""Crashes a node under load, restarts it, and checks that nothing it acknowledged was lost.
 
     python -m relay.test.campaigns.crash --rounds 200
         SIGKILL
     python -m relay.test.campaigns.crash --rounds 200 --how power
-        the same, and what was not synced is lost too
+        SIGKILL, and unsynced writes are lost
     python -m relay.test.campaigns.crash --rounds 20 --how full
-        a disk that fills up, gets room again, then SIGKILL
+        the disk fills up, space is freed, then SIGKILL
     python -m relay.test.campaigns.crash --rounds 20 --how sync
-        failing fsync, fdatasync and sync_file_range (strace)
-    … --planted ack_before_commit | no_sync                     with a mistake in the node: the campaign has to find it
+        fsync, fdatasync and sync_file_range fail (through strace)
+    … --planted ack_before_commit | no_sync
+        injects a bug into the node, which the campaign must find
 
-In each round publishers keep ``--window`` publications of a durable channel under way, others put messages into a
-queue; a subscriber and consumers watch. What was sent, answered and seen is written down (``crash_record``); after each
-start the history is read and compared, at the end the queue is drained. Prints its figures; exit status 1 for any
+In each round, publishers keep ``--window`` publications to a durable channel in flight while other clients enqueue,
+subscribe and consume. ``crash_record`` records what was sent, acknowledged and received. The history is checked after
+each restart, and the queue is drained at the end. The command prints statistics, and exits with status 1 on any
 problem.
 """
 

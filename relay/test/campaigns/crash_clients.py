@@ -1,4 +1,4 @@
-"""Clients of the crash campaign: bare connections that write down every answer, and never try anything again."""
+"""Clients for the crash campaign: raw connections that record every reply and never retry."""
 
 from __future__ import annotations
 

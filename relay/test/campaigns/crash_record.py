@@ -1,16 +1,21 @@
-"""What the crash campaign knows by itself, and whether a node's store agrees: the checker, apart from nodes.
+"""The crash campaign's checker, which compares a node's stored data with the clients' own record.
 
-The campaign writes down what it sent, what was answered and what was seen; after each restart it reads what is there
-and asks for ``problems``. Nothing here is taken from the node but what is to be judged.
+The campaign records what was sent, acknowledged and received. After each restart it reads the stored data and calls
+``problems``. The expected results never come from the node.
 
-====================  =================================================================================================
-of a channel          offsets are 1, 2, 3 … without gap; what was acknowledged is at its offset; what was refused is
-                      nowhere; what a subscriber saw is there, as it saw it; one publisher's are in its order, each
-                      once; an offset that was ever told, by an acknowledgement, an event or an earlier reading, is the
-                      same for ever
-of a queue            what was acknowledged is delivered in the end; what a consumer has settled is not delivered again;
-                      what was refused is never delivered; a number belongs to one message
-====================  =================================================================================================
+For a channel:
+
+- Offsets run 1, 2, 3 … without gaps.
+- An acknowledged publication is at its offset, and a rejected one is absent.
+- Everything that a subscriber received is stored unchanged.
+- Each publisher's messages are stored once and in order.
+- An offset never changes once an acknowledgement, an event or an earlier read has reported it.
+
+For a queue:
+
+- An acknowledged message is eventually delivered, and a rejected one never is.
+- A settled message is not redelivered.
+- Each number identifies one message.
 """
 
 from __future__ import annotations

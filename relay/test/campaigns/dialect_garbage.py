@@ -1,15 +1,15 @@
-"""Broken packets of other protocols, each behind a valid login, against a node that this program starts.
+"""Starts a node and sends it malformed WAMP, MQTT and Centrifuge packets after a valid login.
 
-    python -m relay.test.campaigns.dialect_garbage [--packets 1000000] [--dialects wamp,mqtt,centrifuge] [--seed 1]
-    [--json]
+    python -m relay.test.campaigns.dialect_garbage [--packets 1000000] [--dialects wamp,mqtt,centrifuge]
+        [--seed 1] [--json]
 
-Packets that were good once are injured. One that the parser refuses ends its connection, so it is the last there; most
-are those that it takes, whose meaning is wrong. Beside them two good clients publish, hear and call: they must lose
-nothing. ``packets`` are those of each dialect; only what the node has read is counted. A million of each take about 25
-minutes on two cores: 5 of WAMP, 4 of MQTT, 15 of Centrifuge.
+The packets are mutations of valid ones. Most still parse but make no sense; one that does not parse ends its
+connection. Meanwhile two well-behaved clients publish, subscribe and call, and must lose nothing. ``--packets`` applies
+to each protocol, and counts only packets that the node has read. A million of each take about 25 minutes on two cores:
+5 for WAMP, 4 for MQTT and 15 for Centrifuge.
 
-The node may keep much for clients that are away. Its limits are small here, so that they are reached in the first
-tenth; what grows after that is a leak.
+A node may store a lot for disconnected clients. Its limits are set low enough to be reached in the first tenth of the
+run, so any later growth is a leak.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Clients that send ``Twins`` random frames, good and mutated, while all around them changes.
+"""Fuzzes the C fast path by sending valid and mutated frames to ``Twins`` while the nodes' state keeps changing.
 
-python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0]
-    both nodes must agree after every read
-python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
-    one node; for AddressSanitizer: ``bin/sanitized``
+    python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0]
+        both nodes must agree after every read
+    python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
+        one node, for use with AddressSanitizer (``bin/sanitized``)
 """
 
 from __future__ import annotations

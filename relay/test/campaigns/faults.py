@@ -1,20 +1,21 @@
-"""Three nodes as processes, and what goes wrong with processes, networks and disks while clients write and read keys,
-publish, subscribe, put and consume.
+"""Injects process, network and disk faults into a three-node cluster while clients use keys, channels and queues.
 
     python -m relay.test.campaigns.faults --rounds 50
-        all faults in turn, in an order drawn from --seed
+        every fault in turn, in an order determined by --seed
     python -m relay.test.campaigns.faults --rounds 200 --how kill-leader
-        those named only; with commas
+        only these faults (comma-separated)
     python -m relay.test.campaigns.faults --list
-        their names
+        list the faults
 
-Each round ends with everything mended, and compared: acknowledged writes that are not there (lost), the histories that
-all nodes tell, linearizability of each key, equal states, one leader in each term; after the last round the nodes' logs
-are compared entry by entry. Of messages: what was acknowledged is there once, and subscribers have it without a gap
-(``faults_ledger``). Prints, by fault, the time from the fault until the next write that was begun after it is
-acknowledged; the same of a publication in each group; the time from a subscriber's new session until it has all that it
-missed; and the counts. Exit status 1 for any problem. Nodes run in network namespaces of their own where that is
-allowed; without, faults of the network are skipped, and the reason is printed.
+After each round the fault is repaired, and the campaign checks that no acknowledged write is lost, that all nodes
+report the same history and state, that each key is linearizable, and that each term has one leader. ``faults_ledger``
+checks that acknowledged messages are stored once and reach subscribers without gaps. After the last round, the nodes'
+logs are compared entry by entry.
+
+For each fault, the report gives counts and three recovery times: until a new write is acknowledged, until a new
+publication is acknowledged in each Raft group, and until a reconnected subscriber has caught up. The exit status is 1
+on any problem. Each node runs in its own network namespace if that is permitted. Otherwise network faults are skipped,
+and the reason is printed.
 """
 
 from __future__ import annotations

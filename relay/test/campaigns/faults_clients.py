@@ -1,4 +1,4 @@
-"""The clients of a fault campaign: workers on every node, watchers on every node, and probes after a fault."""
+"""Key-value clients for the fault campaign: workers and watchers on every node, and probes that time recovery."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The cluster of a fault campaign: ``twistd relay`` as processes, each in its network namespace where there are any.
+"""The fault campaign's cluster: ``twistd relay`` processes, each in its own network namespace if possible.
 
-Clients reach every node by a Unix socket, whatever happens to the network between the nodes. Blocking but for
+Clients connect through Unix sockets, so network faults between the nodes do not affect them. All methods block except
 ``leader`` and ``status``.
 """
 

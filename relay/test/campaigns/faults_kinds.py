@@ -1,4 +1,4 @@
-"""The faults of a campaign, by name: each strikes, lasts until writes are acknowledged again, and is mended."""
+"""The faults that the campaign can inject. Each lasts until writes are acknowledged again, and is then repaired."""
 
 from __future__ import annotations
 

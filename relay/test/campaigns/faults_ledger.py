@@ -1,12 +1,12 @@
-"""What the message clients of a fault campaign sent and got, and what has to be true of it.
+"""Records what the fault campaign's messaging clients sent and received, and checks these rules.
 
-1. An acknowledged publication is in the history at the place that its answer named; an acknowledged put is delivered.
-2. Nothing is stored twice, and nothing that was said not to be done.
-3. A subscriber gets the history as it is, without gap or double.
-4. What a consumer has settled is not delivered in a later round.
-5. A node that lives answers, if only with an error.
+1. An acknowledged publication is in the history at its reported offset, and an acknowledged put is delivered.
+2. Nothing is stored twice, and nothing that was reported as not done is stored.
+3. A subscriber receives the history without gaps or duplicates.
+4. A settled message is not redelivered in a later round.
+5. A running node always replies, even if only with an error.
 
-Each message has a number of its own as its value. The ledger lasts over all rounds: what ended as unknown may be
+Each message's value is a unique number. The record spans all rounds, because a message with an unknown outcome may be
 stored later.
 """
 

@@ -1,4 +1,4 @@
-"""The logs of nodes, entry by entry: log matching (Raft, 5.3) says that what two of them have committed is the same."""
+"""Checks Raft's log matching property (section 5.3) by comparing the nodes' committed entries."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The message clients of a fault campaign: on every node one that publishes to durable channels and one that puts into
-queues, at a steady rate while few are unanswered, and one that subscribes and consumes, and goes to another node when
-its own is gone. ``faults_ledger`` judges what they saw.
+"""Messaging clients for the fault campaign. ``faults_ledger`` checks their results.
+
+Each node has one client that publishes to durable channels and one that enqueues. Both send at a steady rate while few
+requests are pending. A third client subscribes and consumes, and fails over to another node when its own dies.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Network namespaces for the nodes of a cluster, joined by a bridge in one more; and what goes wrong between them.
+"""Network namespaces for a cluster's nodes, and the network faults that can be injected between them.
 
 ::
 
     node 1 ─ eth0 198.18.0.1 ─┐
-    node 2 ─ eth0 198.18.0.2 ─┼─ bridge, in a namespace of its own: nothing of it touches the machine's network
+    node 2 ─ eth0 198.18.0.2 ─┼─ bridge, in its own namespace and isolated from the host's network
     node 3 ─ eth0 198.18.0.3 ─┘
 
-198.18.0.0/15 is the block for measurements between devices (RFC 2544). Packets are dropped by nftables where they
-arrive, so that a way may be cut while the way back stands.
+198.18.0.0/15 is reserved for benchmarking (RFC 2544). nftables drops packets at the receiver, so a link can be cut in
+one direction only.
 """
 
 from __future__ import annotations

@@ -1,19 +1,14 @@
-"""What clients of a fault campaign asked and were told, and what has to be true of it.
+"""Records the fault campaign's key-value operations and checks their results.
 
-==================  ==================================================================================================
-an operation ended  counts in the record as
-==================  ==================================================================================================
-with an answer      done, with that result: ``acknowledged`` if it was a write
-``not_done``        not happened
-otherwise           ``unknown``: perhaps, at any moment after its call
-==================  ==================================================================================================
+An operation that got a result counts as done (``acknowledged``, for a write). One that failed with ``not_done`` did not
+happen. Any other is ``unknown``, and may take effect at any time after it was called.
 
-Each value is written once in a round, so the history of the keys as nodes tell it (a watch) names each write:
+Each value is written once per round, so the history that a watch reports identifies every write. The rules are:
 
-1. every acknowledged write is in it at the revision that was told, or it is *lost*;
-2. a write that certainly was not done is not in it; no write is in it twice;
-3. all nodes tell the same history, and have the same pairs;
-4. the operations on each key are linearizable (``linearizability``).
+1. Every acknowledged write is in the history at its reported revision. Otherwise it is *lost*.
+2. No write appears twice, and a write that definitely failed does not appear.
+3. All nodes report the same history and the same key-value pairs.
+4. The operations on each key are linearizable (see ``linearizability``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One round of a fault campaign: a fault strikes a node while clients write, is mended, and everything is compared."""
+"""One round of the fault campaign: inject a fault while clients write, repair it, and check the results."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
-"""Broken input of all kinds against a real node, while well-behaved clients go on as if nothing were.
+"""Sends malformed input to a real node, and checks that well-behaved clients are unaffected.
 
     python -m relay.test.campaigns.garbage --seconds 60 [--seed 1] [--json]
 
-Attackers connect over TCP and WebSocket's port: noise, half logins, wrong length fields, and (most of them) a login
-and then mutated frames in both forms, WAMP's messages in its three or MQTT's packets; others over UDP, KCP and QUIC: a
-login, then mutated frames and mutated, doubled, old and made-up datagrams (``relay.test.campaigns.garbage_datagrams``).
-Beside them some connections say nothing, some send a byte a second, and some subscribe to a flood and never read. Two
-good clients publish and pull all the while, and one over each transport of datagrams listens: they must lose nothing.
-The same inputs go through the parsers in this process under a coverage tracer, which counts the branches reached.
+Over TCP and WebSocket, attackers send noise, partial logins and wrong length fields. Most log in and then send mutated
+relay frames (both encodings), WAMP messages (all three serializers) or MQTT packets. Over UDP, KCP and QUIC, they log
+in and send mutated frames, and mutated, duplicated, replayed and forged datagrams (``garbage_datagrams``). Other
+connections stay silent, send one byte a second, or subscribe to a busy channel and never read.
+
+Meanwhile two well-behaved clients publish and call, and one subscribes over each datagram transport. They must lose
+nothing. The same inputs also run through the parsers in this process, where a tracer counts the branches reached.
 """
 
 from __future__ import annotations

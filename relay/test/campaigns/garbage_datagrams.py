@@ -1,8 +1,8 @@
-"""Garbage in the datagrams of connections that have logged in: for the campaign of ``relay.test.campaigns.garbage``.
+"""Corrupts the datagrams of authenticated connections, for the ``garbage`` campaign.
 
-Each attacker connects with the product's own client over UDP, KCP or QUIC, and from then on what that sends passes
-through its hands: some datagrams are injured, sent twice, kept for later or made up, some frames are injured before
-they are sealed. The node must neither fail nor let others notice.
+Each attacker connects with relay's own client over UDP, KCP or QUIC, and then intercepts its output. It mutates,
+duplicates, replays or forges some datagrams, and mutates some frames before they are encrypted. The node must not fail,
+and other clients must not be affected.
 """
 
 from __future__ import annotations

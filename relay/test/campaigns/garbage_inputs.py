@@ -1,4 +1,4 @@
-"""What the garbage campaign sends: frames that were good once, and bytes that never were."""
+"""Inputs for the garbage campaign: mutated frames and random bytes."""
 
 from __future__ import annotations
 

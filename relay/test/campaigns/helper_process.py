@@ -1,7 +1,7 @@
-"""Parts of a campaign in processes of their own, so that none of them waits for another: lines of JSON both ways.
+"""Runs parts of a campaign in child processes so that they cannot delay each other. They exchange JSON lines.
 
-The campaign holds a ``Helper``; the module that it starts gets its task by ``task()`` and orders by ``on_order``, and
-answers with ``say``. ``run`` runs its coroutine on uvloop where that is installed.
+The campaign creates a ``Helper``. The child module reads its task with ``task()``, receives commands through
+``on_order``, and replies with ``say``. ``run`` runs the child's coroutine, on uvloop if it is installed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Histories of the key-value state under faults: real groups of three nodes in one process, clients on all of them.
+"""Records key-value histories from three in-process Raft nodes under faults, with clients on every node.
 
     python -m relay.test.campaigns.kv_histories [--seeds 1-100] [--json]
 
-Links break and are mended, leaders are killed and come back, the word where a write stands in the log is lost; by a
-seed. An error with ``not_done`` counts as not having happened, one with ``unknown`` as perhaps.
+Depending on the seed, links break and recover, leaders are killed and restarted, and replies that report a write's log
+position are lost. An operation that fails with ``not_done`` did not happen; one that fails with ``unknown`` may have.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Nodes that are killed while MQTT messages are under way: nothing is lost, and with QoS 2 nothing comes twice.
+"""Kills a node while MQTT messages are in flight, and checks that none is lost and no QoS 2 message is duplicated.
 
     python -m relay.test.campaigns.mqtt_crash --rounds 50 [--seed 1] [--json]
 
-A device publishes numbers with QoS 1 and 2, a few at a time, another one has subscribed; both keep their sessions, and
-do what the protocol asks of them after a connection broke. In each round the node gets SIGKILL at any moment, and
-starts again. In the end all numbers have to be there, those with QoS 2 once and in order.
+One device publishes numbers with QoS 1 and 2, a few at a time, and another subscribes. Both use persistent sessions and
+retransmit after a reconnect as MQTT requires. Each round kills the node with SIGKILL at a random moment and restarts
+it. Every number must arrive, and those with QoS 2 must arrive once and in order.
 """
 
 from __future__ import annotations

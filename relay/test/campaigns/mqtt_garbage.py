@@ -1,4 +1,4 @@
-"""Packets of MQTT that were good once: behind a login, in both versions."""
+"""Mutated MQTT 3.1.1 and 5 packets, to be sent after a valid login."""
 
 from __future__ import annotations
 

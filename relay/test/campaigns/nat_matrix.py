@@ -1,9 +1,11 @@
-"""Direct paths between clients in Python through every pair of NATs: ``python -m relay.test.campaigns.nat_matrix
-[--rounds N]``.
+"""Checks NAT traversal between Python clients for every pair of NAT types. Needs root.
 
-Seven homes call seven others (``nat_lab``), seven pairs side by side. Each pair talks from its first moment; those of
-``RELAYED`` have to stay with the node, all others have to find a direct path. Then a path is cut under 100 000
-messages. Prints the matrix with method and time, and a verdict; the status is 1 if a bound is missed. Needs root.
+    python -m relay.test.campaigns.nat_matrix [--rounds N]
+
+Seven home networks (``nat_lab``) each call seven others, seven pairs at a time. Every pair exchanges messages from the
+start. The pairs in ``RELAYED`` must keep using the node, and all others must find a direct path. One path is then cut
+during a transfer of 100,000 messages. The command prints the method and time for each pair, and exits with status 1 if
+a target is missed.
 """
 
 from __future__ import annotations

@@ -1,14 +1,13 @@
-"""More than a node can do, over every transport: it goes on, and is itself again as soon as there is less.
+"""Overloads a node over every transport, and checks that it keeps working and recovers when the load drops.
 
     python -m relay.test.campaigns.overload [--seconds 60] [--sessions 280] [--transports all] [--json]
 
-The node has a procedure that costs a millisecond. Clients in processes of their own, one for each transport, ask it and
-publish to one another: first a few as fast as the node answers, which is what it can do; then at half of that,
-``--seconds`` long at one and a half, and at half again. Each session has at most ``--outstanding`` questions under way;
-those that find no session free are counted (``held``).
+The node has a procedure that takes a millisecond. One client process per transport calls it and publishes. The campaign
+first measures the node's capacity. It then runs at 50% of that, at 150% for ``--seconds``, and at 50% again. Each
+session has at most ``--outstanding`` calls in flight; calls that find no free session are counted as ``held``.
 
-It is ok when within ``NORMAL_AFTER_S`` the answers over every transport take as long as before, every answer was right,
-what was answered was done once, what was refused was not done, and every publication arrived once and in order.
+The run passes if latency on every transport returns to normal within ``NORMAL_AFTER_S``, every reply is correct, every
+answered call ran once, no rejected call ran, and every publication arrived once and in order.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The clients of ``relay.test.campaigns.overload`` over one transport, in a process of their own.
+"""The ``overload`` campaign's client process for one transport.
 
-Each order is how many questions to ask a second and how many may be under way; the answer is how many were answered so
-far. The figures at the end have a row for each second of the monotonic
-clock, which all processes share.
+Each command sets the call rate and the number of calls allowed in flight, and the reply is the number completed so far.
+The final statistics have one row per second of the monotonic clock, which all processes share.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The plugin of ``relay.test.campaigns.overload``: a procedure that costs the node some processor time, so that few
-clients can ask for more than it can do."""
+"""The ``overload`` campaign's plugin: a CPU-bound procedure that lets a few clients overload the node."""
 
 from __future__ import annotations
 

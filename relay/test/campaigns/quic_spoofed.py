@@ -1,10 +1,10 @@
-"""Datagrams with made-up source addresses against a QUIC port: what they leave behind, and what they get.
+"""Measures the memory use and traffic amplification that spoofed datagrams cause on a QUIC port.
 
     python -m relay.test.campaigns.quic_spoofed [--datagrams 1000000] [--retry load]
 
-Each comes from an address of its own: noise with short and long headers, first datagrams of real clients, the same
-damaged, and another version. Printed: sessions, connections in the middle of their handshake (``retry_from`` is their
-limit), bytes out for each byte in, of all and of the address that got most, and how much the process has grown.
+Each datagram has a different source address. The mix includes noise with short and long headers, real clients' Initial
+packets (intact and corrupted), and another QUIC version. The report gives the number of sessions and of unfinished
+handshakes (limited by ``retry_from``), the amplification factor overall and for the worst address, and memory growth.
 """
 
 from __future__ import annotations

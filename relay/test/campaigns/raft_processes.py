@@ -1,9 +1,9 @@
-"""A cluster of processes on this machine: ``python -m relay.test.campaigns.raft_processes`` measures it.
+"""Measures a Raft cluster of local processes: ``python -m relay.test.campaigns.raft_processes``.
 
-    --rounds N      kill -9 of the leader, N times: until a write is acknowledged again (default 20)
-    --silent N      the same with SIGSTOP, N times (default 10)
-    --load S        seconds of load with 1, 100 and 1000 outstanding (default 5; 0: none)
-    --groups N      idle groups: CPU and memory after they are quiet (default 1000; 0: none)
+    --rounds N      kill -9 the leader N times, and time the next acknowledged write (default 20)
+    --silent N      the same with SIGSTOP (default 10)
+    --load S        seconds of load with 1, 100 and 1000 writes in flight (default 5; 0 skips it)
+    --groups N      CPU and memory use of N idle groups (default 1000; 0 skips it)
 
 The writes are proposed in the leader's process; every commit is fsynced on a majority.
 """

@@ -1,4 +1,4 @@
-"""One Twisted test module, run against one reactor in a process of its own, reporting each test as it goes.
+"""Runs one of Twisted's test modules against one reactor in a child process, and reports each result.
 
 Started by ``relay.test.campaigns.reactor_suite``, which reads one JSON object per line from the descriptor it passed::
 
@@ -6,9 +6,8 @@ Started by ``relay.test.campaigns.reactor_suite``, which reads one JSON object p
     {"end": id, "outcome": "passed" | "failed" | "skipped", "why": text, "counts": {…}}
     {"done": true}                                  last
 
-``counts`` says what went over native transports during the test and what over add_reader.
-
-Ids are the same for all reactors: the name of the reactor is cut out of them.
+``counts`` says how many connections used native transports during the test, and how many used add_reader. The reactor's
+name is removed from test IDs, so that they are the same for all reactors.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Twisted's own reactor tests, run against our reactor and beside it against Twisted's epoll reactor.
+"""Runs Twisted's reactor tests against relay's reactor and, for comparison, Twisted's epoll reactor.
 
     python -m relay.test.campaigns.reactor_suite [--reactor uv|epoll|both] [--limit SECONDS] [MODULE ...]
 
@@ -8,8 +8,8 @@ datagram endpoints went over uvloop's native transports and how many over add_re
 - a test fails on uv that does not fail on epoll (or, with ``--reactor uv``, that fails at all), or
 - a module of ``NATIVE`` served a stream or its listener by add_reader.
 
-Each test has a time limit.  A test that does not end in it has failed: its process is killed and the module goes on
-in another.  A test that is not to count is named in ``EXCLUDED``, with the reason; it runs and is listed.
+A test that exceeds the time limit fails: its process is killed, and the module continues in a new one. Tests in
+``EXCLUDED``, which gives the reasons, are run and listed but do not affect the exit status.
 """
 
 from __future__ import annotations

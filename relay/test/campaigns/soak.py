@@ -1,23 +1,23 @@
-"""Many sessions over a bad network: nothing lost, nothing twice, order kept, memory flat.
+"""Soak test: checks that many sessions on a bad network get every message once and in order, and memory stays flat.
 
     python -m relay.test.campaigns.soak --seconds 60 [--sessions 2000] [--seed 1] [--json] [--transports all]
-    [--processes 4] python -m relay.test.campaigns.soak --nodes 3 --seconds 600 [--restart-seconds 60]
+        [--processes 4]
+    python -m relay.test.campaigns.soak --nodes 3 --seconds 600 [--restart-seconds 60]
 
-A real node, and sessions of the Python SDK over TCP and WebSocket, with ``--transports`` over others of
-``relay.test.campaigns.transports`` too, through proxies: those for streams swallow up to 200 KB in each direction and
-then reset, those for datagrams lose, double, reorder, change addresses and go silent, for a while or for good. The
-sessions are in groups of five: each publishes to its group with a running number, and asks its neighbour by a procedure
-with a number of its own. At the end each receiver must have every number of every other member, in order, once; each
-answered pull must have been carried out once, no other one more than once. The resident memory of the node over the
-last third must be within 2 % of the middle third.
+Python SDK sessions connect to a real node through faulty proxies, over TCP and WebSocket or the given ``--transports``.
+Stream proxies discard up to 200 KB in each direction and then reset the connection. Datagram proxies drop, duplicate
+and reorder packets, change addresses, and go silent temporarily or permanently.
 
-With ``--nodes`` they are a cluster. Each connection goes to a node that is drawn, so most that break go on at another
-one; half of the groups have durable histories; each minute a node is stopped by SIGTERM and started again. No session
-may be lost, either.
+Sessions form groups of five. Each publishes numbered messages to its group and makes numbered calls to the next member.
+Every receiver must get every other member's numbers once and in order. An answered call must have run exactly once, and
+any other at most once. The node's resident memory in the last third of the run must be within 2% of the middle third.
 
-Sessions and proxies have processes of their own. ``lag_s`` is how late they were at most, ``dropped`` what the kernel
-lost in the proxies: with too much of either the machine is too slow for the campaign (``overloaded``), and what went
-wrong says little of the node.
+``--nodes`` runs a cluster. Each connection goes to a random node, so most reconnects migrate the session. Half of the
+groups use durable histories, and one node is restarted with SIGTERM every minute. No session may be lost.
+
+Sessions and proxies run in separate processes. ``lag_s`` is their maximum scheduling delay, and ``dropped`` counts the
+datagrams that the kernel dropped at the proxies. If either is too high, the host is too slow for the campaign
+(``overloaded``), and failures say little about the node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Some of the sessions of ``relay.test.campaigns.soak``, in a process of their own: whole groups, so that nobody else
-knows them.
+"""A client process for the ``soak`` campaign. It runs whole groups of sessions, so it can check them by itself.
 
-It says when all are connected; the order is for how many seconds to go on. The figures come at the end.
+It reports when all sessions are connected, receives the number of seconds to run, and reports statistics at the end.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The bad network of ``relay.test.campaigns.soak`` in a process of its own: a proxy for each transport, and what breaks
-in them.
+"""The ``soak`` campaign's network process, which runs a fault-injecting proxy for each transport.
 
-It says the ports. The first order begins the breaks, the end of the orders stops everything.
+It reports its ports, starts injecting faults on the first command, and stops when its input closes.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
-"""Datagrams with made-up source addresses against the ports of UDP transports: what they leave behind, what they get.
+"""Measures the state and traffic amplification that spoofed datagrams cause on the UDP-based transports.
 
     python -m relay.test.campaigns.spoofed [udp udp-secure kcp kcp-null …] [--datagrams 1000000] [--json]
 
-Each comes from an address of its own that would not receive the answer: noise, beginnings as a client sends them, with
-cookies of others, sealed with other keys, and damaged. For each transport are printed: sessions there are at the end,
-bytes out for each byte in (over all, and the most that one address got), and how much the process has grown. Where
-nothing is encrypted KCP has no proof of the address: a first segment that is right begins a session, of which
-``unproven_max`` is the limit; everywhere else none may begin.
+Each datagram has a different source address that cannot receive the reply. The mix includes noise and clients' opening
+packets: intact, with another client's cookie, encrypted with the wrong key, or corrupted. For each transport, the
+report gives the final number of sessions, the amplification factor overall and for the worst address, and memory
+growth.
+
+Unencrypted KCP cannot validate addresses, so a valid first segment creates a session, up to ``unproven_max``. No other
+transport may create one.
 """
 
 from __future__ import annotations

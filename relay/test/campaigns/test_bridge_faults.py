@@ -1,4 +1,4 @@
-"""A small share of ``relay.test.campaigns.bridge_faults``: each fault once."""
+"""A short run of the ``bridge_faults`` campaign that injects each fault once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small share of the campaigns: a soak over a bad network, and garbage against a real node."""
+"""Short runs of the soak, garbage, overload and clock jump campaigns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small share of the crash campaign, and the checker itself: each thing that it is to find, shown to it."""
+"""A short run of the crash campaign, and tests that its checker detects each kind of violation."""
 
 from __future__ import annotations
 

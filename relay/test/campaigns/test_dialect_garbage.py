@@ -1,4 +1,4 @@
-"""A small share of ``relay.test.campaigns.dialect_garbage``: broken packets of other protocols against a real node."""
+"""A short run of the ``dialect_garbage`` campaign, which sends malformed third-party protocol packets to a node."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Faults over real processes: a small share of ``python -m relay.test.campaigns.faults``, and that its checks can
-fail."""
+"""A short run of the ``faults`` campaign on real processes, and tests that its checks can fail."""
 
 from __future__ import annotations
 

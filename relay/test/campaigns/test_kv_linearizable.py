@@ -1,5 +1,4 @@
-"""Histories of the key-value state under faults are linearizable: a few seeds of
-``relay.test.campaigns.kv_histories``."""
+"""Runs a few seeds of the ``kv_histories`` campaign, and checks that the histories are linearizable."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Clients in Python behind NATs of seven kinds, in network namespaces. Times are judged by
-``relay.test.campaigns.nat_matrix``."""
+"""Tests for Python clients behind seven types of NAT, in network namespaces. Only the full campaign checks timing."""
 
 from __future__ import annotations
 

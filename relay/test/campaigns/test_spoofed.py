@@ -1,4 +1,4 @@
-"""A share of ``python -m relay.test.campaigns.spoofed``: made-up addresses get nothing, and leave nothing behind."""
+"""A short run of the ``spoofed`` campaign, which checks that spoofed datagrams cause no amplification or state."""
 
 from __future__ import annotations
 

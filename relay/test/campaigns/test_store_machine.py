@@ -1,6 +1,6 @@
-"""The SQLite store beside the store in memory: whatever is done to both, they answer the same.
+"""Stateful property test that the SQLite store and the in-memory store give the same results.
 
-The file is closed and opened again in between, as often as hypothesis likes.
+Hypothesis may close and reopen the file between any two operations.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
-"""Listeners for every transport on a ``NodeProcess``, for the campaigns that go over all of them.
+"""Configures a ``NodeProcess`` with a listener for each transport, for the campaigns that use them all.
 
-=======  ==============================================
-tcp      relay's stream, with ``ws`` on the node's page
-secure   a stream in the secure channel
-udp      a frame a datagram
-udps     the same in the secure channel
-kcp      KCP with AES-GCM, profile ``game``
-quic     QUIC with a certificate of the test
-=======  ==============================================
+- tcp: relay's stream protocol. ``ws`` uses the node's HTTP listener.
+- secure: a stream inside the secure channel.
+- udp: one frame per datagram.
+- udps: UDP inside the secure channel.
+- kcp: KCP with AES-GCM and the ``game`` profile.
+- quic: QUIC with a test certificate.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Messages of WAMP that were good once, for RawSocket: behind a login, in each form."""
+"""Mutated WAMP RawSocket messages in each serialization, to be sent after a valid login."""
 
 from __future__ import annotations
 

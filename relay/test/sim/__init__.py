@@ -1,4 +1,4 @@
-"""A simulator: one seed drives network, disks, clocks, crashes and clients around the production code of a cluster.
+"""A deterministic simulator that runs a cluster's production code with a simulated network, disks, clocks and clients.
 
 ::
 
@@ -10,25 +10,23 @@
                                                                                               │
     invariants ◀── after every event of a node; at the end equal states and a linearizable history
 
-No real time, thread or socket, and no random but that of the seed: the same seed gives the same events, told by a hash.
-``python -m relay.test.sim`` runs seeds, replays one, and runs the planted bugs (``plants``) against all of it.
+It uses no real time, threads or sockets, and all randomness comes from one seed. The same seed produces the same
+events, which a hash verifies. ``python -m relay.test.sim`` runs seeds, replays one, or runs mutation tests.
 
-==============  ======================================================================================================
-schedule        the events in order of time, and the clock of a node
-disk            ``relay.test.support.faults.simulated_files`` with faults; the steps of the log's threads, one by one
-network         links and what happens to frames
-node            one node: what ``relay.cluster.service`` and ``relay.tap`` put together, without a process
-clients         operations, and the history of what became of them
-invariants      what must hold after every event
-promises        what must hold of what a group tells its users
-operator        replaces nodes that lost their disk, and changes the membership
-faults          when which fault begins, by kind
-world           all of it, and what must hold at the end
-shrink          a failing seed, made smaller
-worlds          simulations of their own with clients of messages: ``messages``, ``moves``, ``slots``, ``queues``
-plants          bugs to be planted, and the loader that plants one
-mutants         each plant against the unit tests and against the simulator
-==============  ======================================================================================================
+- ``schedule``: the event queue and each node's clock.
+- ``disk``: a faulty disk, and the log's threads as discrete steps.
+- ``network``: links and their faults.
+- ``node``: one node, assembled as in production but without a process.
+- ``clients``: key-value operations and the history of their outcomes.
+- ``invariants``: checks that run after every event.
+- ``promises``: checks on the outcomes that a Raft group reports.
+- ``operator``: membership changes, including replacing nodes that lost their disk.
+- ``faults``: the fault schedule.
+- ``world``: one complete run and its final checks.
+- ``shrink``: minimizes a failing run.
+- ``worlds``: the messaging simulations (``messages``, ``moves``, ``slots`` and ``queues``).
+- ``plants``: the mutants (deliberate bugs, called plants in the code), which ``loader`` applies.
+- ``mutants``: runs each mutant against the unit tests and the simulator.
 
-This module imports nothing, so that a plant can be set before any module of production is imported.
+This module imports nothing, so that a mutant can be installed before any production module is imported.
 """

@@ -1,4 +1,4 @@
-"""``python -m relay.test.sim``: see :mod:`relay.test.sim.command`. A plant is set before anything else is imported."""
+"""Entry point for ``python -m relay.test.sim`` (see ``command``). Installs any mutant before importing the rest."""
 
 from __future__ import annotations
 

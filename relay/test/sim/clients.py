@@ -1,18 +1,16 @@
-"""Clients: put, get and compare-and-swap through the code that a node's own services use, and the history of it all.
+"""Simulated clients that put, get and compare-and-swap through the production key-value client, and record a history.
 
-==============  ======================================================================================================
-a write         how it is repeated
-==============  ======================================================================================================
-of the node     under the node's session (``KeyValueClient.execute``), which repeats what ended as unknown
-of a client     under a session of its own, at another node when the end is unknown (``execute_for``)
-bare            never, and without a number: no session hides what the group itself did twice, or was wrong about
-==============  ======================================================================================================
+There are three kinds of write:
 
-What ended as not done must not have happened; what ended as unknown may happen at any time. A lease lasts, granted or
-renewed, at least as long as it says.
+- A node's write uses the node's session (``KeyValueClient.execute``), which retries unknown outcomes.
+- A client's write uses its own session, and retries unknown outcomes on another node (``execute_for``).
+- A bare write has no session and is never retried, so deduplication cannot hide a Raft group's own errors.
 
-A key is used for ``WINDOW_S``, so that the history of each is short; then other keys are. The model of a key is its
-value and its version: a write that was done twice shows in the version.
+An operation reported as not done must not have happened, and one with an unknown outcome may happen at any time. A
+granted or renewed lease must last at least as long as promised.
+
+Each key is used for only ``WINDOW_S``, which keeps its history short. A key is modelled as a value and a version, so a
+write that is applied twice shows up in the version.
 """
 
 from __future__ import annotations

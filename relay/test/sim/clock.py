@@ -1,4 +1,4 @@
-"""Twisted's ``Clock`` with a heap: the original sorts all calls twice for each one, which is half of a simulation."""
+"""A heap-based version of Twisted's ``Clock``, whose repeated sorting would take half of a simulation's time."""
 
 from __future__ import annotations
 

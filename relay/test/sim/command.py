@@ -1,21 +1,19 @@
-"""The command: ``python -m relay.test.sim``.
+"""The simulator's command line: ``python -m relay.test.sim``.
 
-==================================  ==================================================================================
-``--seeds A-B`` ``--minutes M``     run the seeds one after the other, for at most so long of real time
-``--seed N`` ``[--verbose]``        run one, with a line for whatever happens
-``--seconds S``                     simulated time with faults of each run; default 20, then it has to settle
-``--nodes N``                       voters at the beginning; default 3
-``--rate R``                        operations a simulated second; default 100
-``--faults KIND,KIND``              only these, or ``none``; default all
-``--no-shrink``                     do not make a failing seed smaller
-``--jobs N``                        so many processes share the seeds, or the plants; default 1
-``--worlds NAME,NAME``              only these: ``groups``, or those with clients of messages (``worlds``); default all
-``--plant NAME``                    with this bug planted
-``--mutants [NAME,NAME]``           each plant against the unit tests and the simulator; ``--layer L,L`` only these
-==================================  ==================================================================================
+    --seeds A-B --minutes M   run these seeds in turn, for at most M minutes of real time
+    --seed N [--verbose]      run one seed, optionally printing every event
+    --seconds S               simulated seconds of faults before the cluster must settle (default 20)
+    --nodes N                 initial number of voters (default 3)
+    --rate R                  operations per simulated second (default 100)
+    --faults KIND,KIND        inject only these faults, or none (default: all)
+    --no-shrink               do not minimize a failing seed
+    --jobs N                  number of processes that share the seeds or mutants (default 1)
+    --worlds NAME,NAME        run only these simulations: groups, or any in the worlds module (default: all)
+    --plant NAME              run with this mutant
+    --mutants [NAME,NAME]     run each mutant against the unit tests and the simulator; --layer L,L selects layers
 
-The exit status is 1 when something was violated, and with ``--mutants`` when less than 95 % of the plants that count
-were caught. Options for one run and its faults are for ``groups`` alone.
+The exit status is 1 if an invariant is violated or, with ``--mutants``, if fewer than 95% of the counted mutants are
+caught. The options for a single run and its faults apply only to ``groups``.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
-"""The disk of a node, and what the threads of its log and its snapshots do, one step at a time.
+"""A node's simulated disk, with the work of the log and snapshot threads split into discrete steps.
 
-==============  ======================================================================================================
-step            what ``relay.store.wal.threads`` does in a thread
-==============  ======================================================================================================
-take and write  when the log has work; again until there is a segment
-sync            ``sync_s`` later; a fault makes it slow, or fail
-complete        the batch crosses over to the loop
-maintain        segments are made and removed
-work            background work for snapshots, in order, each ``BACKGROUND_S`` after the one before
-==============  ======================================================================================================
+The steps mirror ``relay.store.wal.threads``:
 
-Between two steps anything may happen: a crash most of all.
+- take and write: runs when the log has work, and repeats until a segment is available.
+- sync: runs ``sync_s`` later. A fault can slow it down or make it fail.
+- complete: hands the batch back to the event loop.
+- maintain: creates and removes segments.
+- work: runs background snapshot jobs in order, ``BACKGROUND_S`` apart.
+
+Any event, including a crash, can occur between two steps.
 """
 
 from __future__ import annotations

@@ -1,33 +1,31 @@
-"""When which fault begins. Each kind has dice of its own, so that leaving one out does not move the others.
+"""Schedules the simulator's faults.
 
-==============  ======================================================================================================
-kind            what happens
-==============  ======================================================================================================
-delay           one direction of a link becomes slow, up to 80 ms, or one lane of it
-loss            frames are lost, one by one; so ``duplicate`` and ``reorder``
-partition       one node, or two, and the others do not hear each other
-oneway          one direction of one link is cut
-rift            a leader has just changed its voters: links break between it, the new nodes or some others, and the rest
-upset           a leader has just been elected: its process stops for a while or for good, or one direction of its links
-reset           a link breaks
-slow            a disk takes up to a hundred times as long to sync
-power           a node loses power: unsynced sectors are lost, kept or torn
-kill            a process is killed: its disk has everything that was written
-all             all nodes lose power at once
-call            power is lost in the middle of a step, at one of the next calls of the disk, or behind a snapshot
-midway          a node has just taken over a snapshot: it loses power, or its disk is slow and its leader ends
-sync            fsync fails
-full            a disk has no room for a while, sometimes until its log is full
-flip            a process is killed, and a bit of a file of it has turned
-stall           a process does not run for a while
-drift           clocks run at rates of their own (from the start)
-erase           a data directory is emptied
-member          a good node is replaced
-transfer        leadership is handed over, sometimes again and again, or away from a node whose links are slow
-snapshot        a node takes a snapshot
-retake          a node has just changed its voters: it takes a snapshot, and may start again from that; or there is a
-                new leader, and all take two
-==============  ======================================================================================================
+Each kind of fault has its own random generator, so disabling one does not shift the others.
+
+- delay: one direction of a link, or one priority class in it, is delayed by up to 80 ms.
+- loss, duplicate, reorder: individual frames are dropped, duplicated or reordered.
+- partition: one or two nodes are cut off from the rest.
+- oneway: one direction of one link is cut.
+- rift: just after a leader changes the voters, it is cut off from the rest, along with the new nodes or some others.
+- upset: just after an election, the leader pauses or dies, or its links fail in one direction.
+- reset: a link breaks.
+- slow: a disk takes up to a hundred times longer to sync.
+- power: a node loses power, and its unsynced sectors are lost, kept or torn.
+- kill: a process is killed, but everything it wrote survives.
+- all: all nodes lose power at once.
+- call: power fails in the middle of a step, during one of the next disk calls, or just after a snapshot.
+- midway: just after installing a snapshot, a node loses power, or its disk slows down and its leader dies.
+- sync: fsync fails.
+- full: a disk is full for a while, sometimes until the log fills up too.
+- flip: a process is killed, and one bit in one of its files is flipped.
+- stall: a process pauses.
+- drift: clocks run at different rates, from the start.
+- erase: a data directory is wiped.
+- member: a healthy node is replaced.
+- transfer: leadership is transferred, sometimes repeatedly or away from a node with slow links.
+- snapshot: a node takes a snapshot.
+- retake: just after changing the voters, a node takes a snapshot and may restart from it; or a new leader is elected
+  and every node takes two.
 """
 
 from __future__ import annotations

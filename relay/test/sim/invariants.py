@@ -1,22 +1,19 @@
-"""What must hold after every event of a node. Each look costs little: only what has changed is looked at.
+"""Raft invariants that are checked after every event. The checks are cheap because they examine only what changed.
 
-=====================  ===============================================================================================
-one leader             a term of a group has at most one (paper 5.2)
-complete               who becomes leader has every entry that was committed in earlier terms (paper 5.4)
-no regress             neither a commit index nor a term falls while a node lives
-matching               whoever commits an index has the same term there as whoever did before (paper 5.3)
-on a quorum            what a leader commits is durable on a majority of the voters of its configuration (both halves)
-durable first          an acknowledgement or a vote that leaves a node is in its log, synced (paper 5.2, thesis 3.8)
-elected                the votes that made a leader are durable on a majority of the voters (both halves), its own too
-agreed                 what is acknowledged to a leader is what the leader has (paper 5.3)
-recovered              after a crash the log has everything that it said was durable
-applied                every node applies the same command at an index, in order, each once, with the same result; no
-                       entry that is not committed counts as applied
-told                   what a group tells of a proposal or to a read agrees with what is applied: see ``promises``
-acknowledged           what a client was told is done is there at the end: see ``clients``
-=====================  ===============================================================================================
+- one leader: a group has at most one leader per term (paper 5.2).
+- complete: a new leader has every entry committed in earlier terms (paper 5.4).
+- no regress: the commit index and term never decrease while a node runs.
+- matching: all nodes commit the same term at a given index (paper 5.3).
+- on a quorum: a committed entry is durable on a majority of voters (in both halves of a joint configuration).
+- durable first: a node syncs its log before sending an acknowledgement or a vote (paper 5.2, thesis 3.8).
+- elected: a leader's votes, including its own, are durable on a majority of voters (in both halves).
+- agreed: the entries that a follower acknowledges match the leader's (paper 5.3).
+- recovered: after a crash, the log has everything that it reported as durable.
+- applied: all nodes apply the same committed commands, once each, in order and with the same results.
+- told: the reported outcomes of proposals and reads agree with what was applied (see ``promises``).
+- acknowledged: every write acknowledged to a client is present at the end (see ``clients``).
 
-An error that ends a node must be one that a fault explains.
+A node may fail only with an error that an injected fault explains.
 """
 
 from __future__ import annotations

@@ -1,15 +1,12 @@
-"""What must hold between the nodes of a ``MessageCluster`` after every frame, whatever links and clients do.
+"""Invariants between the nodes of a ``MessageCluster``, checked after every frame.
 
-===========  =========================================================================================================
-links        a node that is used is not on its way to being given up, and one that is not used counts as away; a link
-             is used only when the other end has been introduced over it; the loss of one ends no question to
-             others
-knowledge    what a node knows of another is exactly what that one had at the version it names, and its tables say the
-             same; nobody believes another to know more than that one ever did; members die with their node's life
-interest     a node announces each user whose session it has or is about to begin
-===========  =========================================================================================================
+- links: a peer in use is not about to be given up, and one not in use counts as disconnected. A link is used only after
+  the peer has introduced itself on it. Losing one link does not fail requests to other nodes.
+- knowledge: a node's view of a peer, including its tables, matches the peer's state at the version it names. No node
+  overestimates what a peer knows. Channel members disappear with their node's incarnation.
+- interest: a node announces every user whose session it hosts or is about to start.
 
-A later link or list repairs most mistakes here, so the end of a run would not show them.
+A later reconnect or full update repairs most such errors, so checking only at the end of a run would miss them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Plants one bug: a module of production is compiled from a changed source. The file stays as it is.
+"""An import hook that applies one mutant by compiling a production module from modified source, in memory.
 
-This has to happen before the module is imported, so nothing here imports any of them.
+The hook must be installed before that module is imported, so this file imports no production code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A client of ``relay.test.sim.messages``: it checks what it gets, and begins anew when its session is lost."""
+"""A client for the ``messages`` simulation. It checks what it receives, and starts a new session if its own is lost."""
 
 from __future__ import annotations
 

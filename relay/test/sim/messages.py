@@ -1,24 +1,24 @@
-"""Clients of several nodes and what they say to each other, with links that break, stop and come back, and nodes that
-die.
+"""Simulates messaging between clients on several nodes while links break or stall and nodes die.
 
-::
+Clients connect, disconnect, vanish, reconnect elsewhere, subscribe, publish, push, provide, call and watch presence.
+Links are cut, stalled, slowed or congested, and nodes are isolated, killed and restarted. ``SlowCluster`` runs the
+production cores and exchanges on one fake clock, without sockets, threads or randomness of its own.
 
-    dice ─┬─▶ clients   connect, leave, vanish, come back elsewhere, subscribe, publish, push, provide,
-          │             ask; presence is watched
-          └─▶ faults    a link is cut or carries nothing for a while, a node is cut off, killed, started
-                        again; links are slow or crowded
-    SlowCluster: the production code of cores and exchanges on one fake clock; no socket, thread or random of its own
+These rules hold at all times, even for migrating sessions:
 
-What must hold all the time: a publisher's messages arrive in its order and never twice, only at who subscribed; a
-request has one answer; nobody is called absent who is at the caller's node; all that also of sessions that move. When
-all links stand again and it is quiet: every node knows what the others have; a device has one session; who is
-subscribed, online or provides is reached from every node; nobody waits for anything. Beside that the invariants of
-``slow_links`` hold.
+- A publisher's messages reach only subscribers, in order and at most once.
+- Every request gets one reply.
+- A client on the caller's own node is never reported as absent.
+- The invariants of ``slow_links`` hold.
 
-A fault often repairs what the one before has broken. So a run is several rounds, each with a few kinds of faults and
-judged at its end. In some rounds faults strike the two nodes that a client has just made to talk (``mishap``).
+Once the links have recovered and traffic has stopped, every node knows the others' state, each device has one session,
+every subscriber, user and provider is reachable from every node, and no request is pending.
 
-``python -m relay.test.sim.messages --seeds 1-200`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
+One fault often repairs the damage from the previous one, so a run consists of several rounds. Each uses a few kinds of
+fault and is checked at its end. Some rounds target the two nodes that a client has just caused to communicate
+(``mishap``).
+
+Run it with ``python -m relay.test.sim.messages --seeds 1-200``, and replay a failing seed with ``--seeds N``.
 """
 
 from __future__ import annotations

@@ -1,15 +1,20 @@
-"""What must hold of the moves in a ``MessageCluster`` after every frame. These promises close windows of a few
-milliseconds: a client notices that one is broken only if a message falls into the window.
+"""Invariants of session migration in a ``MessageCluster``, checked after every frame.
 
-Always: a move has a name of its own; its old node takes it for arrived only when it has, and can find it until it is
-over; a session that comes lets nodes mark the moment only when the lists that it watches are there, and does not leave
-again before it has been told what differs. Who was reported to have joined a channel is reported to have left it,
-unless it has died with a node.
+They guard against races that last a few milliseconds, which a client would notice only if a message hit the window.
 
-While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that was asked for it,
-and knows the session's new place; a session arrives only behind those that were leaving when it left
-(``relay.core.sessions.migration.barrier``); a node that stops waits for its sessions to arrive, and one that starts
-serves clients only when it knows all others.
+These always hold:
+
+- Each migration has a unique ID. The old node can look it up until it ends, and never treats it as complete early.
+- An arriving session requests barriers only once the member lists that it watches are available, and does not migrate
+  again until it has been sent the differences.
+- Every reported join is followed by a leave, unless the member died with its node.
+
+These hold while no link breaks (``strict``):
+
+- No migration waits for a timeout.
+- A barrier counts only if it comes from a node that was asked for it and knows the session's new location.
+- A session arrives only after those that were already leaving when it left (``relay.core.sessions.migration.barrier``).
+- A stopping node waits for its sessions to arrive, and a starting node serves clients only once it knows all its peers.
 """
 
 from __future__ import annotations

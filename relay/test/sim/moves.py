@@ -1,20 +1,19 @@
-"""Clients that move from node to node while they talk, over links of different speeds, and nodes that are restarted.
+"""Simulates active sessions migrating between nodes, over links of varying speed and across node restarts.
 
-::
+Clients publish, push to users, sessions and procedures, call, share a subscription and watch presence. Their
+connections break, sometimes unnoticed, and they reconnect to any node. Links change speed or become congested, one node
+is restarted, and in every second seed some nodes are killed. ``SlowCluster`` runs the production code on one fake
+clock.
 
-    dice ─┬─▶ clients   publish, push to users, sessions and procedures, call, share a group, watch who is there;
-          │             their connections break, noticed or not, and they come back at whatever node
-          └─▶ nodes     a link becomes slower or faster, or crowded; one node is restarted; in every other seed some
-                        are killed
-    SlowCluster: the production code of cores and exchanges on one fake clock
+Unlike in ``relay.test.sim.messages``, links between running nodes never break, so nothing may be lost:
 
-No link breaks between nodes that run, so nothing may be lost (``relay.test.sim.messages`` breaks them, and asks for
-less): each session is resumed; what is sent arrives once, in its sender's order; a call is carried out once, and fails
-only while its provider's connection is broken; nobody is seen to leave who has only moved. A node that is killed takes
-its sessions with it, and what was on its links. Clients that stay where they are notice none of that. In the end no
-node remembers anything of a move. Beside that the invariants of ``slow_links`` hold.
+- Every session resumes, and every message arrives once and in its sender's order.
+- A call runs once, and fails only while its provider is disconnected.
+- Migration never produces a leave event, and clients that stay put notice nothing.
+- A killed node loses only its own sessions and the frames on its links.
+- No migration state remains at the end, and the invariants of ``slow_links`` hold.
 
-``python -m relay.test.sim.moves --seeds 1-200`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
+Run it with ``python -m relay.test.sim.moves --seeds 1-200``, and replay a failing seed with ``--seeds N``.
 """
 
 from __future__ import annotations

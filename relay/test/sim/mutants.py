@@ -1,9 +1,8 @@
-"""Each plant against the unit tests of its layer, and against the simulator, in processes of their own.
+"""Mutation testing: runs each mutant against its layer's unit tests and the simulator, in child processes.
 
-Verdicts are kept in ``relay/test/data/sim_verdicts.json`` with the fingerprint of the module that has the bug in it,
-and the simulator's with its own: as long as those are the same they are not found out again. Fingerprints are of what
-the code does (``relay.test.sim.plants.behaviour``). The tests stop at the first failure; a plant that does not come to
-an end in time counts as caught by them.
+Results are cached in ``relay/test/data/sim_verdicts.json`` with fingerprints of the mutated module and of the
+simulator, and are reused while those match. A fingerprint covers only behaviour (``relay.test.sim.plants.behaviour``).
+The tests stop at the first failure, and a mutant that makes them time out counts as caught.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
-"""Links between nodes, and what may happen to a frame on its way.
+"""Simulated links between nodes, and their faults.
 
-A link keeps the promise of ``IRaftTransport``: while it stands, frames of a lane arrive in order, each once. A
-partition holds frames back, in one direction or both; when it ends they arrive, late, or the link is reset. A reset
-loses what is under way; each end notices on its own, and the link comes back after a while.
+A link honours the ``IRaftTransport`` contract: while it is up, the frames of each lane (priority class) arrive once and
+in order. A partition holds frames back in one or both directions; when it ends, they arrive late or the link is reset.
+A reset drops the frames in flight. Each end notices it separately, and the link reconnects after a while.
 
-The faults ``loss``, ``duplicate`` and ``reorder`` go beyond that promise, single frame by single frame: the core and
-the groups above it must be safe on any network. A frame that is reordered arrives after later ones of its lane, one
-that is doubled arrives again; mostly soon, sometimes half a second later.
+The ``loss``, ``duplicate`` and ``reorder`` faults break that contract for individual frames, because Raft must be safe
+on any network. A reordered or duplicated frame usually arrives soon, but sometimes half a second late.
 
-Each lane is a stream of its own, and may be slow while the others are not. A process that did not run for a while comes
-to its links one after the other: what waits on one is read before what came earlier on another, and a client may be
-first.
+Each lane is a separate stream, and can be slow while the others are not. After a pause, a process reads its links one
+at a time, so it may handle newer frames from one link, or a client's request, before older frames from another.
 """
 
 from __future__ import annotations

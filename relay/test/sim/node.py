@@ -1,7 +1,7 @@
-"""One node: the production code that a process would run, over a simulated disk, network and clock.
+"""One simulated node: the production code running on a simulated disk, network and clock.
 
-It is put together as ``relay.node.cluster.builder`` and ``relay.cluster.service`` do it. A life of a node goes from
-``start`` to ``end``; what was scheduled for an earlier life does not happen.
+It is assembled the same way as in ``relay.node.cluster.builder``. An incarnation lasts from ``start`` to ``end``, and
+events scheduled for an earlier incarnation are dropped.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Whoever runs the cluster: a node that lost its disk is replaced by a new one, and sometimes a good one is.
+"""A simulated operator that replaces nodes that have lost their disk, and occasionally healthy ones.
 
 ::
 
     new node, empty disk ─▶ learner of all groups ─▶ (a while later) voter ─▶ the old one removed
                                                  └─▶ or both in one joint change ─┘
 
-One replacement at a time, and none before a majority of the new voters has applied the one before and has rested: with
-more at once a quorum's memory could be gone, which no protocol survives. A node that has the last change in its log,
-but does not know that it is committed, still counts the old voters.
+It replaces one node at a time, and waits until a majority of the new voters has applied the previous change and had
+time to settle. Going faster could destroy a quorum's state, which no protocol survives. The wait is needed because a
+node still counts the old voters until it knows that the change is committed.
 """
 
 from __future__ import annotations

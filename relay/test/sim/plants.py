@@ -1,20 +1,12 @@
-"""Bugs to be planted: each a change of at most three lines of one module, by name.
+"""The catalogue of mutants ("plants"): named, deliberate bugs that each change at most three lines of one module.
 
-A simulator that never caught a bug proves nothing. ``python -m relay.test.sim --mutants`` plants each of these alone,
-runs the unit tests of its layer, and simulates until the bug is caught or time is up. Those that the unit tests catch
-are not counted: they say nothing of the simulator.
+They measure how well the simulator finds bugs. ``python -m relay.test.sim --mutants`` applies each one separately, runs
+its layer's unit tests, and simulates until the bug is caught or time runs out. Mutants that the unit tests catch are
+not counted, because they say nothing about the simulator.
 
-=======  ==========================  =================================================================================
-layer    modules                     unit tests
-=======  ==========================  =================================================================================
-core     relay.cluster.raft          ``test_raft_*`` and those of the next two
-groups   relay.cluster               ``test_groups``, ``test_group_changes``, ``test_group_start`` and those of the next
-kv       relay.cluster.kv, keyvalue  ``test_kv``, ``test_kv_model``, ``test_kv_groups`` and those of the groups
-store    relay.store                 ``test_wal``, ``test_wal_crash``, ``test_wal_groups``, ``test_snapshots`` and both
-=======  ==========================  =================================================================================
-
-The layers ``links``, ``directory``, ``moves``, ``slots`` and ``queues`` are those of messages. Their unit tests are
-those of that code and its neighbours (``UNIT_TESTS``), their simulations those of ``worlds`` (``WORLDS``).
+The Raft layers are ``core``, ``groups``, ``kv`` and ``store``. The messaging layers are ``links``, ``directory``,
+``moves``, ``slots`` and ``queues``. ``UNIT_TESTS`` lists each layer's unit tests, and ``WORLDS`` lists the simulations
+for the messaging layers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bugs for the core's elections, followers and reads: ``(name, module, old, new)``."""
+"""Mutants of Raft elections, followers and reads, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

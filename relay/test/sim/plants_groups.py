@@ -1,4 +1,4 @@
-"""Bugs for the groups of a node: ``(name, module, old, new)``."""
+"""Mutants of a node's Raft groups, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs for the key-value state and for those who use it: ``(name, module, old, new)``."""
+"""Mutants of the key-value state machine and its clients, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs for the links for messages, and for what nodes know of each other: ``(name, module, old, new)``."""
+"""Mutants of the message links and of each node's view of its peers, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""More bugs for the groups of a node, many of which need two things to coincide: ``(name, module, old, new)``."""
+"""More mutants of a node's Raft groups, as ``(name, module, old, new)``. Many need two events to coincide."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""More bugs for the key-value state, its users and its time, and for the core: ``(name, module, old, new)``."""
+"""More mutants of the key-value store, its clients and clock, and the Raft core, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""More bugs for snapshots, for how a node starts, and for the log: ``(name, module, old, new)``."""
+"""More mutants of snapshots, node start-up and the log, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

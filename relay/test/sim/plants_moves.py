@@ -1,4 +1,4 @@
-"""Bugs for sessions that move: ``(name, module, old, new)``."""
+"""Mutants of session migration, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Bugs that show only when several things coincide, written by what they are and kept whether or not anything catches
-them: what share of these is found says more than that of all. ``(name, module, old, new)``."""
+"""Mutants that show only when several events coincide, as ``(name, module, old, new)``.
+
+They are kept whether or not anything catches them, so their detection rate is more informative than the overall rate.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs for the core's log, replication and membership: ``(name, module, old, new)``."""
+"""Mutants of the Raft log, replication and membership, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs for the histories and queues of a cluster: ``(name, module, old, new)``."""
+"""Mutants of a cluster's histories and queues, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs for the snapshots of groups, and for how a node starts: ``(name, module, old, new)``."""
+"""Mutants of Raft group snapshots and node start-up, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

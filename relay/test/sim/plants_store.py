@@ -1,4 +1,4 @@
-"""Bugs for the log and the snapshots: ``(name, module, old, new)``."""
+"""Mutants of the write-ahead log and snapshot files, as ``(name, module, old, new)``."""
 
 from __future__ import annotations
 

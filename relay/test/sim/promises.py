@@ -1,14 +1,10 @@
-"""What a group tells its users, proposal by proposal and read by read, compared with what was applied.
+"""Checks the outcome that a Raft group reports for each proposal and read against what was actually applied.
 
-==========  ==========================================================================================================
-told        what must hold
-==========  ==========================================================================================================
-done        an entry with this command was applied, and had this result
-not done    a command was applied at most as often as it was proposed and this was not told
-read        the node shows all that anybody was told, or shown by a read, before this one was asked for
-==========  ==========================================================================================================
+- done: an entry with this command was applied and produced this result.
+- not done: a command is applied no more often than it was proposed without being reported as not done.
+- read: the node's state includes everything that was acknowledged or read before this read began.
 
-Clients see the same, later, where one of them uses the key of another; sessions hide what was done twice.
+Clients would see the same errors only later, when one uses another's key, and their sessions hide duplicates.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A cluster of queues whose links take their time and break, and whose store writes later."""
+"""A queue cluster for simulations, with slow, breakable links and a store that completes writes later."""
 
 from __future__ import annotations
 

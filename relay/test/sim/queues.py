@@ -1,21 +1,22 @@
-"""Clients of queues on three nodes, while the queues change their leader, links break and nodes die.
+"""Simulates queue clients on three nodes while leaders change, links break and nodes die.
 
-::
+Clients enqueue, consume, acknowledge, reject, settle messages they never received, and vanish. Leadership moves
+immediately, after a delay or to no node. Links are slowed or cut, nodes die and restart, and replies are lost.
+``LinkedCluster`` runs the production cores and queues on one fake clock and one store.
 
-    dice ─┬─▶ clients   put, consume, acknowledge, refuse, speak of what they never got, vanish
-          └─▶ faults    another node leads, at once or after a while, or none; links are slow or cut; a node dies, and
-                        another life of it begins; answers are lost
-    LinkedCluster: the production code of cores and queues on one fake clock, over one store
+These rules hold at all times:
 
-What must hold: a request has one answer; a put that is acknowledged has a number of its own, above its client's earlier
-ones, and is delivered; one that is said not to be done is not, and none is stored twice. While its lease lasts and no
-link breaks, a message goes to nobody else whoever leads, and after its acknowledgement never again. Only the leader
-writes.
+- Every request gets one reply.
+- An acknowledged put gets a unique number, higher than its client's earlier ones, and is delivered.
+- A put reported as not done is never delivered, and no put is stored twice.
+- While a lease lasts and no link breaks, its message goes to no other consumer, even if the leader changes. An
+  acknowledged message is never redelivered.
+- Only the leader writes.
 
-After each round all is mended: the queues become empty, each consumer gets as much as it has credits for, also from a
-new leader, and nodes remember nothing but the consumers that are there.
+After each round the faults are repaired. The queues must then drain, each consumer must receive as many messages as it
+has credit for (also from a new leader), and the nodes must hold no state except for the current consumers.
 
-``python -m relay.test.sim.queues --seeds 1-1000`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
+Run it with ``python -m relay.test.sim.queues --seeds 1-1000``, and replay a failing seed with ``--seeds N``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The events in order of time, and the clock that one node sees.
+"""The simulator's event queue and each node's clock.
 
-Time is in seconds from the beginning. Events of the same moment happen in the order of their making.
+Time is in seconds since the start of the run. Simultaneous events run in the order in which they were scheduled.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Seeds of the simulations with clients of messages (``worlds``), one after the other, for a command line."""
+"""The shared command line that runs a range of seeds for a messaging simulation (see ``worlds``)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A failing recipe, made smaller: fewer kinds of faults, less time, fewer operations, while it still fails.
+"""Minimizes a failing run by removing kinds of fault, time and operations for as long as it still fails.
 
-Each kind of fault has its own dice, so that leaving one out changes the others only through what it did.
+Each kind of fault has its own random generator, so removing one affects the others only through its effects.
 """
 
 from __future__ import annotations

@@ -1,20 +1,22 @@
-"""Durable histories and queues of three nodes, while nodes die, links are cut, leaders change and snapshots are taken.
+"""Simulates durable histories and queues on three nodes under crashes, partitions, leader changes and snapshots.
 
-::
+Clients on all nodes publish, enqueue and read, sometimes reusing an idempotency key. Nodes are killed, restarted,
+isolated or made unable to receive. ``SlotCluster`` runs the production code on SQLite files, with in-memory disks and
+links and a fake clock. In two seeds out of three, commands time out sooner than most faults end.
 
-    dice ─┬─▶ clients   publish and put on all nodes, some with an idempotency key that was used before, and read
-          └─▶ faults    a node is killed, started again, cut off, or deaf; a leader hands over; a snapshot is taken
-    SlotCluster: the production code over SQLite files, with disks, links and a clock in memory
+These rules hold at all times:
 
-What must hold all the time: each node tells a channel's publications in order, once in each of its lives, and without
-a gap that it does not report; a batch is answered once, with an outcome for each; a node that has caught up shows all
-that was acknowledged before. In two seeds of three, commands are given up sooner than most faults last.
+- Each node delivers a channel's publications in order, once per incarnation, and reports any gap.
+- Each batch gets one reply, with an outcome for every item.
+- A node that has caught up has everything that was acknowledged earlier.
 
-When all is mended: every node has the same, and stores what it is given; nobody waits;
-what was acknowledged is there, at its place; what was said not to be done is not; nothing is there twice; a key stands
-for one publication; a node's publications are in its order.
+These hold once the faults are repaired:
 
-``python -m relay.test.sim.slots --seeds 1-100`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
+- All nodes have the same data and accept writes, and no request is pending.
+- Acknowledged messages are at their offsets, those reported as not done are absent, and none is stored twice.
+- Each idempotency key identifies one publication, and each node's publications are in order.
+
+Run it with ``python -m relay.test.sim.slots --seeds 1-100``, and replay a failing seed with ``--seeds N``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A ``MessageCluster`` whose links take their time, each another, and whose nodes stop and start as real ones do.
+"""A ``MessageCluster`` in which each link has its own latency, and nodes stop and start as they do in production.
 
-After every frame the invariants of links and of moves are checked (``link_invariants``, ``move_invariants``).
+``link_invariants`` and ``move_invariants`` are checked after every frame.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The simulator: it is deterministic, finds nothing where nothing is, and finds what is planted."""
+"""Tests that the simulator is deterministic, passes on correct code and catches mutants."""
 
 from __future__ import annotations
 

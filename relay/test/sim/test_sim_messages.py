@@ -1,4 +1,4 @@
-"""A share of the simulation of clients on several nodes (``relay.test.sim.messages``), and that it can fail."""
+"""A short run of the messaging simulation (``relay.test.sim.messages``), and tests that it can fail."""
 
 from __future__ import annotations
 

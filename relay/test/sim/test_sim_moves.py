@@ -1,4 +1,4 @@
-"""A share of the simulation of sessions that move (``relay.test.sim.moves``), and that it can fail."""
+"""A short run of the session migration simulation (``relay.test.sim.moves``), and tests that it can fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the simulation of a cluster's queues (``relay.test.sim.queues``), and that it can fail."""
+"""A short run of the clustered queue simulation (``relay.test.sim.queues``), and tests that it can fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the simulation of durable histories and queues (``relay.test.sim.slots``), and that it can fail."""
+"""A short run of the durable storage simulation (``relay.test.sim.slots``), and tests that it can fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client for simulations that resumes its session as an SDK does: both sides repeat what the other lacks."""
+"""A simulated client that resumes its session like an SDK, with both sides retransmitting missed frames."""
 
 from __future__ import annotations
 

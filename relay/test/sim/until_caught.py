@@ -1,8 +1,9 @@
-"""Seeds until one fails, and in JSON what failed after how much simulated time: what ``mutants`` starts for each plant.
+"""Runs seeds until one fails, and prints the failure and the simulated time as JSON. ``mutants`` runs it per mutant.
 
-Every fourth seed has five nodes: what one follower of two has acknowledged is committed, so some bugs need more.
+Every fourth seed uses five nodes. With three, a single follower's acknowledgement commits an entry, which hides some
+bugs.
 
-``python -m relay.test.sim.until_caught --plant NAME A-B SECONDS``; an empty name plants nothing.
+Usage: ``python -m relay.test.sim.until_caught --plant NAME A-B SECONDS``. An empty name applies no mutant.
 """
 
 from __future__ import annotations

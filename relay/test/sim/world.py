@@ -1,8 +1,8 @@
-"""One run: a recipe, everything that it makes, and what must hold at the end.
+"""One run of the Raft simulation: its parameters (``Recipe``), its components and its final checks.
 
-At the end all faults stop. Then within ``SETTLE_S`` there must be a leader of each group, every member must have
-applied everything, nobody may wait for an outcome any more, writes on each node must succeed without being repeated,
-the states of all must have one digest, and the history must be linearizable.
+At the end, all faults stop. Within ``SETTLE_S``, every group must have a leader, every member must have applied every
+entry, and no request may be pending. Writes on each node must then succeed without retries, all state digests must
+match, and the history must be linearizable.
 """
 
 from __future__ import annotations

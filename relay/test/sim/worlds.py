@@ -1,7 +1,7 @@
-"""The simulations with clients of messages, by name, and what a run of one has found.
+"""The registry of messaging simulations, and the result of running one.
 
-``python -m relay.test.sim.worlds PLANT A-B NAME…`` is what ``mutants`` starts: each seed in each of those worlds until
-one fails, and in JSON what failed. An empty ``PLANT`` plants nothing.
+``mutants`` runs ``python -m relay.test.sim.worlds PLANT A-B NAME…``, which tries each seed in each named simulation
+until one fails, and prints the failure as JSON. An empty ``PLANT`` applies no mutant.
 """
 
 from __future__ import annotations

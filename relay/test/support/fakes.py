@@ -1,4 +1,4 @@
-"""Stand-ins for the other side of a package border; each is verified against its interface in ``test_peer.py``."""
+"""Fake connections, gates and transports. ``test_peer.py`` verifies each against its interface."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A history for tests, kept as plainly as can be: lists in a dict. ``slow``: nothing completes before ``complete``."""
+"""A minimal history store for tests, made of lists in a dict. With ``slow``, operations wait for ``complete``."""
 
 from __future__ import annotations
 

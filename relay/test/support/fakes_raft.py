@@ -1,4 +1,4 @@
-"""A Raft group that is none: one log that all members apply after a fixed delay, for tests of what stands on groups."""
+"""A fake Raft group for testing the code built on top of one. All members apply a shared log after a fixed delay."""
 
 from __future__ import annotations
 

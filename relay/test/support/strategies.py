@@ -1,4 +1,4 @@
-"""What hypothesis makes messages, bytes and chunkings of, for the tests of parsers."""
+"""Hypothesis strategies for parser tests: messages, bytes and ways to split them into chunks."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Checks ``docs/protocol-vectors.json`` against this implementation: ``python -m relay.test.tools.check_vectors``.
 
-Every vector, also cut in two at each byte and fed byte by byte; both forms in Python; then the JSON form in the
-browser module, by node. Prints totals; the exit status is 1 when anything is wrong.
+Each vector is decoded whole, split at every position, and byte by byte. Both encodings are checked in Python, and the
+JSON encoding also in the browser module under Node.js. The command prints totals, and exits with status 1 on any
+failure.
 """
 
 from __future__ import annotations

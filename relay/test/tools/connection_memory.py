@@ -1,9 +1,9 @@
-"""What an idle connection costs: memory and processor time of accepting, by transport and reactor.
+"""Measures the memory and CPU time that an idle connection costs, by transport and reactor.
 
     python -m relay.test.tools.connection_memory [--connections 5000] [--transport ws|tcp] [--reactor epoll|uv]
 
-The clients are in a process of their own, on loopback. The listener's connections meet a core that only keeps them, so
-that what is measured is the transport's and this package's part; sessions come on top.
+The clients run in a separate process on loopback. A stub core only holds the connections, so the result covers the
+transport and protocol layers but not sessions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The operations as TypeScript declarations, for checking the console: made from the table, kept nowhere."""
+"""Generates TypeScript declarations from the admin operation table, for type-checking the console."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""A node with clients that do something, for the console's tests and pictures: a shop with orders and couriers.
+"""Runs a node with a simulated shop (orders and couriers), for the console's tests and screenshots.
 
     python -m relay.test.tools.console_world FOLDER SECONDS [PAGE …]
 
-Pictures of pages in three widths, light and dark, after clients have worked for so long.
+After the clients have run for SECONDS, the command takes screenshots of each page at three widths, in light and dark
+mode.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""How long it takes until the next candidate is on duty, over a cluster of three real nodes with fsync.
+"""Measures how long an election takes to hand over leadership, on three real nodes with fsync.
 
     python -m relay.test.tools.handover [--rounds 200] [--json]
 
-Two clients on two nodes are candidates of one election; the one on duty resigns, and the clock stops when a third
-client, which watches on the third node, hears that the other one is on duty. Exit status 0: the 99th percentile is
-within the promised 100 ms.
+Two clients on different nodes are candidates in one election. The time runs from the leader's resignation until a
+client on the third node learns of the new leader. The exit status is 0 if the 99th percentile is within the promised
+100 ms.
 """
 
 from __future__ import annotations

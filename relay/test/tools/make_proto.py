@@ -1,5 +1,6 @@
-"""Writes ``docs/relay.proto`` as the table of operations has it now, and notes what is new in it: from then on that is
-what programs rely on (``relay.test.unit.admin.test_grpc_schema``).
+"""Regenerates ``docs/relay.proto`` from the admin operation table.
+
+It also records any additions, which ``test_grpc_schema`` then requires later versions to keep.
 
     python -m relay.test.tools.make_proto
 """

@@ -1,8 +1,9 @@
-"""Composes ``docs/secure-vectors.json`` from ``docs/secure.md`` alone: ``python -m
-relay.test.tools.make_secure_vectors``.
+"""Generates ``docs/secure-vectors.json`` using only the specification in ``docs/secure.md``.
 
-Hashes, HKDF and nonces are written out here once more, with HMAC from the standard library, so that the vectors do not
-come from the code that they test; curves and ciphers are the library's on both sides.
+    python -m relay.test.tools.make_secure_vectors
+
+Hashing, HKDF and nonces are reimplemented here with the standard library's HMAC, so that the vectors do not come from
+the code they test. Both implementations use the same library for curves and ciphers.
 """
 
 from __future__ import annotations

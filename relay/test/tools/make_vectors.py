@@ -1,19 +1,21 @@
-"""Writes ``docs/protocol-vectors.json``: ``python -m relay.test.tools.make_vectors``.
+"""Generates ``docs/protocol-vectors.json``: ``python -m relay.test.tools.make_vectors``.
 
-The frames are put together here from single bytes, as ``docs/protocol.md`` says, and never by ``relay.wire``: the
-file is what the encoders of all languages are held against. A test checks that the file is what this module writes.
+Frames are assembled byte by byte from ``docs/protocol.md``, never with ``relay.wire``, because the file is the
+reference for the encoders in every language. A test checks that the file is up to date.
 
-A vector is an object with ``name``, ``description`` and
+Each vector is an object with a ``name``, a ``description`` and some of these keys:
 
-- ``message``: what the frame says, or ``messages`` for a stream: ``kind``, ``name``, ``seq``, ``flags``, ``codec`` as
-  in the header (absent: 0 or empty), ``body`` in hex, ``fields`` by name (bytes in hex, filters as numbers);
-- ``binary``: one frame in hex, ``json``: one object; both mean the message;
-- ``stream``: bytes of a binary stream after the preface, in hex, ``lines``: text of a JSON stream;
-- ``decode_only``: a decoder takes it, but an encoder writes it in another way (``again``, when there is a JSON form);
-- ``refused``: the frame is well-formed and is answered by the error ``unsupported``;
-- ``strict_only``: the object is wrong in a way that a general JSON parser may not show (a doubled key, ``5.0``);
-- ``frame_bytes_max``: the decoder's limit when it is not that of the file;
-- ``error``: the decoder fails with that error once it has given out ``messages``; the connection ends.
+- ``message`` (or ``messages``, for a stream): the decoded content. It has the header's ``kind``, ``name``, ``seq``,
+  ``flags`` and ``codec`` (0 or empty if absent), the ``body`` in hex, and ``fields`` by name (bytes in hex, filters as
+  numbers).
+- ``binary`` and ``json``: the message as one frame in hex, and as one JSON object.
+- ``stream`` and ``lines``: a binary stream after the preface, in hex, and the text of a JSON stream.
+- ``decode_only``: decoders accept the input, but encoders write it differently (``again`` has the JSON version, if
+  any).
+- ``refused``: the frame is well-formed, but is answered with the error ``unsupported``.
+- ``strict_only``: the object has an error that a general JSON parser may not reveal (a duplicate key, ``5.0``).
+- ``frame_bytes_max``: the decoder's limit, if it differs from the file's default.
+- ``error``: the decoder fails with this error after producing ``messages``, and the connection closes.
 """
 
 from __future__ import annotations

@@ -1,11 +1,14 @@
-"""What queues cost: put, deliver and acknowledge through a node on SQLite, and a start with many queues.
+"""Benchmarks queues on a node with SQLite: message throughput, and start-up time with many queues.
 
     python -m relay.test.tools.queue_bench [--seconds 10] [--queues 100000] [--json]
 
-``rate``: messages a second that were put (answered when on the disk), delivered and acknowledged, 200 bytes each, over
-one connection each way; ``node_us``: CPU time of the node for each, all its threads. ``start_s``: from starting the
-process until it answers, with ``--queues`` queues that hold one message each, against ``empty_start_s``; ``rss_mb``
-after it, against ``empty_rss_mb``. ``start_cpu_s``: CPU time until then, which other load does not change as much.
+- ``rate``: 200-byte messages per second that are durably enqueued, delivered and acknowledged, with one producer and
+  one consumer connection.
+- ``node_us``: the node's CPU time per message, across all threads.
+- ``start_s``: time from process start to the first reply, with ``--queues`` queues of one message each. Compare it with
+  ``empty_start_s``.
+- ``rss_mb``: memory use after start-up. Compare it with ``empty_rss_mb``.
+- ``start_cpu_s``: CPU time for start-up, which is less sensitive to other load.
 """
 
 from __future__ import annotations

@@ -1,17 +1,13 @@
-"""``python -m relay.test.tools.raft_scenarios [--level protocol|strict] FILE...``: do the scenario files hold?
+"""Runs Raft scenario files: ``python -m relay.test.tools.raft_scenarios [--level protocol|strict] FILE...``.
 
-Three kinds of files are told apart by their first command:
+A file's first command determines its kind:
 
-============  ====================================  ===========================================
-kind          commands                              judges
-============  ====================================  ===========================================
-quorum        committed, vote                       majorities and joint majorities
-confchange    simple, enter-joint, leave-joint      changes of configurations
-interaction   everything else                       whole nodes, see ``raft_interaction``
-============  ====================================  ===========================================
+- quorum (``committed``, ``vote``): checks majorities and joint majorities.
+- confchange (``simple``, ``enter-joint``, ``leave-joint``): checks configuration changes.
+- interaction (any other command): checks whole nodes; see ``raft_interaction``.
 
-A line per file, ``FILE passed/total``; below it the first difference of each directive that does not hold. The exit
-status is 1 when any does not. ``strict`` compares every byte, ``protocol`` ignores the nodes' log lines on both sides.
+The command prints ``FILE passed/total`` for each file, followed by the first difference in each failing directive, and
+exits with status 1 if any fails. ``strict`` compares every byte, while ``protocol`` ignores the nodes' log lines.
 """
 
 from __future__ import annotations

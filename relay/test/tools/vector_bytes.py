@@ -1,7 +1,7 @@
-"""Frames of the protocol put together from single bytes, and the shapes of test vectors.
+"""Builds protocol frames byte by byte, and defines the structure of test vectors.
 
-Apart from ``relay.wire`` on purpose: with it ``relay.test.tools.make_vectors`` writes what the encoders are held
-against.
+It deliberately avoids ``relay.wire``, because ``make_vectors`` uses it to write the reference for that package's
+encoders.
 """
 
 from __future__ import annotations

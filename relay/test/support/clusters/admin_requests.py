@@ -1,4 +1,4 @@
-"""What operators ask the nodes of a ``MessageCluster``."""
+"""Sends admin requests to the nodes of a ``MessageCluster``."""
 
 from __future__ import annotations
 

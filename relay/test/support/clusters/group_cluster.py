@@ -1,7 +1,7 @@
-"""Nodes with groups in one process: the production code over disks, links and a clock in memory.
+"""An in-process cluster that runs the production Raft groups on in-memory disks and links with a fake clock.
 
-Frames take 1 ms, a write to the log 1 ms, background work 1 ms. ``cluster.links[(a, b)]`` is cut with ``cut``; a node
-is killed with ``kill`` and comes back with what its disk had synced.
+Frames, log writes and background jobs each take 1 ms. ``cut`` breaks a link in ``cluster.links[(a, b)]``. A node
+stopped with ``kill`` restarts with only the data that its disk had synced.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Some nodes' cores with messages between them, on one fake clock: links are lists, and are cut and counted by
-tests."""
+"""An in-process cluster of cores that exchange messages on one fake clock, over links that tests can cut and inspect.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Queues of a cluster in one process: cores with one store, messages between them as bytes, and a leader that the test
-names."""
+"""An in-process queue cluster: cores that share one store and exchange encoded messages. The test picks the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster in memory for tests of the core: every node writes at once, and messages wait until they are delivered."""
+"""An in-memory cluster for testing the Raft core. Writes complete immediately, and messages wait for delivery."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The format of scenario files: commands with the output they must have.
+"""Parses Raft scenario files, which list commands and their expected output.
 
 ::
 
@@ -8,8 +8,8 @@
     ----
     the expected output, up to a blank line
 
-An output that itself has blank lines stands between two lines ``----`` above it and two below it. A command may go on
-in the next line after a backslash. ``key=(a, b)`` has two values, ``flag`` none.
+Output that contains blank lines is enclosed by two ``----`` lines above and two below. A backslash continues a command
+on the next line. ``key=(a, b)`` has two values, and ``flag`` has none.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Nodes on a bench: what the commands of the interaction scenarios drive by hand.
+"""A harness of Raft nodes that the interaction scenarios drive step by step.
 
-There is no clock and no network. ``process_ready`` takes a node's Ready and puts its messages into one pile,
-``deliver`` hands over those for one node in the order of the pile, ``stabilize`` does both for all nodes, and the work
-of the storage threads, until nothing is left. Everything that happens is written into the output.
+There is no clock or network. ``process_ready`` handles a node's Ready and adds its messages to a shared list.
+``deliver`` passes a node its messages in order. ``stabilize`` repeats both for all nodes, along with the storage
+threads' work, until nothing is left. Every event is written to the output.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands of the interaction scenarios: a table from the name to a function over the bench."""
+"""The commands of the Raft interaction scenarios, as functions that operate on the harness."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Nodes with durable histories in one process: the production code over real SQLite files, with disks, links and a
-clock in memory."""
+"""An in-process cluster with durable histories, using real SQLite files, in-memory disks and links, and a fake clock.
+"""
 
 from __future__ import annotations
 

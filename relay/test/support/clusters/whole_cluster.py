@@ -1,4 +1,4 @@
-"""Nodes with cores, messages between them, and groups of slots, in one process and on one fake clock."""
+"""An in-process cluster that combines cores, message routing and slot (shard) Raft groups on one fake clock."""
 
 from __future__ import annotations
 

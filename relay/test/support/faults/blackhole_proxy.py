@@ -1,4 +1,4 @@
-"""A TCP proxy that swallows what passes through it, and then breaks the connections: what a dying network does."""
+"""A TCP proxy that simulates a failing network by discarding traffic and then breaking its connections."""
 
 from __future__ import annotations
 

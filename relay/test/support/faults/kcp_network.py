@@ -1,4 +1,4 @@
-"""Two KCP sessions and a network between them in simulated time: loss, duplication, delay, reordering, noise."""
+"""A simulated network between two KCP sessions, with loss, duplication, delay, reordering and noise."""
 
 from __future__ import annotations
 

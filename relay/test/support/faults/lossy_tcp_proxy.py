@@ -1,7 +1,7 @@
-"""A proxy that behaves like a bad network: it swallows what is under way, then resets; or is not there for a while.
+"""A TCP proxy that simulates a bad network by discarding data and resetting connections, or by going offline.
 
-Runs on an asyncio loop of the caller. Each connection through it is a pair of pumps; ``break_one`` lets a pair swallow
-up to some bytes in each direction (the sender believes them sent: they are lost) and then resets both ends.
+It runs on the caller's asyncio loop. ``break_one`` makes one connection discard some bytes in each direction, which the
+senders believe were sent, and then resets both ends.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""A proxy for datagrams that behaves like a bad network: loses, doubles, reorders, changes addresses, goes silent.
+"""A UDP proxy that simulates a bad network with loss, duplication, reordering, address changes and outages.
 
-Runs on an asyncio loop of the caller, with the methods of ``relay.test.support.faults.lossy_tcp_proxy.BadNetwork``.
-Each address that sends to it is a flow with a socket of its own towards the target, as behind a NAT; who has been
-silent for ``FORGET_S`` is forgotten. ``break_one`` does one of:
+It runs on the caller's asyncio loop, and has the same methods as ``lossy_tcp_proxy.BadNetwork``. Like a NAT, it gives
+each source address a flow with its own socket to the target, which expires after ``FORGET_S`` of silence. ``break_one``
+injects one of these faults:
 
-- *rebind*: the flow gets another socket, so that the target sees another address;
-- *silence*: nothing passes for some seconds;
-- *gone*: nothing passes any more; whoever is there has to come again from another port.
+- *rebind*: the flow gets a new socket, so the target sees a new address.
+- *silence*: the flow drops everything for a few seconds.
+- *gone*: the flow drops everything permanently, so the client must reconnect from another port.
 
-Sockets are read until they are empty, up to ``READS_MAX`` datagrams a turn: asyncio's own endpoints read one, and lose
-the rest as soon as there is much to do. ``dropped`` counts what the kernel lost all the same, which nobody ordered.
+Each socket is drained, up to ``READS_MAX`` datagrams per loop iteration, because asyncio's own endpoints read only one
+and lose the rest under load. ``dropped`` counts the datagrams that the kernel dropped anyway.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Homes behind NATs of seven kinds, in network namespaces: what a direct path has to get through.
+"""Builds home networks behind seven types of NAT in network namespaces, for testing NAT traversal.
 
 ::
 
@@ -6,19 +6,16 @@
                                                          ├─ bridge and router: they stand for the internet
     node ─────────────────────── 198.18.0.1, 198.18.0.100 ─┘
 
-What leaves a NAT passes the router, as it would pass many: a datagram with a short life dies there.
+Traffic that leaves a NAT passes through the router, so a datagram with a low TTL expires there, as it would on the
+internet.
 
-===========  =======================================================  ==================================================
-kind         a datagram from inside leaves from                       what comes in
-===========  =======================================================  ==================================================
-full         one port for each of the host's                          everything to that port
-addr         the same                                                 from addresses that the host has sent to
-port         the same                                                 from address and port that the host has sent to
-portnodrop   the same, but another when a stranger was there first    likewise
-sym          another, random port for each peer                       likewise
-symseq       the next port for each peer                              likewise
-blocked      not at all: no UDP                                       -
-===========  =======================================================  ==================================================
+- full: one external port per internal port. Accepts anything sent to that port.
+- addr: like full, but accepts only addresses that the host has sent to.
+- port: like full, but accepts only the address and port pairs that the host has sent to.
+- portnodrop: like port, but uses a different external port if an unsolicited datagram arrived first.
+- sym: a random external port for each peer. Filters like port.
+- symseq: the next external port for each peer. Filters like port.
+- blocked: no UDP at all.
 """
 
 from __future__ import annotations

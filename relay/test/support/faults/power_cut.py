@@ -1,14 +1,13 @@
-"""Power cuts for one directory: what a killed program never synced is taken back. Killing alone loses nothing of it.
+"""Simulates a power cut in one directory by undoing the writes that a killed program never synced.
 
-    shim = build(scratch)                          the library of ``power_cut.c``, by the machine's C compiler
-    env  = environment(shim, directory, log)       for the program that writes there
-    cut(log, directory, random)                    after the program was killed: the directory as after a power cut
+    shim = build(scratch)                       # compile power_cut.c with the host's C compiler
+    env = environment(shim, directory, log)     # the environment for the program under test
+    cut(log, directory, random)                 # after killing the program, undo its unsynced writes
 
-What is modelled: bytes written and not covered by a later fsync or fdatasync of the file are lost, all of them or, as a
-disk's cache does it, some sectors of them; names made, changed or removed are lost until the directory is synced (a new
-file's name is there once the file itself was synced, as on ext4 and XFS). Not modelled: directories that are made or
-removed, and disks that lie about what they synced. A program that maps a file for shared writing cannot be followed:
-``cut`` refuses.
+Bytes that no later fsync or fdatasync covered are lost, either entirely or sector by sector as in a disk cache.
+Creating, renaming or removing a file is lost unless the directory was synced; as on ext4 and XFS, syncing a new file
+also persists its name. Creating and removing directories is not modelled, nor are disks that lie about syncing. Writes
+through a shared memory mapping cannot be tracked, so ``cut`` raises an error if the program made one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A Python process whose wall clock can be set: ``time.time`` adds what stands in a file; monotonic time goes on.
+"""Lets a test change a child process's wall clock. ``time.time`` adds an offset from a file; monotonic time is
+unchanged.
+
+::
 
     clock = SteppedClock(folder)
     subprocess.Popen(…, env={**os.environ, "PYTHONPATH": folder})

@@ -1,13 +1,11 @@
-"""A disk that forgets: :class:`relay.store.filesystem.FileSystem` in memory, with crashes, torn sectors and errors on
-request.
+"""An in-memory ``relay.store.filesystem.FileSystem`` that can simulate crashes, torn sectors and I/O errors.
 
-What was written since the last sync of a file is kept per sector of 512 bytes, every version of it. At a crash each
-such sector becomes, by the dice given, what was durable, any version written since, or (torn) the beginning of one and
-the end of the other: so unsynced writes are lost, kept, torn and reordered. Names created, renamed and removed since
-the last sync of their directory are each kept or lost, too.
+It keeps every version of each 512-byte sector written since the file's last sync. In a crash, each such sector randomly
+becomes the durable version, any later version, or a torn mix of two. Unsynced writes can therefore be lost, kept, torn
+or reordered. Each file creation, rename or removal since the directory's last sync is also either kept or lost.
 
-A failed sync does what Linux does: the dirty sectors count as clean but are not on the disk. Who syncs again gets a
-success and loses them at the next crash.
+A failed sync behaves as on Linux: the dirty sectors are marked clean without reaching the disk. A second sync succeeds,
+but the data is lost in the next crash.
 """
 
 from __future__ import annotations

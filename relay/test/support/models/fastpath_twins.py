@@ -1,6 +1,6 @@
-"""Two nodes without sockets that are sent the same bytes: one with the lane and all compiled code, one with none.
+"""Feeds the same bytes to two socketless nodes, one with the C fast path and one in pure Python.
 
-``Twins.agree`` compares what their clients have got, every slot of their sessions and pulls, and all counters.
+``Twins.agree`` compares their clients' output, every attribute of their sessions and pending calls, and all counters.
 """
 
 from __future__ import annotations

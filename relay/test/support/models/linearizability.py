@@ -1,21 +1,21 @@
-"""Is a recorded history linearizable? And ``python -m relay.test.support.models.linearizability DIR`` over recorded
-registers.
+"""A linearizability checker for recorded histories.
 
-A history is a set of operations, each with the moment it was called and the moment it returned. It is linearizable if
-every operation can be thought to happen at one moment between the two, in an order in which a single copy of the state
-would have given the results that were seen (Herlihy and Wing 1990). An operation that never returned, or whose result
-is unknown, may happen at any moment after its call, or never.
+A history is a set of operations, each with a call time and a return time. It is linearizable if each operation can be
+placed at one instant between the two, such that a single copy of the state would produce the observed results (Herlihy
+and Wing 1990). An operation that never returned, or whose result is unknown, may take effect at any time after its
+call, or never.
 
-:func:`linearizable` is the search of Wing and Gong (1993) with the cache of Lowe (2017). The events stand in a list; an
-operation whose call comes before the first return in the list may be the next one. One that fits the state is lifted
-out of the list with its return and the search begins anew at the front; when a return is reached, what was lifted last
-goes back in and the next candidate is tried. A set of operations that has once led to a state is not tried again.
+``linearizable`` uses the search of Wing and Gong (1993) with Lowe's cache (2017). Events are kept in a list, and any
+operation called before the list's first return is a candidate to go next. A candidate that fits the state is removed
+along with its return, and the search restarts from the front. On reaching a return, the search puts the last removed
+operation back and tries the next candidate. A set of operations that has already led to a given state is not tried
+again.
 
-The command reads ``etcd_NNN.log`` files::
+``python -m relay.test.support.models.linearizability DIR`` reads ``etcd_NNN.log`` files in this format::
 
     INFO  jepsen.util - PROCESS :invoke|:ok|:fail|:info :read|:write|:cas VALUE
 
-and ``verdicts.txt``, prints each history on which the search and the verdict differ and then ``51 of 51``.
+It prints each history whose result differs from ``verdicts.txt``, and then a total such as ``51 of 51``.
 """
 
 from __future__ import annotations

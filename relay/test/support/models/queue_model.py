@@ -1,15 +1,15 @@
-"""What a queue promises, as a checker beside the real thing: the core, a slow store, consumers that come and go.
+"""A model checker for queue guarantees, run against the real core with a slow store and changing consumers.
 
     python -m relay.test.support.models.queue_model [--examples 5000] [--seed N] [--json]
 
-``Run`` carries out a list of steps and keeps its own record. After each it checks of every delivery:
+``Run`` executes a list of steps and keeps its own record. After each step, it checks every delivery:
 
-- it is a message that somebody put, not one whose acknowledgement was answered, and nobody else holds it;
-- it says the how manieth it is, counted from what the store knew at the last start, and not more than the most allowed;
-- no earlier message of its ordering key, of those that were due from the start, is still to be done.
+- The message was enqueued, has no confirmed acknowledgement, and is not held by another consumer.
+- Its attempt number is correct, counting from the stored value at the last start, and is within the limit.
+- No earlier undelayed message with the same ordering key is still outstanding.
 
-At the end, with one consumer that acknowledges everything, nothing is left, and what was answered is
-acknowledged or dead.
+At the end, one consumer acknowledges everything. The queue must then be empty, and every accepted message must be
+acknowledged or dead-lettered.
 """
 
 from __future__ import annotations

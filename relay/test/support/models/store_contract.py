@@ -1,13 +1,13 @@
-"""What every store has to keep to, whatever it is made of: mixins for the tests of each.
+"""Contract tests that every store implementation must pass, as mixins.
 
-A test case mixes in ``HistoryContract``, or ``LogContract`` for a log that is no store of the node, or
-``QueueContract`` or ``PresenceContract`` of the module beside it (``store_contract_queues``), and gives::
+A test case mixes in ``HistoryContract``, ``LogContract`` (for a log that is not one of the node's stores), or
+``QueueContract`` or ``PresenceContract`` from ``store_contract_queues``. It must provide::
 
-    store(**settings)   an open store with these settings of section ``store``: .history, .queues, .presence
-    settled(store)      has everything done that was submitted; gives a Deferred or None
-    trimmed(store)      has everything removed that is over its limits or has expired; likewise
+    store(**settings)   return an open store (.history, .queues, .presence) with these settings of the store section
+    settled(store)      complete all submitted operations; return a Deferred or None
+    trimmed(store)      remove everything expired or over the limits; return a Deferred or None
 
-``self.now_ms`` is the store's time.
+``self.now_ms`` is the store's current time.
 """
 
 from __future__ import annotations

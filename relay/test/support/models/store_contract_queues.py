@@ -1,4 +1,4 @@
-"""What every store of queues and of last-seen times has to keep to: see ``store_contract``."""
+"""Contract tests for stores of queues and last-seen times. ``store_contract`` explains how to use them."""
 
 from __future__ import annotations
 

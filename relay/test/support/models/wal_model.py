@@ -1,5 +1,5 @@
-"""What a log must hold, said as plainly as possible, and random work for it: the twin that ``relay.store.wal.log`` is
-compared with."""
+"""A simple reference model of the write-ahead log (``relay.store.wal.log``), and a random workload for comparing them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""More of what an application does with channels, on Twisted and on asyncio: last values, groups, wills, members."""
+"""Client scenarios for last values, shared subscriptions, wills and channel members. See ``client_scenarios``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an application does with channels that keep history, on Twisted and on asyncio; see ``client_scenarios``."""
+"""Client scenarios for channels with history. See ``client_scenarios``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scenarios of the client with queues; see ``relay.test.support.scenarios.client_scenarios``."""
+"""Client scenarios for queues. See ``client_scenarios``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""What an application does with the client, written once and run on Twisted and on asyncio.
+"""Scenarios that use the client as an application would, written once and run on both Twisted and asyncio.
 
-A scenario is a coroutine over ``connect(url, **settings)``; ``node`` may be told to misbehave from either event loop.
+A scenario is a coroutine that opens clients with ``connect(url, **settings)``. It can inject faults through ``node``
+from either event loop.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""Scenarios of the client over every transport and in both forms; see
-``relay.test.support.scenarios.client_scenarios``."""
+"""Client scenarios for every transport and both encodings. See ``client_scenarios``."""
 
 from __future__ import annotations
 

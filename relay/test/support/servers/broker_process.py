@@ -1,6 +1,6 @@
-"""Real brokers on free loopback ports, started by the test: Kafka, NATS, RabbitMQ, Mosquitto; blocking.
+"""Runs real Kafka, NATS, RabbitMQ and Mosquitto brokers on free loopback ports. All calls block.
 
-Kafka's jars are fetched by Maven once, and kept in the user's cache; the others are Debian's packages.
+Maven downloads Kafka's jars once into the user's cache. The other brokers come from Debian packages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Headless Chromium for tests: Debian's, driven by Debian's chromedriver through Selenium."""
+"""Drives Debian's headless Chromium through chromedriver and Selenium."""
 
 from __future__ import annotations
 

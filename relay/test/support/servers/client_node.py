@@ -1,4 +1,4 @@
-"""A node's core and real listeners in the test's process, for clients over real sockets."""
+"""Runs a node's core and real listeners in the test process, for clients that use real sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster of real nodes as processes of their own, on free loopback ports; blocking, as ``node_process``."""
+"""Runs a cluster of real node processes on free loopback ports. All calls block."""
 
 from __future__ import annotations
 

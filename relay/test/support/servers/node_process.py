@@ -1,7 +1,6 @@
-"""A real node: ``twistd relay`` as a process of its own, on free loopback ports, in a directory of its own.
+"""Runs ``twistd relay`` as a child process, on free loopback ports and in its own directory.
 
-Used by the tests and campaigns that need the whole way: signals, browsers, soak, garbage. Blocking; not for use inside
-a reactor.
+End-to-end tests and campaigns use it. All calls block, so do not use it inside a running reactor.
 """
 
 from __future__ import annotations

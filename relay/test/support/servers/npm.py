@@ -1,4 +1,4 @@
-"""npm packages for tests: installed once, in the versions given here, into ``bench/.build/npm``."""
+"""Installs pinned npm packages for the tests into ``bench/.build/npm``, once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Python programs for tests that would not fit beside relay's own packages: each in a folder of its own."""
+"""Installs Python tools whose dependencies conflict with relay's, each in its own directory."""
 
 from __future__ import annotations
 

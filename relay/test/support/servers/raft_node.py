@@ -1,16 +1,14 @@
-"""One node of a cluster as a process, for tests and measurements: a command a line on standard input, JSON lines back.
+"""A Raft node process for tests and benchmarks. It reads one command per line and replies with JSON lines.
 
     python -m relay.test.support.servers.raft_node CONFIG.json
         {"data": …, "groups": N, "cluster": {…}, "reactor": "auto"}
 
-======================================  ==============================================================================
-``status``                              of group 1
-``put TEXT``                            propose; the outcome
-``load SECONDS OUTSTANDING BYTES``      propose as fast as outcomes come; commits/s and latencies in ms
-``member add|promote|remove NODE``      the outcome: voters, learners …
-``transfer NODE``                       the outcome
-``leading``                             how many groups this node leads, and how many are quiet
-======================================  ==============================================================================
+- ``status``: report the status of group 1.
+- ``put TEXT``: propose an entry and report the outcome.
+- ``load SECONDS OUTSTANDING BYTES``: propose as fast as possible, and report commits per second and latencies in ms.
+- ``member add|promote|remove NODE``: change the membership, and report the voters and learners.
+- ``transfer NODE``: transfer leadership and report the outcome.
+- ``leading``: report how many groups this node leads, and how many are idle.
 """
 
 from __future__ import annotations

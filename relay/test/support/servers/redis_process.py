@@ -1,4 +1,4 @@
-"""A real ``redis-server`` (Debian's package) on a free loopback port, and nodes that share it; blocking."""
+"""Runs a real ``redis-server`` on a free loopback port, and nodes that share it. All calls block."""
 
 from __future__ import annotations
 

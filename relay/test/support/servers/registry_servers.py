@@ -1,4 +1,7 @@
-"""Real registries on free loopback ports: Debian's etcd and ZooKeeper, conda-forge's Consul; blocking."""
+"""Runs real service registries on free loopback ports: etcd, ZooKeeper and Consul. All calls block.
+
+etcd and ZooKeeper come from Debian, and Consul from conda-forge.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Another server that a test starts, stops and starts anew on the same ports and data; blocking."""
+"""Base class for third-party servers that a test can stop and restart with the same ports and data. All calls block."""
 
 from __future__ import annotations
 
