@@ -1,4 +1,4 @@
-"""Checks each snippet that docs/operating.md tells operators to copy, using the program it is written for."""
+"""Checks each snippet that docs/deployment tells operators to copy, using the program it is written for."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ from relay.config.loader.env import override
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 
-PAGE = DOCS / "deployment/monitoring.md"
-
 
 class CopyCase(SynchronousTestCase):
     """``folder`` is the test's own."""
@@ -32,9 +30,10 @@ class CopyCase(SynchronousTestCase):
         self.folder = Path(tempfile.mkdtemp(prefix="relay-operating-"))
         self.addCleanup(shutil.rmtree, self.folder, True)
 
-    def block(self, begins: str) -> str:
-        """The block of the page that begins so."""
-        blocks = re.findall(r"^```\w*\n(.*?)^```", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    def block(self, page: str, begins: str) -> str:
+        """Return the code block of a deployment page that starts with ``begins``."""
+        text = (DOCS / "deployment" / page).read_text("utf-8")
+        blocks = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         (found,) = [each for each in blocks if each.startswith(begins)]
         return str(found)
 
@@ -45,7 +44,7 @@ class CopiedTests(CopyCase):
     def test_unit(self) -> None:
         """systemd has nothing against it, once the programs are where they are installed."""
         analyze = require("systemd-analyze")
-        text = self.block("[Unit]").replace("/opt/relay/bin", os.path.dirname(sys.executable))
+        text = self.block("systemd.md", "[Unit]").replace("/opt/relay/bin", os.path.dirname(sys.executable))
         unit = self.folder / "relay.service"
         unit.write_text(text)
         done = subprocess.run([analyze, "verify", "--man=no", str(unit)], capture_output=True, text=True, check=False)
@@ -58,7 +57,7 @@ class CopiedTests(CopyCase):
         log = self.folder / "relay.log"
         log.write_text("a line\n")
         rules = self.folder / "rules"
-        rules.write_text(self.block("/var/log/relay").replace("/var/log/relay", str(self.folder)))
+        rules.write_text(self.block("systemd.md", "/var/log/relay").replace("/var/log/relay", str(self.folder)))
         rules.chmod(0o600)
         command = [logrotate, "--force", "--state", str(self.folder / "state"), str(rules)]
         subprocess.run(command, check=True, capture_output=True)
@@ -67,14 +66,14 @@ class CopiedTests(CopyCase):
     def test_containers(self) -> None:
         """The compose file's variables make the configuration of ``relay init`` one that others reach; the Dockerfile
         starts the node by options that there are."""
-        compose = yaml.safe_load(self.block("services:"))["services"]["relay"]
+        compose = yaml.safe_load(self.block("docker.md", "services:"))["services"]["relay"]
         file = str(self.folder / "relay.yaml")
         self.assertEqual(CliRunner().invoke(cli, ["init", file]).exit_code, 0)
         tree: dict[str, object] = yaml.safe_load(Path(file).read_text())
         override(tree, compose["environment"])
         self.assertEqual([each["address"] for each in tree["listeners"]], ["tcp:8080", "tcp:8000"])  # type: ignore[attr-defined]
         self.assertEqual(examine(file, compose["environment"])[0], [])
-        docker = self.block("FROM")
+        docker = self.block("docker.md", "FROM")
         self.assertIn('ENTRYPOINT ["relay", "run", "--no-banner"]', docker)
         exposed = re.findall(r"^EXPOSE (.*)$", docker, re.MULTILINE)[0].split()
         self.assertEqual([each.split(":")[1] for each in compose["ports"]], exposed)

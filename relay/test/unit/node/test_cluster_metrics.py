@@ -400,7 +400,7 @@ class DocumentTests(SynchronousTestCase):
     """The page for operators."""
 
     def test_all_are_documented(self):
-        """docs/operating.md names each family and no other; docs/cluster.md names only such."""
+        """The monitoring page lists exactly the cluster's metrics, and the alerts use only those."""
         member = GroupCluster(1)[1]
         text = text_of(ClusterCollector(lambda: member.groups, transport(), member.log, 64))
         messages = MessageCluster(2)
@@ -411,5 +411,5 @@ class DocumentTests(SynchronousTestCase):
         page = (DOCS / "deployment/monitoring.md").read_text()
         told = set(re.findall(r"`(relay_cluster_\w+)`", page))
         self.assertEqual(sorted(told), sorted(named))
-        watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "deployment/cluster.md").read_text()))
+        watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "deployment/cluster-operations.md").read_text()))
         self.assertEqual({name.removesuffix("_bucket") for name in watched} - named, set())
