@@ -31,6 +31,10 @@ class Declined(Unauthenticated):
     """Passes the client on to the next authenticator. The message is reported only if none accepts it."""
 
 
+class KeyReplaced(Unauthenticated):
+    """A token's signing key is no longer configured, but the client could get a token from another issuer."""
+
+
 class Grant(msgspec.Struct, frozen=True):
     """An issuer's description of a session. An empty ``user`` leaves it unbound; an empty ``realm`` is the default."""
 

@@ -19,6 +19,7 @@ from relay.config.auth import EVERYTHING, Auth, Permit
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator
 from relay.core.auth.dynamic import ProcedureAuthenticator
+from relay.core.auth.grant import KeyReplaced
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.static import StaticAuthenticator
@@ -31,6 +32,7 @@ from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
 
 ANONYMOUS: Final = "anonymous"
+JWT: Final = "jwt"
 ANY_ROLE: Final = "procedure"
 """The source of identities from an authenticator procedure that may assign any role."""
 DIGEST_CHARACTERS: Final = 12
@@ -67,6 +69,7 @@ class CredentialSources:
         self._by_user: dict[tuple[str, str, str], str] = {}
         self._by_key: dict[str, str] = {}
         self._anonymous: IAuthenticator | None = None
+        self._has_issuer = any(isinstance(each, JwtAuthenticator) for each in chain)
         for each in chain:
             self._add(config, each)
 
@@ -99,8 +102,7 @@ class CredentialSources:
         subscriptions = identity.subscriptions if entry.subscriptions is None else entry.subscriptions
         if (permit is before.permit or permit == before.permit) and subscriptions == identity.subscriptions:
             return identity
-        rebound = identity.user and identity.user != identity.owner and permit.bind != before.permit.bind
-        if rebound and not is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user):
+        if _may_bind(before.permit, identity) and not _may_bind(permit, identity):
             raise Unauthenticated(f"the permission `bind` for user {identity.user} was removed from the configuration")
         permissions = permissions_for(permit, identity.user).in_rooms(before.rooms)
         return attrs.evolve(identity, permissions=permissions, subscriptions=subscriptions)
@@ -110,6 +112,8 @@ class CredentialSources:
         kind, _, detail = identity.source.partition(":")
         if kind == ANY_ROLE and ANY_ROLE in self._entries:
             return self._entries[ANY_ROLE]
+        if kind == JWT and self._has_issuer:
+            raise KeyReplaced("the key that signed the token was replaced or removed (auth.jwt)")
         if kind != ANONYMOUS:
             raise Unauthenticated("the credentials were changed or removed in the server's configuration")
         # There was no credential to verify, so the login can simply be repeated.
@@ -125,7 +129,7 @@ class CredentialSources:
         name = authenticator.name
         if isinstance(authenticator, JwtAuthenticator):
             issuer = authenticator.config
-            source = source_name("jwt", authenticator.key_name, issuer.issuer, issuer.audience)
+            source = source_name(JWT, authenticator.key_name, issuer.issuer, issuer.audience)
             self._add_authenticator(authenticator, source, Entry(issuer.permissions))
         elif isinstance(authenticator, CallOutAuthenticator):
             permit = next(each.permissions for each in config.http if each.name == name)
@@ -159,3 +163,9 @@ class CredentialSources:
             source = f"{source}:{authenticator.name}"
         self._by_authenticator[id(authenticator)] = source
         self._entries[source] = entry
+
+
+def _may_bind(permit: Permit, identity: Identity) -> bool:
+    """Return whether ``identity`` is bound to another user, and ``permit`` is what allows that rather than a plugin."""
+    rebound = identity.user not in ("", identity.owner)
+    return rebound and is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user)

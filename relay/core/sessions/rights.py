@@ -21,10 +21,11 @@ import attrs
 
 from relay import errors
 from relay.config.auth import Permit
+from relay.core.auth.grant import KeyReplaced
 from relay.core.authorization import allows_everything, is_allowed, session_may, subscription_request
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.hub import error_message
-from relay.core.permissions import Permissions, covers
+from relay.core.permissions import Permissions
 from relay.core.queues.registry import INBOX
 from relay.core.rpc.pending_calls import HandlerCall
 from relay.core.rpc.system_access import check_provider
@@ -32,6 +33,7 @@ from relay.core.sessions.persistence import FILLER
 from relay.core.sessions.session import kept_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
+from relay.wire.names import matches
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -74,6 +76,12 @@ class SessionRights:
         try:
             identity = self.current(session.identity)
         except errors.Unauthenticated as error:
+            warning_s = self._hub.config.auth.expiry_warning_s
+            if isinstance(error, KeyReplaced) and session.peer is not None and warning_s:
+                # Treat it as an expiry, so that replacing a key does not disconnect the clients that can refresh.
+                self._sessions.proofs.expire(session, warning_s)
+                self._recheck_grants(session)
+                return True
             self.close(session, str(error))
             return False
         if session.moving is not None:
@@ -151,7 +159,8 @@ class SessionRights:
             try:
                 token = self.current(grant.token)
             except errors.Unauthenticated as error:
-                channels.revoke(session, name, errors.Denied(f"the subscription token is no longer valid: {error}"))
+                reason = errors.Expired if isinstance(error, KeyReplaced) else errors.Denied  # expiry prompts a renewal
+                channels.revoke(session, name, reason(f"the subscription token is no longer valid: {error}"))
                 continue
             renewed = grant if token is grant.token else SubscriptionGrant.of(token, name)
             if token.user not in ("", session.user):
@@ -226,4 +235,4 @@ def _missing(session: Session, permissions: Permissions, name: str) -> str:
 
 def _may_read(session: Session, channel: str) -> bool:
     allowed = session_may(session, "subscribe", "channel", channel)
-    return allowed or any(covers(pattern, channel) for pattern in session.subscriptions)
+    return allowed or any(matches(pattern, channel) for pattern in session.subscriptions)

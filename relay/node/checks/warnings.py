@@ -11,7 +11,9 @@ from twisted.logger import Logger
 
 from relay.config import Config, Listener
 from relay.core.auth.chain import IF_ALONE, KINDS, anonymous_on, asks_anonymous, elsewhere, proofs
+from relay.core.authorization import explicit_patterns
 from relay.core.hub import PRIVATE
+from relay.core.permissions import Permissions
 from relay.node.endpoints import endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -72,7 +74,7 @@ def _private_channels(config: Config) -> Iterator[str]:
     permits = [(f"auth.jwt {each.name!r}", each.permissions) for each in auth.jwt]
     permits += [(f"auth.http {each.name!r}", each.permissions) for each in auth.http]
     for where, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
-        private = [each for each in permit.subscribe if each.startswith(PRIVATE)]
+        private = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
         if private:
             yield (
                 f"{where} allows subscribing to {private[0]}, but a Centrifuge client also needs a subscription token "

@@ -177,10 +177,10 @@ class LostSecretTests(NodeCase):
         session = honest.stdout.readline().strip()
         thief = self.listener(tokens[0])
         self.node.config["auth"]["jwt"] = [{"name": "shop-2", "algorithms": ["HS256"], "secret": OTHER}]
+        self.node.config["auth"]["expiry_warning_s"] = 5
         self.node.write_config()
         self.node.signal(signal.SIGHUP)
         self.node.wait_until(lambda: "applied the changed configuration" in self.node.log)
-        self.assertEqual(self.operate("session", "refresh", "--method", "shop", "--within-s", "5"), "sessions  2\n")
         self.assertIn("expired", thief.communicate(timeout=30)[1])
         self.assertEqual(self.operate("session", "list", "--method", "shop"), "no sessions\n")
         listed = json.loads(self.operate("session", "list", "--method", "shop-2", "--json"))["sessions"]

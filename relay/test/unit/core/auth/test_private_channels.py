@@ -89,10 +89,10 @@ class RelayProtocolTests(TokenCase):
         self.denied(self.eve, kinds.SUBSCRIBE, "$group.g.chat.1")
 
     def test_ends_with_its_token(self):
-        for end in (
-            lambda: self.eve.send(kinds.BIND, body={"token": token("ann", {})}),
-            lambda: self.node.revoke(token="one"),
-            lambda: self.node.reload(jwt=issuer(name="logins", secret="n" * 32)),
+        for end, reason in (
+            (lambda: self.eve.send(kinds.BIND, body={"token": token("ann", {})}), "denied"),
+            (lambda: self.node.revoke(token="one"), "denied"),
+            (lambda: self.node.reload(jwt=issuer(name="logins", secret="n" * 32)), "expired"),
         ):
             self.setUp()
             self.node.reload(jwt=issuer() + issuer(name="logins", secret="n" * 32))
@@ -100,7 +100,7 @@ class RelayProtocolTests(TokenCase):
             self.eve = self.core.guest(token=login)
             self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": CHAT})
             end()
-            self.assertEqual(self.ended(self.eve), {(kinds.UNSUBSCRIBE, "chat.1")})
+            self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.eve.take(kinds.UNSUBSCRIBE)], [reason])
             self.denied(self.eve, kinds.HISTORY, "chat.1")
 
     def test_survives_a_refresh_of_the_login(self):

@@ -91,7 +91,7 @@ class RightsMachine(RuleBasedStateMachine):
         self.mqtt = MqttNode(self.disk, at, self.core)
 
     def configure(self):
-        self.node.reload(jwt=issuer(secret=self.secret, permissions=self.defaults))
+        self.node.reload(jwt=issuer(secret=self.secret, permissions=self.defaults), expiry_warning_s=0)
 
     def issue(self, user, content, channel=""):
         own, expires = content

@@ -22,6 +22,7 @@ from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, is
 from relay.test.support.fixtures.mqtt import MqttNode
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.rooms import RoomCase
+from relay.test.support.fixtures.token import sign
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.unit.core.test_session_migration import Traveller
 from relay.test.unit.core.test_stored_sessions import Disk
@@ -211,9 +212,17 @@ class ReloadTests(RightsCase):
         self.succeeds(guest, kinds.PUBLISH, "b.1")
         self.denied(guest, kinds.PUBLISH, "a.1")
 
-    def test_replaced_secret_ends_its_sessions(self):
+    def test_replaced_secret_requires_a_new_token(self):
+        honest, thief = self.core.guest(token=token("ann")), self.core.guest(token=token("ann"))
+        self.node.reload(jwt=issuer(secret="n" * 32), expiry_warning_s=2)
+        self.assertEqual(len(honest.take(kinds.REFRESH)), 1)
+        self.succeeds(honest, kinds.REFRESH, body={"token": sign({"sub": "ann"}, key="n" * 32)})
+        self.core.pass_time(3)
+        self.assertEqual((honest.peer.closed, thief.peer.closed), (None, kinds.EXPIRED))
+
+    def test_removing_the_last_issuer_ends_its_sessions(self):
         guest = self.core.guest(token=token("ann"))
-        self.node.reload(jwt=issuer(secret="n" * 32))
+        self.node.reload(jwt=())
         self.assertEqual(guest.peer.closed, kinds.REVOKED)
 
     def test_rotation_that_keeps_the_old_secret_ends_none(self):
