@@ -118,7 +118,7 @@ class SessionManager:
             self._router.presence.users.came(realm, session.user)
         hub.metrics.sessions_started += 1
         self._attach(session, connection)
-        subscriptions = self._server_subscriptions(session)
+        subscriptions = self.server_subscriptions(session)
         session.control(write(kinds.WELCOME, welcome(hub, self._node, session, hello, secret, tuple(subscriptions))))
         self.proofs.watch(session)
         try:
@@ -155,7 +155,7 @@ class SessionManager:
                 f"user {user} has {len(sessions)} sessions, the limit (limits.sessions_per_user_max)"
             )
 
-    def _server_subscriptions(self, session: Session) -> dict[str, str]:
+    def server_subscriptions(self, session: Session) -> dict[str, str]:
         """Return a session's server-side subscriptions and roles, from its identity, channel rules and memberships."""
         wanted = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:
@@ -229,7 +229,7 @@ class SessionManager:
         session.filters = filters_of(hello)
         self._attach(session, connection)
         self._hub.metrics.resumed += 1
-        answer = welcome(self._hub, self._node, session, hello, "", tuple(self._server_subscriptions(session)))
+        answer = welcome(self._hub, self._node, session, hello, "", tuple(self.server_subscriptions(session)))
         session.received_bytes = 0
         session.control(write(kinds.WELCOME, msgspec.structs.replace(answer, resumed=True)))
         session.resend()
@@ -433,7 +433,7 @@ class SessionManager:
         other = identity.user != session.user
         known = presence.told(session) if other else []
         was, sender = session.user, session.sender
-        previous, before = session.identity, self._server_subscriptions(session)
+        previous, before = session.identity, self.server_subscriptions(session)
         self.proofs.unwatch(session)
         last = session.realm.leave(session)
         if session.identity.permissions.rooms:
@@ -448,7 +448,7 @@ class SessionManager:
                 presence.users.went(session.realm, was)
             if first:
                 presence.users.came(session.realm, identity.user)
-        after = self._server_subscriptions(session)
+        after = self.server_subscriptions(session)
         for name in before.keys() - after.keys():
             self._router.channels.part(session, name)
         if session.stored is not None:

@@ -63,6 +63,7 @@ class SessionRights:
         self._router = router
         self._sessions = sessions
         self._unreviewed: list[Session] = []
+        self._rules = hub.config.channels
         self.reviewers: dict[str, Review] = {"": lambda identity: identity}
 
     # --- credentials ----------------------------------------------------------------------------------------------
@@ -102,6 +103,7 @@ class SessionRights:
         self._unreviewed = list(self._hub.sessions.values())
 
     def _review_batch(self) -> None:
+        self._recheck_rules()
         batch = self._unreviewed[-BATCH_SIZE:]
         del self._unreviewed[-BATCH_SIZE:]
         if self._unreviewed:
@@ -151,6 +153,17 @@ class SessionRights:
                 session.unacked_bytes += kept_bytes(FILLER) - kept_bytes(message)
                 message = FILLER
             buffered.append(message)
+
+    def _recheck_rules(self) -> None:
+        """End the subscriptions that depended on a user's entry in ``subscribe_for``, if a reload has removed that."""
+        before, self._rules = self._rules, self._hub.config.channels
+        if before is self._rules:
+            return
+        for name, user in {(rule.pattern, user) for rule in before for user in rule.subscribe_for}:
+            for session in [each for realm in self._hub.realms.values() for each in realm.users.get(user, ())]:
+                stays = name in self._sessions.server_subscriptions(session) or name in (session.grants or ())
+                if not stays and (action := _missing(session, session.identity.permissions, name)):
+                    self._router.channels.revoke(session, name, _lost(action, name))
 
     def _recheck_grants(self, session: Session) -> None:
         """Review the subscription tokens, each of which is a credential of its own."""

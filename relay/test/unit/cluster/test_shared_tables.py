@@ -112,6 +112,19 @@ class SharedTests(SynchronousTestCase):
         for revocations in self.revocations.values():
             self.assertRaises(Unauthenticated, revocations.check, identity)
 
+    def test_revoked_subscription_token(self) -> None:
+        """The subscriptions made with it end on every node, and their sessions stay open."""
+        identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1", channel="a")
+        guests = [core.guest("ann") for core in self.cores.values()]
+        for guest, (node, core) in zip(guests, self.cores.items(), strict=True):
+            core.identify = lambda hello, peer: identity
+            core.sessions.rights.reviewers[""] = lambda each, node=node: self.revocations[node].check(each) or each
+            self.assertEqual(guest.answer(guest.send(kinds.SUBSCRIBE, "a", {"token": "t"})).kind, kinds.REPLY)
+        line = msgspec.json.encode(Revocation(realm="default", token="t1"))
+        self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", line)))
+        self.cluster.until(lambda: all(guest.got[-1].kind == kinds.UNSUBSCRIBE for guest in guests))
+        self.assertEqual([(each.got[-1].kind, each.peer.closed) for each in guests], [(kinds.UNSUBSCRIBE, None)] * 3)
+
     def test_begins_later(self) -> None:
         """Before the cluster has begun nothing can be put, and what is wanted waits."""
         member: Any = self.cluster[1]

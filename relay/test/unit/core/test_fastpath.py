@@ -221,6 +221,18 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.after(lambda side: session_of(side, "ann").bind(less)), ALL)
         self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.ann.take()[-4:]], ["denied"] * 4)
 
+    def test_permissions_after_a_reload(self) -> None:
+        """Cached decisions are not used once a review has narrowed the session's permissions."""
+        less = Identity("ann", "default", permissions_for(Permit(push=("eve",)), "ann"), "test")
+
+        def reload(side):
+            rights = side.core.sessions.rights
+            rights.reviewers[""] = lambda identity: less
+            rights.review(session_of(side, "ann"))
+
+        self.assertEqual(self.after(reload), ALL)
+        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.ann.take()[-4:]], ["denied"] * 4)
+
     def test_permissions_of_another(self) -> None:
         """What one session was allowed another is not; nor a push to another user."""
         self.long_ways()

@@ -10,6 +10,7 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.config import ChannelRule
 from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
 from relay.core.permissions import Permissions
 from relay.core.rpc.system_access import SystemProcedureGuard
@@ -247,6 +248,15 @@ class ReloadTests(RightsCase):
             guest.hello()
         self.node.reload(keys=keys[1:])
         self.assertEqual([each.peer.closed for each in guests], [kinds.REVOKED, None])
+
+    def test_user_removed_from_subscribe_for(self):
+        for users in (("ann", "bob"), ("bob",)):
+            rule = ChannelRule(pattern="staff", subscribe_for=users)
+            self.core.hub.reconfigure(msgspec.structs.replace(CONFIG, channels=(rule,)))
+            self.node.reload()
+            if "ann" in users:
+                guests = [self.core.guest(token=token(user, {})) for user in users]
+        self.assertEqual([self.ended(each) for each in guests], [{(kinds.UNSUBSCRIBE, "staff")}, set()])
 
     def test_anonymous_sessions(self):
         self.node.reload(order=("jwt", "anonymous"))
