@@ -22,7 +22,9 @@ from relay.test.support.requirements import find
 from relay.test.support.servers.node_process import NodeProcess
 
 DIRECTORIES = (".ci", "bench", "bin", "docs", "relay", "twisted")
-FILES = ("CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "README.md", "SECURITY.md", "pyproject.toml", "setup.py")
+FILES = (
+    "CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "README.md", "SECURITY.md", "mkdocs.yml", "pyproject.toml", "setup.py",
+)  # fmt: skip
 GENERATED = shutil.ignore_patterns(
     "__pycache__", "*.so", ".build", "dropin.cache", "node_modules", "relay-data", "twistd.log", "twistd.pid"
 )

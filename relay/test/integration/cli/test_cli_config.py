@@ -20,8 +20,6 @@ from relay.config.loader import load as config_load
 from relay.core.auth.passwords import parse
 from relay.errors import ConfigError, DeadlineExceeded, Denied, RelayError
 from relay.test.support.fixtures.config import ConfigCase
-from relay.test.support.paths import DOCS
-from relay.test.support.requirements import require
 
 
 class CommandCase(ConfigCase):
@@ -131,11 +129,9 @@ class ConfigCommandTests(CommandCase):
 class DocumentationTests(CommandCase):
     """The generated page."""
 
-    def test_page_is_current(self):
-        """``docs/configuration.md`` is what ``relay config docs`` prints."""
-        path = DOCS / "reference/configuration.md"
-        require("docs")
-        self.assertEqual(self.run_command("docs").stdout, path.read_text("utf-8"), "run: relay config docs > docs/…")
+    def test_command_prints_the_page(self):
+        """``relay config docs`` prints the reference. ``test_reference`` checks the copy in the manual."""
+        self.assertEqual(self.run_command("docs").stdout, page())
 
     def test_page_is_complete(self):
         """Every setting has its line, and every link to a section its title."""

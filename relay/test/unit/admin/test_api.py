@@ -263,10 +263,11 @@ class DocumentTests(ApiCase):
             self.assertRaises(BadBody, NewestSessionsPage, after, 1)
 
     def test_page(self):
-        """docs/http-api.md has a line for each operation, as the table says it."""
-        page = (DOCS / "guides/http-api.md").read_text("utf-8")
+        """The HTTP API reference lists each operation with its role and summary."""
+        page = (DOCS / "reference/http-api.md").read_text("utf-8")
         for name, operation in OPERATIONS.items():
-            self.assertIn(f"| `{name}` | `{operation.permission}` | {operation.about} |\n", page)
+            link = f"[`{name}`](#{name.replace('.', '')})"
+            self.assertIn(f"| {link} | `{operation.permission}` | {operation.about} |\n", page)
 
     def test_examples(self):
         """The document's own examples are taken."""

@@ -1,0 +1,34 @@
+# The website that bin/docs builds. The navigation follows docs/README.md; see docs/.site/hooks.py.
+site_name: relay
+site_description: The manual of relay, a real-time messaging server.
+site_dir: build/site
+dev_addr: 127.0.0.1:8001
+use_directory_urls: false
+hooks: [docs/.site/hooks.py]
+not_in_nav: |
+  /examples/
+  /repository/
+
+theme:
+  name: material
+  font: false  # Use system fonts, so that the site needs no network.
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+  features: [content.code.copy, navigation.footer, navigation.tabs, navigation.top, search.highlight, toc.follow]
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # The same anchors as on GitHub.
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn

@@ -1,0 +1,26 @@
+"""Checks the generated pages of ``docs/reference``."""
+
+import re
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
+from relay.test.tools.reference import COMMAND, PAGES, generate, metrics
+
+
+class ReferenceTests(SynchronousTestCase):
+    def test_pages_are_current(self):
+        """Every generated page matches the code."""
+        require("docs")
+        stale = [name for name in PAGES if (DOCS / "reference" / name).read_text("utf-8") != generate(name)]
+        self.assertEqual(stale, [], f"these pages are out of date; run {COMMAND}")
+
+    def test_manual_names_only_existing_metrics(self):
+        """The monitoring guide mentions no metric that the collectors lack."""
+        require("docs")
+        page = (DOCS / "deployment/monitoring.md").read_text("utf-8")
+        known = metrics.families()
+        named = {re.sub(r"_(bucket|count|sum)$", "", each) for each in re.findall(r"\brelay_\w+", page)}
+        self.assertTrue(named)
+        self.assertEqual({each for each in named if not any(name.startswith(each) for name in known)}, set())

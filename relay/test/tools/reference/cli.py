@@ -1,0 +1,66 @@
+"""Generates the command-line reference from each command's ``--help``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import click
+
+from relay.cli import main
+from relay.test.tools.reference.markdown import fenced, join, table
+
+WIDTH: Final = 100
+INTRODUCTION: Final = """\
+# Command line
+
+Every `relay` command, with its options. `relay COMMAND --help` prints the same text, and `python -m relay` is the same
+as `relay`.
+"""
+EXIT_CODES: Final = {
+    0: "Success.",
+    1: "Failure, such as an error response or a damaged file.",
+    2: "The command line or the configuration is invalid.",
+    3: "Cannot connect.",
+    4: "Authentication failed, or permission was denied.",
+    5: "Timed out.",
+    6: "The outcome of a cluster write is unknown, so it may have taken effect.",
+    130: "Interrupted with Ctrl-C.",
+}
+ALL_OPERATIONS: Final = "relay admin"
+"""Its subcommands repeat the other commands and the HTTP API reference, so they are only listed."""
+
+
+def page() -> str:
+    root = click.Context(main.cli, info_name="relay", terminal_width=WIDTH, max_content_width=WIDTH)
+    sections = {title: list(section) for title, section in main.SECTIONS.items()}
+    sections[main.OTHER] += sorted(main.cli.commands)
+    summaries = {name: command.get_short_help_str(WIDTH) for name, command in main.cli.commands.items()}
+    summaries.update({name: summary for name, (_, summary) in main.COMMANDS.items()})
+    rows = [(f"[`relay {name}`](#relay-{name})", summaries[name]) for names in sections.values() for name in names]
+    aliases = ", ".join(f"`{alias}` for `{name}`" for alias, name in main.ALIASES.items())
+    blocks = [
+        INTRODUCTION,
+        table(("Command", "Purpose"), rows),
+        f"These aliases are also accepted: {aliases}.",
+        "## Exit codes",
+        table(("Code", "Meaning"), [(str(code), meaning) for code, meaning in EXIT_CODES.items()]),
+    ]
+    for title, names in sections.items():
+        blocks.append(f"## {title}")
+        for name in names:
+            blocks.extend(_command(root, name, "###"))
+    return join(*blocks)
+
+
+def _command(parent: click.Context, name: str, heading: str) -> Iterator[str]:
+    assert isinstance(parent.command, click.Group)
+    command = parent.command.get_command(parent, name)
+    if command is None or command.hidden:
+        return
+    context = click.Context(command, parent, name, **command.context_settings)
+    yield f"{heading} `{context.command_path}`"
+    yield fenced("text", "\n".join(line.rstrip() for line in command.get_help(context).splitlines()))
+    if isinstance(command, click.Group) and context.command_path != ALL_OPERATIONS:
+        for each in command.list_commands(context):
+            yield from _command(context, each, "####")

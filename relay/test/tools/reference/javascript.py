@@ -1,0 +1,60 @@
+"""Generates the JavaScript client reference from the TypeScript declarations of the browser modules."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator
+from importlib.resources import files
+from typing import Final
+
+from relay.test.tools.reference.markdown import fenced, join, table
+
+INTRODUCTION: Final = """\
+# JavaScript client
+
+The exports of the browser modules, which a node serves at `/relay.js` and the other paths below.
+[Clients](../guides/clients.md) shows how to connect, and the [error reference](errors.md) lists the error codes.
+"""
+COMMENT: Final = r"(?:/\*\*(?P<about>(?:(?!\*/).)*)\*/\n)?"
+EXPORT: Final = re.compile(
+    rf"^{COMMENT}(?://[^\n]*\n)?export (?P<code>(?P<kind>\w+) (?P<name>\w+)[^\n]*(?:\n[ }})][^\n]*|\n(?=\n ))*)",
+    re.MULTILINE | re.DOTALL,
+)
+MEMBER: Final = re.compile(
+    rf"^  {COMMENT} *(?P<code>[\w\[][^\n]*(?:\n(?:   |  [}})])[^\n]*)*)", re.MULTILINE | re.DOTALL
+)
+
+
+def page() -> str:
+    blocks = [INTRODUCTION]
+    declarations = {
+        each.name.removesuffix(".d.ts"): each.read_text("utf-8")
+        for each in (files("relay.client") / "browser").iterdir()
+        if each.name.endswith(".d.ts")
+    }
+    for module, source in sorted(declarations.items()):
+        exports = list(EXPORT.finditer(source))
+        if len(exports) != len(re.findall(r"^export ", source, re.MULTILINE)):
+            raise ValueError(f"{module}.d.ts has an export that {__name__} cannot parse")
+        blocks.append(f"## `/{module}.js`")
+        exports.sort(key=lambda each: (each["name"] != "connect", each["name"] != "Client", each["kind"] != "class"))
+        for name, overloads in itertools.groupby(exports, lambda each: each["name"]):
+            blocks.append(f"### `{name}`")
+            blocks.extend(block for export in overloads for block in _export(export))
+    return join(*blocks)
+
+
+def _export(export: re.Match[str]) -> Iterator[str]:
+    yield _comment(export["about"])
+    head, _, body = export["code"].partition("\n")
+    if export["kind"] not in ("class", "interface") or not body:
+        yield fenced("text", export["code"])
+        return
+    yield f"`{head.removesuffix(' {')}`"
+    rows = [(f"`{each['code'].removesuffix(';')}`", _comment(each["about"])) for each in MEMBER.finditer(body)]
+    yield table(("Member", "Description"), rows)
+
+
+def _comment(text: str | None) -> str:
+    return re.sub(r"^ *\* ?", "", text or "", flags=re.MULTILINE).strip().replace(":\n- ", ":\n\n- ")
