@@ -24,9 +24,8 @@ PERMISSIONS = {"publish": ALL, "subscribe": OPEN, "call": ALL, "register": ALL, 
 CONFIG = {
     "auth": {
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}],
-        "anonymous": {"permissions": PERMISSIONS},
+        "anonymous": {"names": True, "permissions": PERMISSIONS},
         "order": ["static", "jwt", "anonymous"],
-        "anonymous": {"names": True},
     },
     "channels": [{"pattern": "kept.**", "history": {}}],
 }

@@ -48,9 +48,8 @@ CONFIG = {
             "algorithms": ["HS256"], "secret": SECRET,
             "permissions": {"publish": ALL, "subscribe": ["news.**"], "call": ALL, "register": ALL, "presence": ALL},
         }],
-        "anonymous": {"permissions": {"publish": ALL, "subscribe": ALL, "register": ALL}},
+        "anonymous": {"names": True, "permissions": {"publish": ALL, "subscribe": ALL, "register": ALL}},
         "order": ["jwt", "anonymous"],
-        "anonymous": {"names": True},
     },
     "api": {"keys": [
         {"name": "shop", "role": "operate", "hash": hash_of(KEY)},
