@@ -164,7 +164,7 @@ class ThiefTests(NodeCase):
 
 
 class LostSecretTests(NodeCase):
-    """The steps of ``docs/lost-secret.md``: honest clients keep their sessions, the thief does not."""
+    """The steps of ``docs/deployment/security.md``: honest clients keep their sessions, the thief does not."""
 
     def test_replaced(self):
         """The secret changes below open sessions; who can sign with the new one only goes on."""
