@@ -19,7 +19,7 @@ from relay.wire.message import Message
 
 @implementer(IConnection)
 class FakeConnection:
-    """Records what a transport tells the core. ``on_receive`` runs for each message."""
+    """Records the calls that a transport makes to the core, and calls ``on_receive`` for each message."""
 
     def __init__(self, peer: Any, on_receive: Callable[[Any, Message], object] | None = None) -> None:
         self.peer = peer
@@ -30,18 +30,16 @@ class FakeConnection:
         self.heard = False
 
     def receive(self, message: Message) -> None:
-        """Keep it."""
         self.messages.append(message)
         if self.on_receive is not None:
             self.on_receive(self, message)
 
     def failed(self, error: RelayError) -> None:
-        """Close, as the core does."""
+        """Record the error and close the peer, as the core does."""
         self.errors.append(error)
         self.peer.close(kinds.TOO_LARGE if isinstance(error, FrameTooLarge) else kinds.PROTOCOL, str(error))
 
     def lost(self, text: str, clean: bool) -> None:
-        """Keep it."""
         self.ends.append((text, clean))
 
     @property
@@ -52,7 +50,7 @@ class FakeConnection:
 
 @implementer(IAdmission)
 class FakeGate:
-    """Admits whom ``refuse`` does not name; ``connections`` are the peers' in order of arrival."""
+    """Admits every address that is not in ``refuse``, and lists the ``connections`` in order of arrival."""
 
     def __init__(self, on_receive: Callable[[Any, Message], object] | None = None) -> None:
         self.connections: list[FakeConnection] = []
@@ -61,26 +59,27 @@ class FakeGate:
         self.on_receive = on_receive
 
     def admit(self, address: str, listener: str) -> int:
-        """0, or what ``refuse`` says of the address."""
+        """Return the address's close reason in ``refuse``, or 0 to admit it."""
         self.asked.append((address, listener))
         return self.refuse.get(address, 0)
 
     def connected(self, peer: IPeer) -> IConnection:
-        """A connection that records."""
+        """Return a new ``FakeConnection`` for ``peer``."""
         connection = FakeConnection(peer, self.on_receive)
         self.connections.append(connection)
         return connection
 
     @property
     def last(self) -> FakeConnection:
-        """The youngest connection."""
+        """The most recent connection."""
         return self.connections[-1]
 
 
 class WireTransport(StringTransport):
-    """A StringTransport that ends as a socket does: ``protocol`` hears of it, once, when the test says so.
+    """A ``StringTransport`` that closes like a socket: ``protocol`` is notified once, when the test says so.
 
-    ``ended`` says how it was closed: "half" (our side), "lost" or "aborted"; the last one counts.
+    Attributes:
+        ended: The most recent kind of close: "half" (our side only), "lost" or "aborted".
     """
 
     def __init__(self, peer: IAddress | None = None) -> None:
@@ -92,20 +91,20 @@ class WireTransport(StringTransport):
         self.nodelay = False
 
     def feed(self, data: bytes, step: int = 0) -> None:
-        """Let ``data`` arrive, in pieces of ``step`` bytes when it is given, unless the connection is closed."""
+        """Deliver ``data`` to the protocol, optionally in chunks of ``step`` bytes, until the connection closes."""
         step = step or len(data) or 1
         for at in range(0, len(data), step):
             if not self.gone and self.ended not in ("lost", "aborted"):
                 self.protocol.dataReceived(data[at : at + step])
 
     def take(self) -> bytes:
-        """What was written since the last time."""
+        """Return and clear the written data."""
         data: bytes = self.value()
         self.clear()
         return data
 
     def lose(self, error: Exception | None = None) -> None:
-        """The connection is gone, by the peer's doing when there is no ``error``."""
+        """End the connection with ``error``, or with a clean close by the peer."""
         if not self.gone:
             self.gone = True
             producer, self.producer = self.producer, None
@@ -114,7 +113,7 @@ class WireTransport(StringTransport):
             self.protocol.connectionLost(Failure(error or ConnectionDone()))
 
     def settle(self) -> None:
-        """What the reactor does in its next turn: an abort, or a close with nothing left to write, takes effect."""
+        """Complete a pending close or abort, as the reactor would in its next iteration."""
         if self.ended == "aborted":
             self.lose(ConnectionAborted())
         elif self.ended == "lost":
@@ -123,23 +122,20 @@ class WireTransport(StringTransport):
     # --- ITCPTransport ----------------------------------------------------------------------------------------------
 
     def unregisterProducer(self) -> None:
-        """As Twisted's: also when there is none."""
+        """Unregister the producer. As in Twisted, there need not be one."""
         self.producer = None
 
     def loseConnection(self) -> None:
-        """As Twisted's: nothing more is read."""
+        """Start closing. As in Twisted, nothing more is read."""
         super().loseConnection()
         self.ended = self.ended if self.ended == "aborted" else "lost"
 
     def loseWriteConnection(self) -> None:
-        """Our half is closed."""
         self.ended = self.ended or "half"
 
     def abortConnection(self) -> None:
-        """Cut off."""
         super().abortConnection()
         self.ended = "aborted"
 
     def setTcpNoDelay(self, enabled: bool) -> None:
-        """Keep it."""
         self.nodelay = bool(enabled)

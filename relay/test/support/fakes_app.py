@@ -26,7 +26,7 @@ from relay.wire.message import Fields, Message, Sender
 @implementer(IPeer)
 @attrs.define(eq=False)
 class FakePeer:
-    """A peer that is somewhere."""
+    """A peer with only its descriptive attributes."""
 
     transport: str = "tcp"
     dialect: str = "relay"
@@ -75,7 +75,7 @@ class FakeRealm:
 
 @attrs.define(eq=False)
 class FakeSession:
-    """What handlers and hooks see of a session."""
+    """The parts of a session that handlers and hooks can see."""
 
     id: str = "s-1"
     realm: FakeRealm = attrs.Factory(FakeRealm)
@@ -87,7 +87,7 @@ class FakeSession:
 
 @implementer(IResponder)
 class FakeAnswer:
-    """Keeps what was answered: ``(body, codec, more)`` or the error."""
+    """Records a call's replies as ``(body, codec, more)``, or its error."""
 
     def __init__(self) -> None:
         self.done = False
@@ -108,7 +108,7 @@ class FakeAnswer:
             self.error = error
 
     def cancel(self) -> None:
-        """The caller is gone."""
+        """Simulate the caller cancelling the call."""
         self.done = True
         if self.on_cancel is not None:
             self.on_cancel()
@@ -116,7 +116,7 @@ class FakeAnswer:
 
 @implementer(INode)
 class FakeNode:
-    """Keeps what handlers asked of the node; pulls wait in ``pulled`` until the test answers them."""
+    """Records handlers' requests to the node. Calls wait in ``pulled`` until the test answers them."""
 
     def __init__(self) -> None:
         self.pushed: list[tuple[Any, Message]] = []
@@ -175,7 +175,7 @@ class FakeNode:
 
 
 class ThreadlessReactor(Clock):
-    """A clock for code that uses threads: nothing runs until ``run_threads``."""
+    """A fake reactor and thread pool whose jobs run only when ``run_threads`` is called."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -185,11 +185,11 @@ class ThreadlessReactor(Clock):
         function(*args)
 
     def callInThreadWithCallback(self, then: Any, function: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N802
-        """Of the thread pool: the job waits."""
+        """Queue a thread pool job."""
         self.jobs.append((then, function, args, kwargs))
 
     def run_threads(self) -> int:
-        """Run the jobs that wait, and those that come of it; how many there were."""
+        """Run the queued jobs, and any that they queue. Return the number that ran."""
         count = 0
         while self.jobs:
             then, function, args, kwargs = self.jobs.pop(0)
@@ -199,7 +199,7 @@ class ThreadlessReactor(Clock):
 
 
 def identity(user: str = "ann", realm: str = "", method: str = "fake") -> Identity:
-    """An identity that may do everything."""
+    """Return an identity with all permissions."""
     return Identity(user=user, realm=realm, permissions=permissions_for(EVERYTHING, user), method=method)
 
 
@@ -215,7 +215,7 @@ class FakeBody:
 
 @attrs.define(eq=False)
 class FakeResponse:
-    """An answer, whose body comes in ``chunks``; ``ends`` False: its end does not come."""
+    """An HTTP response whose body arrives in ``chunks``. If ``ends`` is False, the body never finishes."""
 
     code: int
     chunks: list[bytes]
@@ -233,7 +233,7 @@ class FakeResponse:
 
 @implementer(IAgent)
 class FakeAgent:
-    """Requests wait in ``asked`` until ``answer`` is called. ``seen``: method, URL, headers and body of each."""
+    """An HTTP agent whose requests wait in ``asked``. ``seen`` has the method, URL, headers and body of each."""
 
     def __init__(self) -> None:
         self.asked: list[Deferred[Any]] = []
@@ -254,19 +254,19 @@ class FakeAgent:
         self.asked.remove(waiting)
 
     def answer(self, code: int, *chunks: bytes, ends: bool = True, **headers: str) -> FakeResponse:
-        """The oldest request gets this answer; ``headers`` with _ for -."""
+        """Respond to the oldest request. Underscores in header names become hyphens."""
         fields = Headers({name.replace("_", "-"): [value] for name, value in headers.items()})
         response = FakeResponse(code, list(chunks), ends, headers=fields)
         self.asked.pop(0).callback(response)
         return response
 
     def fail(self, error: Exception) -> None:
-        """The oldest request fails."""
+        """Fail the oldest request."""
         self.asked.pop(0).errback(error)
 
 
 class BytesConsumer:
-    """Takes what a body producer writes."""
+    """Collects a body producer's output."""
 
     def __init__(self, into: list[bytes]) -> None:
         self._into = into

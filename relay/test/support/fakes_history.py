@@ -25,9 +25,16 @@ class Log:
 
 @implementer(IHistory)
 class FakeHistory:
-    """``slow``: as a store on a disk, appends and reads wait until ``complete``; with ``early`` the appends are written
-    at once, and only their completion waits. ``failing``: the error that the next appends end with. ``batches``: sizes
-    of batches, ``appended`` and ``pages``: what was asked for."""
+    """An in-memory ``IHistory`` whose timing and failures the test controls.
+
+    Attributes:
+        slow: Appends and reads wait for ``complete``, as they would for a disk.
+        early: With ``slow``, appends are written immediately and only their callbacks wait.
+        failing: The error with which appends fail, if any.
+        batches: The size of each appended batch.
+        appended: Every append that was requested.
+        pages: Every read that was requested.
+    """
 
     def __init__(self, now_ms: Callable[[], int], slow: bool = False) -> None:
         self.now_ms = now_ms
@@ -43,18 +50,18 @@ class FakeHistory:
         self.lost: dict[tuple[str, str], int] = {}
 
     def complete(self, count: int | None = None) -> None:
-        """Let what waits complete, in order; ``count``: only so many."""
+        """Complete the pending operations in order, or only the first ``count``."""
         while self.waiting and count != 0:
             self.waiting.pop(0)()
             count = None if count is None else count - 1
 
     def lose(self, realm: str, channel: str) -> None:
-        """The channel's log is gone."""
+        """Delete the channel's log."""
         if self.logs.pop((realm, channel), None) is not None:
             self.lost[realm, channel] = self.lost.get((realm, channel), 0) + 1
 
     def trim(self, realm: str, channel: str, keep: int) -> None:
-        """Only the newest ``keep`` are kept."""
+        """Delete all but the newest ``keep`` publications."""
         log = self.logs.get((realm, channel))
         if log is not None:
             log.kept = log.kept[len(log.kept) - keep :] if keep else []
@@ -62,7 +69,7 @@ class FakeHistory:
     # --- IHistory -------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """Store them in order."""
+        """Append the batch in order."""
         self.batches.append(len(batch))
 
         self.appended.extend(batch)
@@ -82,12 +89,12 @@ class FakeHistory:
         self._begin(work)
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """What is kept when the read completes."""
+        """Read the publications that are stored at the time the read completes."""
         self.pages.append(wanted)
         self._begin(lambda: done(self._page(wanted)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Forget all."""
+        """Delete the channel's history."""
 
         def work() -> None:
             self.lose(realm, channel)

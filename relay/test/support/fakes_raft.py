@@ -20,7 +20,7 @@ DELAY_S = 0.002
 
 
 class FakeCluster:
-    """Members 1 … n; the first leads. ``cut``: members that hear nothing and are not heard."""
+    """Members 1 to n of a fake Raft group, initially led by 1. Those in ``cut`` are partitioned from the rest."""
 
     def __init__(self, clock: Clock, members: int = 3, limits: Limits | None = None, **options: Any) -> None:
         self.clock = clock
@@ -29,9 +29,9 @@ class FakeCluster:
         self.leader = 1
         self.cut: set[int] = set()
         self.lose_answers = 0
-        """So many proposals are done, but their proposer hears only that the end is unknown."""
+        """The number of upcoming proposals that are applied but reported with an unknown outcome."""
         self.lose_proposals = 0
-        """So many are not done, and their proposer hears the same."""
+        """The number of upcoming proposals that are dropped and reported with an unknown outcome."""
         self.members = {node: FakeGroup(self, node) for node in range(1, members + 1)}
         self.keys = {
             node: KeyValueClient(group.machine, group, clock, **options) for node, group in self.members.items()
@@ -43,7 +43,7 @@ class FakeCluster:
         self.lead(1)
 
     def lead(self, leader: int) -> None:
-        """``leader`` (0: nobody) leads from now on."""
+        """Start a new term with ``leader`` as the leader, or with none if it is 0."""
         self.leader = leader
         self.term += 1
         for node, group in self.members.items():
@@ -51,20 +51,20 @@ class FakeCluster:
                 group.machine.leader_changed(leader, self.term, node == leader)
 
     def spread(self) -> None:
-        """Members that are not cut off apply what they lack."""
+        """Apply outstanding entries on every member that is not partitioned."""
         for node, group in self.members.items():
             if node not in self.cut:
                 group.catch_up()
 
     def run(self, seconds: float) -> None:
-        """Time passes."""
+        """Advance the clock."""
         for _ in range(round(seconds / DELAY_S)):
             self.clock.advance(DELAY_S)
 
 
 @implementer(IRaftGroup)
 class FakeGroup:
-    """One member's view."""
+    """One member's ``IRaftGroup``."""
 
     number = 1
 
@@ -77,21 +77,19 @@ class FakeGroup:
 
     @property
     def leader(self) -> int:
-        """As known here."""
+        """The leader that this member knows of, or 0."""
         return 0 if self.node in self._cluster.cut else self._cluster.leader
 
     @property
     def term(self) -> int:
-        """The term."""
         return self._cluster.term
 
     @property
     def leading(self) -> bool:
-        """Whether this is the leader."""
         return self.leader == self.node
 
     def catch_up(self) -> None:
-        """Apply what is in the log."""
+        """Apply the outstanding log entries."""
         entries = self._cluster.log[self.applied :]
         if not entries:
             return
@@ -103,7 +101,6 @@ class FakeGroup:
                 done(result, None)
 
     def propose(self, data: bytes, done: Callable[[Any, RelayError | None], object]) -> None:
-        """As ``IRaftGroup``."""
         cluster = self._cluster
         if not self.leader:
             done(None, Unavailable("no leader"))
@@ -128,7 +125,6 @@ class FakeGroup:
         cluster.clock.callLater(DELAY_S, arrived)
 
     def read_index(self, done: Callable[[None, RelayError | None], object]) -> None:
-        """As ``IRaftGroup``."""
         if not self.leader:
             done(None, Unavailable("no leader"))
         else:
@@ -136,22 +132,20 @@ class FakeGroup:
             done(None, None)
 
     def status(self) -> Any:
-        """Nothing of interest."""
         return {}
 
     def transfer(self, node: int, done: Callable[[None, RelayError | None], object]) -> None:
-        """As ``IRaftGroup``."""
         self._cluster.lead(node or next(each for each in self._cluster.members if each != self._cluster.leader))
         done(None, None)
 
     def add_learner(self, node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Members do not change here."""
+        """Fail, because the fake does not support membership changes."""
         done(None, Unavailable("not here"))
 
     promote = remove = add_learner
 
     def take_snapshot(self, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Replace the state by its own snapshot, as a member that fell behind does."""
+        """Restore the state machine from its own snapshot, as a lagging member would."""
         chunks = list(self.machine.snapshot())
         self.machine.restore(chunks)
         done(self.applied, None)

@@ -31,7 +31,7 @@ OPERATOR = Caller(who="test", realm="default")
 
 
 def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:
-    """The desk of a node; others can have it do things."""
+    """Build a node's admin dispatcher, which also handles requests from other nodes."""
     core = cluster.cores[node]
     hub, desk = core.hub, AdminDispatcher(cluster.clock)
     everywhere = FanoutCoordinator(hub, config, lambda: cluster.cores)
@@ -49,7 +49,7 @@ def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatch
 
 
 class Desks:
-    """One a node of ``cluster``."""
+    """An admin dispatcher for each node of ``cluster``."""
 
     def __init__(self, cluster: MessageCluster, config: Api | None = None) -> None:
         self.cluster = cluster
@@ -57,12 +57,12 @@ class Desks:
         self.by_node = {node: administer(cluster, node, self.config) for node in cluster.cores}
 
     def begin(self, at: int, operation: str, /, caller: Caller = OPERATOR, **fields: Any) -> Deferred[Any]:
-        """Ask the node ``at`` for an operation. Any: of its request; the reply."""
+        """Start an operation on node ``at``, and return a Deferred of its reply."""
         row = OPERATIONS[operation]
         return Deferred.fromCoroutine(self.by_node[at].carry_out(row, row.request(**fields), caller))
 
     def ask(self, at: int, operation: str, /, caller: Caller = OPERATOR, wait_s: float = 0.0, **fields: Any) -> Any:
-        """Its reply. Any: as above."""
+        """Run an operation on node ``at``, and return its reply."""
         found: list[Any] = []
         self.begin(at, operation, caller, **fields).addBoth(found.append)
         self.until(lambda: found, wait_s)
@@ -71,7 +71,7 @@ class Desks:
         return found[0]
 
     def until(self, wanted: Callable[[], object], wait_s: float = 0.0) -> None:
-        """Let turns pass, and with ``wait_s`` time."""
+        """Advance the clock by ``wait_s``, then run reactor iterations until ``wanted()`` is true."""
         self.cluster.settle(wait_s)
         for _ in range(10_000):
             if wanted():
@@ -80,14 +80,14 @@ class Desks:
         raise AssertionError("no answer")
 
     def follow(self, at: int, /, **fields: str) -> tuple[list[TraceShown], Deferred[None]]:
-        """Traces that the node ``at`` shows, a list that grows; cancel what stands behind it to look no more."""
+        """Follow traces on node ``at``. Return a list that grows as they arrive, and a Deferred to cancel to stop."""
         seen: list[TraceShown] = []
         operation = OPERATIONS["trace"]
 
         async def read() -> None:
             async with aclosing(self.by_node[at].follow(operation, operation.request(**fields), OPERATOR)) as traces:
                 async for each in traces:
-                    seen.append(each)  # noqa: PERF401 - it is looked at meanwhile
+                    seen.append(each)  # noqa: PERF401 - the caller reads the list while it grows
 
         following = Deferred.fromCoroutine(read())
         self.cluster.settle()

@@ -40,7 +40,7 @@ LOG_OPTIONS = LogOptions(
 
 @implementer(IStateMachine)
 class ListMachine:
-    """Keeps the commands in order; the result is their number."""
+    """A state machine that appends commands to a list. Each result is the number of commands so far."""
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -74,7 +74,7 @@ class ListMachine:
 
 @implementer(IRaftTransport)
 class MemoryTransport:
-    """One node's end of all links."""
+    """One node's end of the in-memory links."""
 
     def __init__(self, cluster: GroupCluster, node: int) -> None:
         self.cluster = cluster
@@ -92,7 +92,7 @@ class MemoryTransport:
 
 
 class Member:
-    """One node: its disk, and while it runs its groups."""
+    """One node: its disk and, while it is running, its Raft groups."""
 
     def __init__(self, cluster: GroupCluster, node: int, **options: Any) -> None:
         self.cluster = cluster
@@ -122,7 +122,7 @@ class Member:
                     return
                 try:
                     result = work()
-                except Exception as error:  # noqa: BLE001 - handed on
+                except Exception as error:  # noqa: BLE001 - passed to the callback
                     done(None, error)
                 else:
                     done(result, None)
@@ -162,7 +162,7 @@ class Member:
 
 
 class _LifeClock:
-    """The cluster's clock for one life of a node: a dead node's calls do nothing."""
+    """The cluster's clock as one incarnation of a node sees it. A dead node's timers do nothing."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -178,7 +178,7 @@ class _LifeClock:
 
 
 class GroupCluster:
-    """``nodes`` members, all linked, with groups ``numbers`` founded by ``founders`` (default: all nodes)."""
+    """Fully linked nodes that run the Raft groups ``numbers``, bootstrapped by ``founders`` (default: all nodes)."""
 
     def __init__(
         self, nodes: int = 3, numbers: Sequence[int] = (1,), *, founders: int = 0, seed: int = 1,
@@ -192,7 +192,7 @@ class GroupCluster:
         self.members = {node: Member(self, node, **options) for node in range(1, nodes + 1)}
         self.cuts: set[frozenset[int]] = set()
         self.mute: set[tuple[int, int]] = set()
-        """From which node to which frames are lost, and nobody notices."""
+        """The (from, to) pairs of nodes whose frames are silently dropped."""
         self.frames: list[tuple[int, int, int, bytes]] = []
         self.delay_s: Callable[[int, bytes], float] = lambda lane, frame: STEP_S
         self.refused: list[RelayError] = []
@@ -232,7 +232,7 @@ class GroupCluster:
         return True
 
     def link(self, node: int) -> None:
-        """Links of ``node`` to all that run."""
+        """Link ``node`` to every running node."""
         for other, member in self.members.items():
             if other != node and self.joined(node, other):
                 assert member.groups is not None
@@ -242,7 +242,7 @@ class GroupCluster:
                 mine.linked(other)
 
     def cut(self, a: int, b: int) -> None:
-        """The link between two nodes breaks, and cannot be had again; both notice."""
+        """Break the link between two nodes until it is mended, and notify both."""
         self.cuts.add(frozenset((a, b)))
         for node, other in ((a, b), (b, a)):
             groups = self.members[node].groups
@@ -254,7 +254,7 @@ class GroupCluster:
         self.link(a)
 
     def kill(self, node: int) -> None:
-        """The process is gone: the others' links break, and nobody answers there."""
+        """Crash a node, which breaks its links and makes it unreachable."""
         member = self.members[node]
         member.life += 1
         member.groups = None
@@ -276,7 +276,7 @@ class GroupCluster:
             self.clock.advance(STEP_S)
 
     def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
-        """Let time pass until ``wanted()`` is true; what it gave."""
+        """Advance the clock until ``wanted()`` is true, and return its value."""
         for _ in range(round(seconds / STEP_S)):
             found = wanted()
             if found:
@@ -287,7 +287,7 @@ class GroupCluster:
     # --- groups ---------------------------------------------------------------------------------------------------
 
     def leader(self, number: int = 1) -> Member | None:
-        """The node that leads in the latest term, if there is one and it runs."""
+        """Return the running leader with the highest term, or None."""
         leading = [each for each in self.running() if each.group(number).leading]
         return max(leading, key=lambda each: each.group(number).term) if leading else None
 
@@ -305,7 +305,7 @@ class GroupCluster:
         return outcome
 
     def call(self, method: Callable[..., object], *arguments: object) -> Any:
-        """Call a method that takes ``done``, wait for it, and give its result or raise its error."""
+        """Call a method that takes a ``done`` callback, wait for it, and return its result or raise its error."""
         outcome: list[Any] = []
         method(*arguments, lambda result, error: outcome.extend((result, error)))
         self.until(lambda: outcome)
@@ -318,5 +318,5 @@ class GroupCluster:
 
 
 def others(cluster: GroupCluster, member: Member) -> list[Member]:
-    """Those that run besides ``member``."""
+    """Return the running members other than ``member``."""
     return [each for each in cluster.running() if each is not member]

@@ -22,21 +22,21 @@ from relay.wire import kinds
 
 @implementer(IRaftTransport)
 class MemoryTransport:
-    """Frames of one node to the others; they arrive in the next turn."""
+    """Carries one node's frames to the others. They arrive in the next reactor iteration."""
 
     def __init__(self, cluster: MessageCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node
         self.receiver: Any = None
         self.links: dict[int, list[bytes]] = {}
-        """What is on its way, by the node it goes to."""
+        """Frames in flight, by destination node."""
         self.held: set[int] = set()
-        """Links that take frames and do not carry them."""
+        """Nodes whose links accept frames but do not deliver them."""
         self.ops: Counter[tuple[int, int]] = Counter()
         """Records sent, by node and op."""
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """Put it on its way."""
+        """Queue a frame for delivery. Return False if there is no link."""
         link = self.links.get(node)
         if link is None:
             return False
@@ -46,7 +46,7 @@ class MemoryTransport:
         return True
 
     def carry(self, node: int) -> None:
-        """What is on its way arrives."""
+        """Deliver the frames in flight to ``node``, unless its link is held."""
         link = self.links.get(node)
         if link and node not in self.held:
             frames = link[:]
@@ -55,29 +55,33 @@ class MemoryTransport:
                 self.cluster.transports[node].receiver.received(self.node, frame)
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What a held link has taken."""
+        """Return the number of bytes buffered on a held link."""
         return sum(map(len, self.links.get(node, ()))) if node in self.held else 0
 
     def drop(self, node: int) -> None:
-        """Not in these tests."""
+        """Do nothing; these tests do not need it."""
 
-    # --- the test's -------------------------------------------------------------------------------------------------
+    # --- test controls ----------------------------------------------------------------------------------------------
 
     def link(self, node: int) -> None:
-        """The link to ``node`` stands."""
+        """Bring up the link to ``node``."""
         if node not in self.links:
             self.links[node] = []
             self.receiver.linked(node)
 
     def cut(self, node: int) -> None:
-        """It is gone, with what was on its way."""
+        """Break the link to ``node``, losing the frames in flight."""
         if self.links.pop(node, None) is not None:
             self.receiver.unlinked(node)
 
 
 class MessageCluster:
-    """``cores`` by node, from 1 on; all have ``config``, and one clock. ``seed``: of what nodes draw;
-    ``made``: the first cores, with prefixes ``s1`` and so on."""
+    """Linked cores that share one configuration and one clock. ``cores`` maps node numbers, from 1, to cores.
+
+    Args:
+        seed: Seeds the nodes' random generators.
+        made: Existing cores to use for the first nodes. Their session prefixes must be ``s1``, ``s2`` and so on.
+    """
 
     new_clock: type[Clock] = Clock
 
@@ -100,7 +104,7 @@ class MessageCluster:
         self.settle()
 
     def begin(self, node: int) -> None:
-        """A new life of ``node``, without links."""
+        """Start a new incarnation of ``node``, without links."""
         self.boots += 1
         core = self.made.pop(0) if self.made else Core(self.config, clock=self.clock, prefix=f"s{self.boots}")
         core.rng.seed(self.seed * 1000 + self.boots)
@@ -117,11 +121,11 @@ class MessageCluster:
         messages.start()
 
     def transport(self, node: int) -> MemoryTransport:
-        """The links of a new life of ``node``."""
+        """Create the transport for a new incarnation of ``node``."""
         return MemoryTransport(self, node)
 
     def kill(self, node: int) -> None:
-        """The process of ``node`` is gone: its links break, and it does nothing more."""
+        """Crash ``node``, which breaks its links and stops its timers."""
         self.part(node)
         self.messages[node].stop()
         core = self.cores[node]
@@ -129,7 +133,7 @@ class MessageCluster:
         core.hub.sessions.clear()
 
     def join(self, *nodes: int) -> None:
-        """Links of ``nodes`` to and from all others."""
+        """Link ``nodes`` to all other nodes, in both directions."""
         for node in nodes:
             for other in self.cores:
                 if other != node:
@@ -137,7 +141,7 @@ class MessageCluster:
                     self.transports[other].link(node)
 
     def part(self, *nodes: int) -> None:
-        """No links between ``nodes`` and the others."""
+        """Partition ``nodes`` from the other nodes."""
         for node in nodes:
             for other in self.cores:
                 if other not in nodes:
@@ -145,7 +149,7 @@ class MessageCluster:
                     self.transports[other].cut(node)
 
     def settle(self, seconds: float = 0.0) -> None:
-        """Let everything arrive; time passes in steps of 50 ms."""
+        """Deliver all frames, and advance the clock by ``seconds`` in steps of 50 ms."""
         for _ in range(12):
             self.clock.advance(0)
         for _ in range(round(seconds / 0.05)):
@@ -154,7 +158,7 @@ class MessageCluster:
                 self.clock.advance(0)
 
     def guest(self, node: int, user: str = "", **more: Any) -> Guest:
-        """A client that was welcomed on ``node``."""
+        """Return a client that has completed the handshake on ``node``."""
         guest = Guest(self.cores[node])
         guest.send(kinds.HELLO, "", {"user": user, **more}, seq=0)
         self.settle()

@@ -24,22 +24,22 @@ from relay.wire.message import Message
 
 @implementer(IQueueRouting)
 class Nodes:
-    """What node ``own`` sees of ``cluster``."""
+    """Node ``own``'s view of ``cluster``."""
 
     def __init__(self, cluster: Cluster, own: int) -> None:
         self.cluster = cluster
         self.own = own
 
     def leader(self, realm: str, queue: str) -> int:
-        """The same for all, but for those that believe otherwise."""
+        """Return the leader, or the node that ``Cluster.believed`` says this one takes for the leader."""
         return self.cluster.believed.get(self.own, self.cluster.leader)
 
     def leads(self, realm: str, queue: str) -> bool:
-        """Whether it is this one."""
+        """Return whether this node is the leader."""
         return self.cluster.leader == self.own
 
     def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
-        """At once here, else in the next turn, as bytes."""
+        """Send a request to a queue's leader: immediately if it is local, otherwise in the next reactor iteration."""
 
         def take(there: Node, copy: Message) -> None:
             there.host.asked(self.own, realm, ask, copy)
@@ -47,7 +47,7 @@ class Nodes:
         return self.cluster.carry(self.own, node, take, message)
 
     def tell(self, node: int, session: str, message: Message) -> None:
-        """Likewise, unless nothing gets out of this node."""
+        """Send a message to a session on ``node``, unless this node is mute or slow."""
         own, cluster = self.own, self.cluster
         send = partial(cluster.carry, own, node, lambda there, copy: there.clients.told(own, session, copy), message)
         if own in cluster.slow and node != own:
@@ -57,7 +57,7 @@ class Nodes:
 
 
 class Node:
-    """One of them."""
+    """One node's queue components."""
 
     def __init__(self, cluster: Cluster, number: int, core: QueueCore) -> None:
         self.core = core
@@ -69,7 +69,7 @@ class Node:
 
 
 class Cluster:
-    """``nodes`` by number; ``leader`` leads all queues, 0: nobody does. They have one store."""
+    """Nodes that share one store. ``leader`` is the node that leads every queue, or 0 for none."""
 
     new_clock: type[Clock] = Clock
 
@@ -79,9 +79,9 @@ class Cluster:
         self.dead: set[int] = set()
         self.mute: set[int] = set()
         self.slow: dict[int, list[Callable[[], object]]] = {}
-        """By node: what it has told others, until ``arrive``."""
+        """For each slow node, its outgoing messages, which are held until ``arrive`` is called."""
         self.believed: dict[int, int] = {}
-        """By node: who leads, in the eyes of one that has not heard of a change."""
+        """The outdated leader that a node believes in, by node."""
         store = MemoryStore(Store(), lambda: int((1e9 + self.clock.seconds()) * 1000), lambda size: bytes(size)).queues
         self.store = store
         self.rules = rules
@@ -91,7 +91,7 @@ class Cluster:
             self.begin(number)
 
     def begin(self, number: int) -> None:
-        """A new life of a node."""
+        """Start a new incarnation of a node."""
         self.lives += 1
         core = QueueCore(*self.rules, store=self.store, clock=self.clock, prefix=f"s{self.lives}")
         self.nodes[number] = Node(self, number, core)
@@ -101,7 +101,7 @@ class Cluster:
                 each.clients.look()
 
     def carry(self, source: int, node: int, take: Callable[[Node, Message], object], message: Message) -> bool:
-        """To another node as bytes, in the next turn."""
+        """Deliver a message. If it is for another node, encode it and deliver it in the next reactor iteration."""
         if node == source:
             take(self.nodes[node], message)
             return True
@@ -114,12 +114,12 @@ class Cluster:
         return True
 
     def arrive(self, node: int) -> None:
-        """What a ``slow`` node has told is on its way again."""
+        """Release the messages that a ``slow`` node has sent."""
         for send in self.slow.pop(node):
             send()
 
     def delay_reads(self, delay_s: Callable[[], float]) -> None:
-        """The store answers reads later, with what it had when it was asked, as one with a reader's thread does."""
+        """Delay the store's read results, which keep the data from the time of the request, as with a reader thread."""
         load = self.store.load
 
         def later(realm: str, queue: str, after: int, limit: int, dead: bool, done: Callable[[Any], None]) -> None:
@@ -128,10 +128,10 @@ class Cluster:
 
             load(realm, queue, after, limit, dead, loaded)
 
-        self.store.load = later  # type: ignore[method-assign]  # all cores have the store already
+        self.store.load = later  # type: ignore[method-assign]  # the cores already share this store
 
     def lead(self, node: int) -> None:
-        """Another node leads from now on."""
+        """Make ``node`` the leader."""
         before, self.leader = self.leader, node
         for number, each in self.nodes.items():
             if number not in self.dead:
@@ -142,10 +142,10 @@ class Cluster:
                 each.leadership.look()
 
     def kill(self, node: int) -> None:
-        """It is gone, and nobody leads."""
+        """Crash ``node``. If it was the leader, there is now none."""
         self.dead.add(node)
         gone = self.nodes[node]
-        gone.leadership.hand_over(lambda realm, name: True)  # it does nothing any more
+        gone.leadership.hand_over(lambda realm, name: True)  # stop all its activity
         gone.core.hub.wheel.stop()
         gone.core.hub.sessions.clear()
         if self.leader == node:
@@ -156,7 +156,7 @@ class Cluster:
                 each.host.lost(node)
 
     def run(self, seconds: float = 0.0) -> None:
-        """Let everything arrive, and time pass."""
+        """Deliver all messages, and advance the clock by ``seconds``."""
         for _ in range(8):
             self.clock.advance(0)
         for _ in range(round(seconds / 0.05)):

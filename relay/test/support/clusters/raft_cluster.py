@@ -25,12 +25,12 @@ Filter = Callable[[Message], bool]
 
 
 def entries(*terms: int, first: int = 1) -> tuple[Entry, ...]:
-    """Entries of these terms at consecutive indexes."""
+    """Return entries with these terms at consecutive indexes."""
     return tuple(Entry(term=term, index=index) for index, term in enumerate(terms, first))
 
 
 class Member:
-    """One node, its storage, and what it has applied."""
+    """One Raft node, with its storage and applied entries."""
 
     def __init__(self, node: int, storage: MemoryStorage, **options: object) -> None:
         defaults: dict[str, object] = {
@@ -39,25 +39,25 @@ class Member:
             "message_size_max": NO_LIMIT,
         }
         self.storage = storage
-        # Any of Options' fields, given by name.
+        # The keywords may be any field of Options.
         self.raw = RawNode(Options(id=node, storage=storage, **(defaults | options)))  # type: ignore[arg-type]
         self.applied: list[Entry] = []
         self.reads: list[ReadState] = []
 
     @property
     def data(self) -> list[bytes]:
-        """The payloads applied, without the empty ones."""
+        """The non-empty payloads that have been applied."""
         return [entry.data for entry in self.applied if entry.type == ENTRY_NORMAL and entry.data]
 
     def handle(self) -> list[Message]:
-        """Handle everything that is ready; the messages to be sent."""
+        """Handle every Ready, and return the messages to send."""
         sent: list[Message] = []
         while self.raw.has_ready():
             sent += self.handle_one().messages
         return sent
 
     def handle_one(self) -> Ready:
-        """One round of the caller's loop."""
+        """Handle one Ready and return it."""
         ready = self.raw.ready()
         if ready.hard_state is not None:
             self.storage.set_hard_state(ready.hard_state)
@@ -73,7 +73,7 @@ class Member:
         return ready
 
     def log(self) -> list[tuple[int, int]]:
-        """(term, index) of everything in the storage."""
+        """Return the (term, index) of every stored entry."""
         storage = self.storage
         if storage.last_index() < storage.first_index():
             return []
@@ -91,7 +91,7 @@ def stored(
     voters: Iterable[int] = (1, 2, 3),
     learners: Iterable[int] = (),
 ) -> MemoryStorage:
-    """A storage with that content."""
+    """Return a storage with the given content."""
     storage = MemoryStorage(ConfState(tuple(voters), tuple(learners)))
     if snapshot is not None:
         storage.apply_snapshot(snapshot)
@@ -101,7 +101,7 @@ def stored(
 
 
 class Cluster:
-    """Members by id, and the messages between them in order of sending."""
+    """Raft nodes by ID, and the undelivered messages between them in sending order."""
 
     def __init__(self, size: int = 3, *, storages: dict[int, MemoryStorage] | None = None, **options: object) -> None:
         ids = range(1, size + 1)
@@ -112,24 +112,24 @@ class Cluster:
         return self.members[node]
 
     def collect(self) -> None:
-        """Every member handles what is ready."""
+        """Handle every member's Ready, and queue the resulting messages."""
         for member in self.members.values():
             self.network += member.handle()
 
     def deliver(self, wanted: Filter = lambda message: True) -> int:
-        """Deliver the waiting messages that are ``wanted``, drop the others; how many were delivered."""
+        """Deliver the queued messages that are ``wanted`` and drop the rest. Return the number delivered."""
         waiting, self.network = self.network, []
         chosen = [message for message in waiting if wanted(message) and message.to in self.members]
         for message in chosen:
             try:
                 self.members[message.to].raw.step(message)
             except (PeerNotFound, ProposalDropped):
-                # The sender finds out as it would over a network: by not being answered.
+                # As on a real network, the sender simply gets no reply.
                 continue
         return len(chosen)
 
     def settle(self, wanted: Filter = lambda message: True) -> None:
-        """Until nothing happens any more."""
+        """Exchange messages until there are none left."""
         self.collect()
         while self.network:
             self.deliver(wanted)
@@ -143,16 +143,16 @@ class Cluster:
         return self.members[node]
 
     def tick(self, count: int = 1) -> None:
-        """Everybody's clock moves on, and nothing else."""
+        """Advance every node's clock without delivering messages."""
         for _ in range(count):
             for member in self.members.values():
                 member.raw.tick()
 
     def leaders(self) -> list[int]:
-        """Who believes to lead."""
+        """Return the nodes that consider themselves the leader."""
         return [node for node, member in self.members.items() if member.raw.raft.role == LEADER]
 
 
 def without(*nodes: int) -> Filter:
-    """Everything that neither comes from nor goes to one of ``nodes``."""
+    """Return a filter that drops messages from or to ``nodes``."""
     return lambda message: message.from_ not in nodes and message.to not in nodes

@@ -23,7 +23,7 @@ _ARGUMENT = re.compile(r"([^\s=]+)(?:=(\([^)]*\)|[^\s]*))?")
 
 
 class ScenarioError(Exception):
-    """The file, or a command in it, is not of the format; the sentence names the line."""
+    """A scenario file or command is malformed. The message gives the line number."""
 
 
 @dataclass
@@ -36,7 +36,7 @@ class Argument:
 
 @dataclass
 class Directive:
-    """One command with its input and the output it must have."""
+    """One command, with its input and expected output."""
 
     line: int
     command: str
@@ -46,7 +46,7 @@ class Directive:
 
 
 def parse_command(line: str) -> tuple[str, list[Argument]]:
-    """The command and the arguments of one line."""
+    """Split a line into its command and arguments."""
     parts = [(match[1], match[2]) for match in _ARGUMENT.finditer(line)]
     if not parts:
         raise ScenarioError("an empty command")
@@ -62,7 +62,7 @@ def parse_command(line: str) -> tuple[str, list[Argument]]:
 
 
 def parse_scenario(text: str) -> Iterator[Directive]:
-    """The directives of a file; :class:`ScenarioError` for one that does not end."""
+    """Yield a file's directives. Raise ``ScenarioError`` if one is unterminated."""
     lines = text.split("\n")
     position = 0
     while position < len(lines):
@@ -86,7 +86,7 @@ def parse_scenario(text: str) -> Iterator[Directive]:
 
 
 def _expected(lines: list[str], position: int, start: int) -> tuple[str, int]:
-    """The expected output that begins at ``position``, and where the next directive may begin."""
+    """Return the expected output that starts at ``position``, and the position after it."""
     output: list[str] = []
     if position < len(lines) and lines[position] == SEPARATOR:
         position += 1

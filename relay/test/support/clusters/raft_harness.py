@@ -30,25 +30,25 @@ from relay.test.support.clusters.raft_datadriven import Argument, ScenarioError
 
 
 class Output:
-    """The output of one directive, which is also where the nodes' log lines go. At level NONE nothing is written."""
+    """Collects one directive's output, including the nodes' log lines. Level NONE discards everything."""
 
     def __init__(self) -> None:
         self.level = 0
         self._parts: list[str] = []
 
     def write(self, level: int, line: str) -> None:
-        """A line of a node's log."""
+        """Write a node's log line if its level is enabled."""
         if self.level <= level:
             self.print(f"{LEVEL_NAMES[level]} {line}\n")
 
     def print(self, text: str) -> None:
-        """A piece of a command's output."""
+        """Write part of a command's output."""
         if self.level != SILENT:
             self._parts.append(text)
 
     @contextmanager
     def indented(self) -> Iterator[None]:
-        """What is written inside is indented by two spaces."""
+        """Indent the output of the ``with`` block by two spaces."""
         outer, self._parts = self._parts, []
         try:
             yield
@@ -61,29 +61,29 @@ class Output:
             outer.extend(f"  {line}\n" for line in lines)
 
     def take(self) -> str:
-        """Everything written since the last time."""
+        """Return and clear the output."""
         text = "".join(self._parts)
         self._parts = []
         return text
 
 
 class BenchStorage(MemoryStorage):
-    """The storage of a node on the bench: its snapshot is always of the last applied entry."""
+    """A node's storage, whose snapshot always reflects the last applied entry."""
 
     __slots__ = ("history",)
 
     def __init__(self, first: Snapshot) -> None:
         super().__init__()
-        # The state after each applied entry; the state machine appends what it is given.
+        # The state after each applied entry. The state machine concatenates the entries' data.
         self.history = [first]
 
     def snapshot(self) -> Snapshot:
-        """The state after the last applied entry."""
+        """Return the state after the last applied entry."""
         return self.history[-1]
 
 
 class BenchNode:
-    """A node with its storage and what its storage threads have to do."""
+    """A Raft node with its storage and the pending work of its storage threads."""
 
     def __init__(self, options: Options, storage: BenchStorage) -> None:
         self.options = options
@@ -93,7 +93,7 @@ class BenchNode:
         self.apply_work: list[Message] = []
 
     def write(self, hard_state: HardState | None, entries: tuple[Entry, ...], snapshot: Snapshot | None) -> None:
-        """What the append thread does."""
+        """Persist state, entries or a snapshot, as the append thread would."""
         if hard_state is not None and hard_state != HardState():
             self.storage.set_hard_state(hard_state)
         if snapshot is not None and snapshot.index:
@@ -104,7 +104,7 @@ class BenchNode:
             self.storage.append(entries)
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
-        """What the apply thread does."""
+        """Apply committed entries, as the apply thread would."""
         for entry in entries:
             last = self.storage.history[-1]
             state, update = last.conf_state, entry.data
@@ -115,7 +115,7 @@ class BenchNode:
 
 
 class Bench:
-    """The nodes, and the pile of messages between them."""
+    """The nodes of a scenario, and their undelivered messages (``pile``)."""
 
     def __init__(self) -> None:
         self.output = Output()
@@ -123,13 +123,13 @@ class Bench:
         self.pile: list[Message] = []
 
     def by_id(self, node: int) -> BenchNode:
-        """The node with that id; :class:`ScenarioError` if there is none."""
+        """Return the node with this ID, or raise ``ScenarioError``."""
         if not 1 <= node <= len(self.nodes):
             raise ScenarioError(f"no node {node}")
         return self.nodes[node - 1]
 
     def each(self, arguments: list[Argument], header: str, work: Callable[[BenchNode], None]) -> None:
-        """Do ``work`` with each node named; with several, under a header each."""
+        """Call ``work`` for each named node. If there are several, print a header for each."""
         nodes = [self.by_id(node) for node in node_ids(arguments)]
         for node in nodes:
             if len(nodes) == 1:
@@ -143,7 +143,7 @@ class Bench:
             work(node)
 
     def process_ready(self, node: BenchNode) -> None:
-        """Take a Ready and do what it says; messages go on the pile."""
+        """Handle one Ready, and add its messages to the pile."""
         ready = node.raw.ready()
         self.output.print(describe_ready(ready))
         if not node.options.async_storage_writes:
@@ -160,7 +160,7 @@ class Bench:
             node.raw.advance()
 
     def process_append_thread(self, node: BenchNode) -> None:
-        """One write of the append thread."""
+        """Run one write of the append thread."""
         if not node.append_work:
             self.output.print("no append work to perform")
             return
@@ -168,7 +168,7 @@ class Bench:
         self._work(m, lambda: node.write(HardState(m.term, m.vote, m.commit), m.entries, m.snapshot))
 
     def process_apply_thread(self, node: BenchNode) -> None:
-        """One batch of the apply thread."""
+        """Run one batch of the apply thread."""
         if not node.apply_work:
             self.output.print("no apply work to perform")
             return
@@ -187,7 +187,7 @@ class Bench:
         self.pile.extend(m.responses)
 
     def deliver(self, node: int, kind: int | None = None, *, drop: bool = False) -> int:
-        """Hand over, or drop, what lies on the pile for ``node``; how many messages that were."""
+        """Deliver or drop the pending messages for ``node``, and return their number."""
         chosen: list[Message] = []
         rest: list[Message] = []
         for message in self.pile:
@@ -205,7 +205,7 @@ class Bench:
         return len(chosen)
 
     def stabilize(self, nodes: list[BenchNode]) -> None:
-        """Pump until nothing is left to do."""
+        """Process Readys, messages and storage work until there is none left."""
         busy = True
         while busy:
             busy = False
@@ -239,10 +239,10 @@ class Bench:
 
 
 def node_ids(arguments: list[Argument]) -> list[int]:
-    """The arguments without values, as ids."""
+    """Return the arguments that have no values, as node IDs."""
     return [int(argument.key) for argument in arguments if not argument.values]
 
 
 def _is_local(message: Message) -> bool:
-    """Whether the message never crosses the network, and so cannot be lost."""
+    """Return whether the message stays within a node, and so cannot be lost."""
     return message.from_ == message.to or message.from_ in LOCAL_TARGETS or message.to in LOCAL_TARGETS

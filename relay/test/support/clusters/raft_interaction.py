@@ -43,7 +43,7 @@ FALSE = {"0", "f", "F", "false", "FALSE", "False"}
 
 
 def run(bench: Bench, directive: Directive) -> str:
-    """The output of one directive; :class:`RaftInvariantError` if a node lost an invariant in it."""
+    """Run a directive and return its output. Raise ``RaftInvariantError`` if a node violates an invariant."""
     bench.output.take()
     failure: str | None = None
     try:
@@ -56,7 +56,7 @@ def run(bench: Bench, directive: Directive) -> str:
     except RelayError as error:
         failure = str(error)
     if failure is not None:
-        # Errors are told even at level NONE.
+        # Errors are reported even at level NONE.
         if bench.output.level == SILENT:
             return failure
         bench.output.print(failure)
@@ -64,7 +64,7 @@ def run(bench: Bench, directive: Directive) -> str:
 
 
 def _run_all(bench: Bench, directive: Directive) -> None:
-    """The command, then those in the lines of its input."""
+    """Run the directive's command, then the commands in its input lines."""
     _run_one(bench, directive.command, directive.arguments)
     for line in directive.input.splitlines():
         try:
@@ -149,7 +149,7 @@ def _add_nodes(bench: Bench, arguments: list[Argument]) -> None:
             election_tick=ELECTION_TICK,
             heartbeat_tick=HEARTBEAT_TICK,
             logger=bench.output,
-            **(defaults | options),  # type: ignore[arg-type]  # the values are of the types that the tables below say
+            **(defaults | options),  # type: ignore[arg-type]  # the tables below give the values their types
         )
         bench.nodes.append(BenchNode(node_options, storage))
 

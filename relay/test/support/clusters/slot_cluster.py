@@ -26,11 +26,11 @@ SLOT_OPTIONS = SlotOptions(8.0, COMMAND_BYTES_MAX, 30.0, 1000, 4 << 20, 3600.0)
 
 
 class TimedView(SqliteReplica):
-    """Does its work in the cluster's time, instead of in threads."""
+    """A SQLite replica that does its work on the cluster's clock instead of in threads."""
 
     later: Callable[..., object]
     held = False
-    """Its disk writes nothing now."""
+    """While true, writes are held back."""
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         self._started = True
@@ -50,7 +50,7 @@ class TimedView(SqliteReplica):
 
 
 class SlotNode:
-    """What stands on the groups of one life of a node. ``told``: the frames that its clients would get, by channel."""
+    """The slot services of one node incarnation. ``told`` has the frames that its clients would receive, by channel."""
 
     def __init__(self, cluster: SlotCluster, node: int) -> None:
         member = cluster.groups[node]
@@ -87,13 +87,13 @@ class SlotNode:
         )  # fmt: skip
 
     def close(self) -> None:
-        """The process is gone: what waits for the files never gets there."""
+        """Simulate a crash, which loses the pending writes."""
         for each in self.views:
             each.stop()
 
 
 class SlotCluster:
-    """``nodes`` by number; ``options`` are those of ``GroupCluster``."""
+    """A ``GroupCluster`` with a ``SlotNode`` on each node. Extra ``options`` are passed to ``GroupCluster``."""
 
     def __init__(
         self, directory: str, nodes: int = 3, seed: int = 1, store: Store | None = None,
@@ -104,7 +104,7 @@ class SlotCluster:
         self.options = store or Store()
         self.retention = Retention(1000)
         self.ahead_s = 0.0
-        """By how much the nodes' clocks were set forward."""
+        """How far the nodes' clocks have been set forward."""
         self.groups = GroupCluster(nodes, seed=seed, machine=KeyValueMachine, **options)
         self.nodes = {node: SlotNode(self, node) for node in self.groups.members}
         self.until(lambda: all(self.ready(node) for node in self.groups.founders))
@@ -115,58 +115,58 @@ class SlotCluster:
             each.close()
 
     def now_ms(self) -> int:
-        """What the nodes' clocks show."""
+        """Return the nodes' wall-clock time."""
         return NOW_MS + int(self.ahead_s * 1000)
 
     def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
-        """Let time pass until ``wanted()`` is true; what it gave."""
+        """Advance the clock until ``wanted()`` is true, and return its value."""
         return self.groups.until(wanted, seconds)
 
     def ready(self, node: int) -> bool:
-        """Whether every group has a leader, as the node knows."""
+        """Return whether ``node`` knows a leader for every Raft group."""
         slots = list(self.nodes[node].slots)
         return bool(slots) and all(each.group.leader for each in slots)
 
     def slot(self, node: int, channel: str) -> SlotGroup:
-        """What has a channel on a node."""
+        """Return the slot group that stores ``channel`` on ``node``."""
         return self.nodes[node].slots.of("r", channel)
 
     def leader(self, channel: str) -> int:
-        """The node that orders a channel's publications."""
+        """Wait for the channel's group to have a leader, and return that node."""
         found = self.until(lambda: [node for node in self.nodes if self.slot(node, channel).group.leading])
         return int(found[0])
 
     def kill(self, node: int) -> None:
-        """The process of ``node`` is gone."""
+        """Crash ``node``."""
         self.groups.kill(node)
         self.nodes.pop(node).close()
 
     def start(self, node: int) -> None:
-        """It comes back."""
+        """Start a killed node."""
         self.groups.restart(node)
         self.nodes[node] = SlotNode(self, node)
 
     def restart(self, node: int) -> None:
-        """The same, and it takes part again."""
+        """Start a killed node, and wait until it is ready."""
         self.start(node)
         self.until(lambda: self.ready(node))
 
     # --- histories --------------------------------------------------------------------------------------------------
 
     def begin(self, node: int, channel: str, *frames: bytes, **fields: Any) -> list[HistoryAppend]:
-        """Publications on their way, and all in one turn; each has an offset or an error when it is answered."""
+        """Start publishing ``frames`` as one batch. Each returned item gets an offset or an error when it completes."""
         batch = [HistoryAppend("r", channel, frame, NOW_MS, self.retention, context=[], **fields) for frame in frames]
         self.nodes[node].history.append(batch, _answered)
         return batch
 
     def publish(self, node: int, channel: str, *frames: bytes, **fields: Any) -> list[HistoryAppend]:
-        """Publications that are answered."""
+        """Publish ``frames`` and wait for the results."""
         batch = self.begin(node, channel, *frames, **fields)
         self.until(lambda: all(each.context for each in batch))
         return batch
 
     def read(self, node: int, channel: str, after: int = 0, limit: int = 1000) -> HistoryResult:
-        """What a node says of a channel."""
+        """Read a channel's history from ``node``."""
         found: list[HistoryResult] = []
         self.nodes[node].history.read(HistoryQuery("r", channel, after, limit=limit), found.append)
         return self.until(lambda: found)[0]  # type: ignore[no-any-return]

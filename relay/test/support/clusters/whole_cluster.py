@@ -18,7 +18,7 @@ from relay.test.support.fixtures.core import Core
 
 
 class WholeCluster:
-    """``cores`` by node. ``own``: what a node has stored by itself, by node."""
+    """Combines a ``MessageCluster`` and a ``SlotCluster``. ``own`` maps nodes to data that they stored locally."""
 
     def __init__(self, directory: str, config: Config, own: dict[int, Any] | None = None, seed: int = 1) -> None:
         self.slots = SlotCluster(directory, seed=seed)
@@ -47,7 +47,7 @@ class WholeCluster:
         stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
         self.leaders[node] = memory.lead(slots, stores.moving_history)
         for each in slots:
-            slots.on_leader[-1](each.number)  # they have begun before
+            slots.on_leader[-1](each.number)  # these groups were already running
         first = groups.dice.getrandbits(62)
         store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
@@ -61,38 +61,38 @@ class WholeCluster:
         self.slots.close()
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance the clock."""
         end_s = self.messages.clock.seconds() + seconds
         self.until(lambda: self.messages.clock.seconds() >= end_s, seconds + 1)
 
     def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
-        """Let time pass until ``wanted()`` is true; what it gave."""
+        """Advance the clock until ``wanted()`` is true, and return its value."""
         return self.slots.until(wanted, seconds)
 
     def kill(self, node: int) -> None:
-        """The process of ``node`` is gone."""
+        """Crash ``node``."""
         self.messages.kill(node)
         del self.cores[node]
         self.slots.kill(node)
 
     def start(self, node: int) -> None:
-        """It comes back."""
+        """Start a killed node."""
         self.slots.start(node)
         self._begin(node)
 
     def restart(self, node: int) -> None:
-        """The same, and it takes part again."""
+        """Start a killed node, and wait until it is ready."""
         self.start(node)
         self.until(lambda: self.slots.ready(node))
 
     def part(self, node: int) -> None:
-        """It is cut off from all others."""
+        """Partition ``node`` from all other nodes."""
         self.messages.part(node)
         for other in self.cores.keys() - {node}:
             self.slots.groups.cut(node, other)
 
     def join(self, node: int) -> None:
-        """The opposite."""
+        """Reconnect ``node`` to all other nodes."""
         self.messages.join(node)
         for other in self.cores.keys() - {node}:
             self.slots.groups.mend(node, other)

@@ -12,7 +12,9 @@ from twisted.python.failure import Failure
 
 
 class SwallowingProxy(Factory):
-    """Listens on ``port`` and forwards to ``target``. ``swallowing``: bytes are read and forgotten, both ways."""
+    """Forwards connections from ``port`` to ``target``. While ``swallowing`` is set, it discards data in both
+    directions.
+    """
 
     def __init__(self, reactor: Any, target: int) -> None:
         self.swallowing = False
@@ -24,29 +26,29 @@ class SwallowingProxy(Factory):
         self._listening: IListeningPort | None = None
 
     async def start(self) -> None:
-        """Listen."""
+        """Start listening."""
         self._listening = await TCP4ServerEndpoint(self._reactor, 0, interface="127.0.0.1").listen(self)
         host: Any = self._listening.getHost()
         self.port = host.port
 
     async def stop(self) -> None:
-        """Close all."""
+        """Stop listening and reset all connections."""
         if self._listening is not None:
             await maybeDeferred(self._listening.stopListening)
         self.break_off()
 
     def swallow(self) -> None:
-        """From now on nothing arrives."""
+        """Start discarding all data."""
         self.swallowing = True
 
     def break_off(self) -> None:
-        """Reset every connection; new ones work again."""
+        """Reset every connection, and let new ones work normally."""
         self.swallowing = False
         for end in list(self.ends):
             end.abort()
 
     def connect(self, end: _End) -> Deferred[Any]:
-        """The other half of ``end``."""
+        """Open the connection to the target for the client connection ``end``."""
         return TCP4ClientEndpoint(self._reactor, "127.0.0.1", self._target).connect(
             Factory.forProtocol(lambda: _End(self, end))
         )
@@ -54,7 +56,7 @@ class SwallowingProxy(Factory):
     # --- IProtocolFactory -----------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> Protocol:
-        """The half that faces a client."""
+        """Build the client-facing end of a proxied connection."""
         return _End(self, None)
 
 
@@ -65,12 +67,12 @@ class _End(Protocol):
         self._early: list[bytes] = []
 
     def abort(self) -> None:
-        """Reset."""
+        """Reset the connection."""
         if self.transport is not None:
-            self.transport.abortConnection()  # type: ignore[attr-defined]  # of TCP transports
+            self.transport.abortConnection()  # type: ignore[attr-defined]  # TCP transports have it
 
     def forward(self, data: bytes) -> None:
-        """Send on, or swallow."""
+        """Pass ``data`` to the other end, unless the proxy is swallowing."""
         if self._proxy.swallowing:
             self._proxy.swallowed_bytes += len(data)
         elif self._other is None or self._other.transport is None:
@@ -81,7 +83,7 @@ class _End(Protocol):
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """One half is there."""
+        """Connect to the target or, on the target's side, flush the data that arrived early."""
         self._proxy.ends.add(self)
         if self._other is None:
             self._proxy.connect(self).addErrback(lambda _: self.abort())
@@ -91,11 +93,10 @@ class _End(Protocol):
                 self._other.forward(data)
 
     def dataReceived(self, data: bytes) -> None:
-        """Something to pass on."""
         self.forward(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """One half is gone, so goes the other."""
+        """Reset the other end too."""
         self._proxy.ends.discard(self)
         if self._other is not None:
             self._other.abort()

@@ -18,7 +18,7 @@ KEY: Final = bytes(range(32))
 
 @attrs.frozen
 class Weather:
-    """Parts of 1; ``delay_ms`` one way, ``jitter_ms`` more at random (which reorders)."""
+    """Network conditions: fault probabilities from 0 to 1, a one-way delay, and random jitter that reorders packets."""
 
     loss: float = 0.0
     twice: float = 0.0
@@ -28,8 +28,10 @@ class Weather:
 
 
 class Pair:
-    """``left`` and ``right`` with their network; time is ``now``. ``at_step(pair)`` runs at each step: at every
-    millisecond when ``steady``, else whenever something happens."""
+    """Two KCP sessions, ``left`` and ``right``, joined by a simulated network whose time is ``now``.
+
+    ``at_step(pair)`` runs at each step. With ``steady``, there is a step every millisecond; otherwise, one per event.
+    """
 
     def __init__(
         self, options: KcpOptions, weather: Weather, seed: int, cipher: str = "null", other: KcpOptions | None = None
@@ -46,7 +48,7 @@ class Pair:
         self._way: list[tuple[int, int, KcpSession, bytes]] = []
 
     def step(self) -> None:
-        """One step: each side sends what is due, and gets what has arrived."""
+        """Send what is due on each side, advance the time, and deliver what has arrived."""
         if self.at_step is not None:
             self.at_step(self)
         for sender, receiver in ((self.left, self.right), (self.right, self.left)):
@@ -58,14 +60,14 @@ class Pair:
             receiver.receive_datagram(datagram, self.now)
 
     def _next(self) -> int:
-        """When something happens next: something arrives, or a timer is due."""
+        """Return the time of the next arrival or timer."""
         due = [each for each in (self.left.next_timer(), self.right.next_timer()) if each is not None]
         if self._way:
             due.append(self._way[0][0])
         return max(self.now + 1, min(due, default=0))
 
     def run(self, until: Callable[[], bool], within_ms: int) -> bool:
-        """Step until it is so; False when it takes longer."""
+        """Step until ``until()`` is true. Return False if that takes longer than ``within_ms``."""
         end = self.now + within_ms
         while not until():
             if self.now >= end:

@@ -15,12 +15,12 @@ from typing import Final
 
 READ_BYTES: Final = 65_536
 SWALLOW_S: Final = 0.5
-"""A link that swallows is reset after this at the latest."""
+"""The longest that a link discards data before it is reset."""
 RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, 0 s: closing sends a reset
 
 
 class Link:
-    """One connection through the proxy. ``swallow``: bytes still to be lost per direction before the reset."""
+    """One proxied connection. ``swallow`` is the number of bytes per direction to discard before the reset."""
 
     def __init__(self, near: asyncio.StreamWriter, far: asyncio.StreamWriter) -> None:
         self.near = near
@@ -30,7 +30,7 @@ class Link:
         self.swallowed = 0
 
     def reset(self) -> None:
-        """Both ends get a reset, at once."""
+        """Reset both ends immediately."""
         for writer in (self.near, self.far):
             sock: socket.socket | None = writer.get_extra_info("socket")
             if sock is not None and sock.fileno() >= 0:
@@ -39,7 +39,7 @@ class Link:
 
 
 class BadNetwork:
-    """Listens on ``port`` (of the system's choice) and connects to ``target``. ``lost_bytes``: swallowed so far."""
+    """Forwards connections from a free ``port`` to ``target``. ``lost_bytes`` counts the discarded bytes."""
 
     def __init__(self, target: tuple[str, int]) -> None:
         self.target = target
@@ -52,12 +52,12 @@ class BadNetwork:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
-        """Listen."""
+        """Start listening."""
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port, backlog=4096)
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
-        """Reset everything and listen no more."""
+        """Stop listening and reset all connections."""
         if self._server is not None:
             self._server.close()
         for link in list(self.links):
@@ -67,7 +67,7 @@ class BadNetwork:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def break_one(self, link: Link, swallow: int) -> None:
-        """From now on ``link`` delivers nothing; after ``swallow`` bytes in a direction, or ``expire``, it is reset."""
+        """Make ``link`` discard data, and reset it after ``swallow`` bytes in one direction or ``SWALLOW_S``."""
         if not link.breaking:
             link.breaking = True
             link.swallow = swallow
@@ -83,7 +83,7 @@ class BadNetwork:
         self.down = False
 
     async def dial(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """The far end of a new connection. Raises ``OSError``."""
+        """Open a connection to the target, or raise ``OSError``."""
         return await asyncio.open_connection(*self.target)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -133,14 +133,14 @@ class BadNetwork:
 
 
 class Balancer(BadNetwork):
-    """Connects to the first that listens of the loopback ports that ``ports()`` gives, anew for each connection."""
+    """A load balancer that sends each connection to the first listening loopback port in ``ports()``."""
 
     def __init__(self, ports: Callable[[], Iterable[int]]) -> None:
         super().__init__(("127.0.0.1", 0))
         self._ports = ports
 
     async def dial(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """As ``BadNetwork``."""
+        """Connect to the first port that accepts."""
         for port in self._ports():
             with contextlib.suppress(OSError):
                 return await asyncio.open_connection("127.0.0.1", port)

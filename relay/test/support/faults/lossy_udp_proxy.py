@@ -36,7 +36,7 @@ ENDS: Final = ("rebind", "silence", "gone")
 _DATAGRAM_BYTES_MAX: Final = 65_535
 _SO_RCVBUFFORCE: Final = 33
 _SO_MEMINFO: Final = 55
-_MEMINFO: Final = struct.Struct("9I")  # the last is what was dropped
+_MEMINFO: Final = struct.Struct("9I")  # the last field is the drop count
 
 Place = tuple[str, int]
 
@@ -65,21 +65,21 @@ class Socket:
             except BlockingIOError:
                 return
             except OSError:
-                continue  # nobody listened for an earlier one: silence, as on a real way
+                continue  # an earlier datagram hit a closed port; a real network would stay silent
             self._received(data, place)
 
     def send(self, data: bytes, place: Place) -> None:
-        """Send, if there is room."""
+        """Send a datagram, or count it as unsent if the socket's buffer is full."""
         try:
             self._socket.sendto(data, place)
         except BlockingIOError:
             self.unsent += 1
         except OSError:
-            pass  # as above
+            pass  # an earlier datagram hit a closed port
 
     @property
     def dropped(self) -> int:
-        """Datagrams that the kernel had no room for."""
+        """The number of datagrams lost to full kernel buffers."""
         with suppress(OSError):
             return self.unsent + int(
                 _MEMINFO.unpack(self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))[-1]
@@ -87,13 +87,12 @@ class Socket:
         return self.unsent
 
     def close(self) -> None:
-        """Read no more."""
         self._loop.remove_reader(self._socket)
         self._socket.close()
 
 
 class Flow:
-    """One client through the proxy: the socket towards the target."""
+    """One client's flow through the proxy, with its own socket to the target."""
 
     def __init__(self, network: BadDatagrams, place: Place) -> None:
         self.network = network
@@ -103,12 +102,11 @@ class Flow:
         self.far = Socket(self._received)
 
     def rebind(self) -> None:
-        """A new socket, from which the target hears us from now on."""
+        """Switch to a new socket, so that the target sees a new source address."""
         self.close()
         self.far = Socket(self._received)
 
     def close(self) -> None:
-        """Carry nothing any more."""
         self.network.dropped += self.far.dropped
         self.far.close()
 
@@ -117,7 +115,7 @@ class Flow:
 
 
 class BadDatagrams:
-    """Listens on ``port`` (of the system's choice) and sends to ``target``. ``lost_bytes``: swallowed so far."""
+    """Forwards datagrams from a free ``port`` to ``target``. ``lost_bytes`` counts the discarded bytes."""
 
     def __init__(self, target: Place, seed: int = 1) -> None:
         self.target = target
@@ -125,7 +123,7 @@ class BadDatagrams:
         self.lost_bytes = 0
         self.breaks = 0
         self.dropped = 0
-        """By the kernel, known once a flow is closed."""
+        """Datagrams that the kernel dropped. A flow's count is added when it closes."""
         self.rng = random.Random(seed)
         self._near: Socket | None = None
         self._flows: dict[Place, Flow] = {}
@@ -133,16 +131,16 @@ class BadDatagrams:
 
     @property
     def links(self) -> set[Flow]:
-        """Those through which something passes, or will again."""
+        """The flows that are not permanently silenced."""
         return {flow for flow in self._flows.values() if flow.silent_until != float("inf")}
 
     async def start(self) -> None:
-        """Listen."""
+        """Start listening."""
         self._near = Socket(self._from_client)
         self.port = self._near.port
 
     async def stop(self) -> None:
-        """Carry nothing any more."""
+        """Close all sockets."""
         if self._near is not None:
             self.dropped += self._near.dropped
             self._near.close()
@@ -152,7 +150,7 @@ class BadDatagrams:
         self._flows.clear()
 
     def break_one(self, link: Flow, swallow: int) -> None:
-        """One of the three; ``swallow`` chooses."""
+        """Inject one of the faults in ``ENDS``, selected by ``swallow``."""
         self.breaks += 1
         what = ENDS[swallow % len(ENDS)]
         if what == "rebind":
@@ -164,7 +162,7 @@ class BadDatagrams:
             link.silent_until = float("inf")
 
     def carry(self, flow: Flow, data: bytes, up: bool) -> None:
-        """One datagram: on, twice, later, or never."""
+        """Forward a datagram, randomly dropping, duplicating or delaying it."""
         loop, rng = asyncio.get_running_loop(), self.rng
         if loop.time() < flow.silent_until or rng.random() < LOSS:
             self.lost_bytes += len(data)
@@ -184,7 +182,7 @@ class BadDatagrams:
             self._near.send(data, flow.place)
 
     def _forget(self, now: float) -> None:
-        """Let go of who is gone. Looked at whenever there are twice as many flows as were left the last time."""
+        """Expire idle flows. This runs each time the number of flows has doubled."""
         for flow in [each for each in self._flows.values() if now - each.heard_at > FORGET_S]:
             del self._flows[flow.place]
             flow.close()

@@ -39,12 +39,12 @@ T = TypeVar("T")
 
 NODE: Final = 1
 SECOND: Final = f"{NETWORK}.100"
-"""The node's other address."""
+"""The node's second address."""
 ROUTER: Final = f"{NETWORK}.254"
 CLONE_NEWNET: Final = 0x40000000
 KINDS: Final = ("full", "addr", "port", "portnodrop", "sym", "symseq", "blocked")
 PORTS: Final = 4000
-"""That a ``symseq`` goes through, from 40000 on."""
+"""The number of ports, starting at 40000, that a ``symseq`` NAT cycles through."""
 
 FILTER: Final = """
 table ip filter {
@@ -89,7 +89,7 @@ table ip filter {
 
 
 def rules(kind: str, address: str) -> str:
-    """What nftables is told for a NAT of that kind, whose outside address is ``address``."""
+    """Return the nftables rules for a NAT of this kind with the external address ``address``."""
     if kind == "full":
         return FILTER + MAPPED % ""
     if kind == "addr":
@@ -108,7 +108,7 @@ def rules(kind: str, address: str) -> str:
 
 
 def _ip(space: str, *commands: str) -> None:
-    """Several commands of ``ip`` in one process. Raises ``OSError``."""
+    """Run several ``ip`` commands in one process. Raise ``OSError`` on failure."""
     told = ["ip", "-n", space, "-batch", "-"]
     done = subprocess.run(told, input="\n".join(commands), capture_output=True, text=True, check=False)
     if done.returncode:
@@ -116,7 +116,7 @@ def _ip(space: str, *commands: str) -> None:
 
 
 class Host:
-    """A thread with an event loop whose sockets are those of a namespace, as are those of threads that it starts."""
+    """An event loop thread inside a network namespace. Any threads that it starts inherit the namespace."""
 
     def __init__(self, space: str) -> None:
         self._space = space
@@ -134,11 +134,11 @@ class Host:
         self._loop.close()
 
     def begin(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
-        """Run it there."""
+        """Start a coroutine on the host's loop."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The same, and wait for it."""
+        """Run a coroutine on the host's loop, and return its result."""
         return self.begin(coroutine).result(300)
 
     async def _enter(self) -> None:
@@ -151,7 +151,7 @@ class Host:
 
 
 class Lab:
-    """A node's place, and homes that are added. Raises ``OSError`` where the kernel does not let us."""
+    """A network with a namespace for the node, to which homes can be added. Raises ``OSError`` if not permitted."""
 
     def __init__(self) -> None:
         self.network = Network()
@@ -166,7 +166,7 @@ class Lab:
         run("ip", "netns", "exec", switch, "sysctl", "-qw", *(f"net.ipv4.{each}" for each in settings))
 
     def start_node(self, stack: ExitStack, *listeners: dict[str, Any], **turn: Any) -> NodeProcess:
-        """A node with STUN on two addresses and two ports, TURN, and further ``listeners``; ``stack`` ends it."""
+        """Start a node with TURN, STUN on two addresses and two ports, and extra ``listeners``. ``stack`` stops it."""
         folder = tempfile.mkdtemp(prefix="relay-nat-")
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         places = [f"udp:{host}:{port}" for host in (self.address, SECOND) for port in (3478, 3479)]
@@ -187,11 +187,11 @@ class Lab:
         return node.start()
 
     def host(self, number: int) -> Host:
-        """An event loop on the host of a home."""
+        """Return an event loop that runs on a home's host."""
         return Host(self._homes[number])
 
     def home(self, number: int, kind: str) -> None:
-        """A NAT and a host behind it; ``number`` from 2 on."""
+        """Add a NAT with one host behind it. Home numbers start at 2."""
         assert number > NODE and kind in KINDS
         network = self.network
         network.add(number)
@@ -212,18 +212,18 @@ class Lab:
         self.nft(number, rules(kind, network.address(number)))
 
     def nft(self, number: int, text: str) -> None:
-        """Further rules for a NAT."""
+        """Add nftables rules to a home's NAT."""
         told = ["ip", "netns", "exec", self.network.space(number), "nft", "-f", "-"]
         done = subprocess.run(told, input=text, capture_output=True, text=True, check=False)
         if done.returncode:
             raise OSError(f"nft: {done.stderr.strip()}")
 
     def at_node(self, argv: Sequence[str]) -> list[str]:
-        """The command line that runs ``argv`` where the node is."""
+        """Return the command line that runs ``argv`` in the node's namespace."""
         return self.network.inside(NODE, argv)
 
     def at_home(self, number: int, argv: Sequence[str]) -> list[str]:
-        """The command line that runs ``argv`` on the host of a home."""
+        """Return the command line that runs ``argv`` on a home's host."""
         return ["nsenter", f"--net=/run/netns/{self._homes[number]}", *argv]
 
     def close(self) -> None:

@@ -31,7 +31,7 @@ SECTOR_BYTES: Final = 512
 
 
 class CannotFollow(Exception):
-    """The program did something that the library does not see; the sentence says what."""
+    """The program did something that the shim library cannot track. The message says what."""
 
 
 @attrs.frozen
@@ -51,7 +51,8 @@ class Change:
 
 @attrs.define
 class Report:
-    """``changes``: in the log; ``lost``: taken back; ``sectors``: of those, written after all."""
+    """Counts for one power cut: logged ``changes``, those ``lost``, and the ``sectors`` of those that survived anyway.
+    """
 
     changes: int = 0
     syncs: int = 0
@@ -69,7 +70,7 @@ def build(directory: Path) -> Path:
 
 
 def environment(library: Path, directory: Path, log: Path) -> dict[str, str]:
-    """The environment of a program whose writes to ``directory`` are to be followed; the log begins anew."""
+    """Reset the log, and return the environment that tracks a program's writes to ``directory``."""
     forget(log)
     return {
         **os.environ,
@@ -80,13 +81,13 @@ def environment(library: Path, directory: Path, log: Path) -> dict[str, str]:
 
 
 def forget(log: Path) -> None:
-    """Remove a log and what stands beside it."""
+    """Delete a log and its companion files."""
     for path in [log, *log.parent.glob(f"{log.name}.*.kept")]:
         path.unlink(missing_ok=True)
 
 
 def changes(log: Path) -> Iterator[Change]:
-    """The log's records; one that is cut off at the end was not carried out."""
+    """Yield the log's records. A truncated last record is skipped, because its operation never ran."""
     data = log.read_bytes() if log.exists() else b""
     at = 0
     while at + HEAD.size <= len(data):
@@ -103,10 +104,10 @@ def changes(log: Path) -> Iterator[Change]:
 
 
 def cut(log: Path, directory: Path, random: randomness.Random | None = None) -> Report:
-    """Leave ``directory`` as a power cut at the end of ``log`` might have; the log is used up.
+    """Put ``directory`` in a state that a power cut at the end of ``log`` could have left. This consumes the log.
 
-    ``random`` None: everything unsynced is lost; else each sector of it with one chance, drawn once, between none and
-    all. Raises ``CannotFollow``.
+    Without ``random``, everything unsynced is lost. With it, one probability is drawn and applied to each unsynced
+    sector. Raises ``CannotFollow`` if the log is incomplete.
     """
     report = Report()
     synced: dict[int, int] = {}
@@ -150,7 +151,7 @@ def _take_back(change: Change, log: Path, directory: Path) -> bool:
     if change.op in "WT":
         path = _path(directory, change.inode)
         if path is None:
-            return False  # removed since, for good
+            return False  # the file has since been durably removed
         with path.open("r+b") as file:
             file.seek(change.offset)
             file.write(change.before)

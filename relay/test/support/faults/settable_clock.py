@@ -24,7 +24,7 @@ time.time = _time
 
 
 class SteppedClock:
-    """Of the processes that find ``folder`` in their PYTHONPATH."""
+    """Controls the wall clock of processes that have ``folder`` in their PYTHONPATH."""
 
     def __init__(self, folder: str | Path) -> None:
         folder = Path(folder).absolute()
@@ -33,7 +33,7 @@ class SteppedClock:
         (folder / "sitecustomize.py").write_text(_SITE.format(file=str(self._file)), "utf-8")
 
     def set(self, ahead_s: float) -> None:
-        """Set the clock to so many seconds after the machine's."""
+        """Set the clock ``ahead_s`` seconds ahead of the system clock."""
         new = self._file.with_suffix(".new")
         new.write_text(repr(ahead_s), "ascii")
         os.replace(new, self._file)

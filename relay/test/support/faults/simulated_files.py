@@ -20,11 +20,11 @@ ZERO_SECTOR = bytes(SECTOR_BYTES)
 
 
 class SimulatedCrash(BaseException):
-    """The machine stops here; nobody but the test catches it."""
+    """Simulates the host stopping at this point. Only the test may catch it."""
 
 
 class _Inode:
-    """The content of a file as a running machine sees it, and what of it survives a crash for certain."""
+    """A file's current content, and the content that is certain to survive a crash."""
 
     __slots__ = ("dirty", "durable", "durable_size", "sectors", "size")
 
@@ -62,7 +62,7 @@ class _Inode:
         self.dirty.clear()
 
     def crash(self, dice: Random) -> None:
-        # Sector writes beyond the size that survives cannot be seen.
+        # Sectors beyond the surviving file size are invisible.
         self.size = self.durable_size if dice.random() < 0.5 else self.size
         for number, versions in self.dirty.items():
             before = self.durable.get(number, ZERO_SECTOR)
@@ -80,7 +80,7 @@ class _Inode:
 
 
 class SimulatedFile:
-    """An open file of a :class:`SimulatedFiles`; useless after a crash."""
+    """An open file on a ``SimulatedFiles`` disk. It cannot be used after a crash."""
 
     def __init__(self, disk: SimulatedFiles, path: str, inode: _Inode) -> None:
         self._disk = disk
@@ -95,32 +95,31 @@ class SimulatedFile:
         self._disk.call(name, self._path)
 
     def size(self) -> int:
-        """The length of the file."""
         return self._inode.size
 
     def read(self, offset: int, length: int) -> bytes:
-        """As written, synced or not."""
+        """Read the current content, whether or not it is synced."""
         self._call("read")
         return self._inode.read(offset, length)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Kept in memory until synced."""
+        """Write data, which is not durable until it is synced."""
         self._call("write")
         self._disk.reserve(max(0, offset + len(data) - self._inode.size))
         self._inode.write(offset, data)
 
     def zero_fill(self, length: int) -> None:
-        """Zeros, unsynced."""
+        """Write ``length`` zero bytes without syncing."""
         self._call("zero_fill")
         self._disk.reserve(max(0, length - self._inode.size))
         self._inode.write(0, bytes(length))
 
     def sync_data(self) -> None:
-        """All of the file is durable, or it is not and never will be."""
+        """Make the file durable. If this fails, the dirty sectors never reach the disk."""
         self._sync("sync_data")
 
     def sync(self) -> None:
-        """As sync_data."""
+        """Make the file durable, like ``sync_data``."""
         self._sync("sync")
 
     def _sync(self, name: str) -> None:
@@ -132,7 +131,7 @@ class SimulatedFile:
         self._inode.sync()
 
     def close(self) -> None:
-        """Nothing is synced by it."""
+        """Close the file without syncing it."""
         assert self.open, f"{self._path} is closed twice"
         self.open = False
         self._disk.opened.discard(self)
@@ -140,7 +139,8 @@ class SimulatedFile:
 
 
 class SimulatedFiles:
-    """One disk. ``on_call(name, path)`` is asked before each operation and may raise OSError or SimulatedCrash."""
+    """One simulated disk. ``on_call(name, path)`` runs before each operation, and may raise OSError or SimulatedCrash.
+    """
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
         self.capacity_bytes = capacity_bytes
@@ -150,7 +150,7 @@ class SimulatedFiles:
         self.opened: set[SimulatedFile] = set()
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
-        # Per directory, what happened to its names since it was synced: (old name or "", new name or "", inode).
+        # Each directory's name changes since its last sync, as (old name or "", new name or "", inode).
         self._pending: dict[str, list[tuple[str, str, _Inode]]] = {}
         self._directories: set[str] = {"", "/"}
         self._locks: dict[str, SimulatedFile] = {}
@@ -158,59 +158,59 @@ class SimulatedFiles:
     # --- Files ----------------------------------------------------------------------------------------------------
 
     def list(self, directory: str) -> list[str]:
-        """The names in ``directory``, sorted."""
+        """Return the sorted names in ``directory``."""
         self.call("list", directory)
         if directory not in self._directories:
             raise FileNotFoundError(errno.ENOENT, "no such directory", directory)
         return sorted(os.path.basename(path) for path in self._names if os.path.dirname(path) == directory)
 
     def make_directory(self, path: str) -> None:
-        """Directories are durable at once."""
+        """Create a directory, which is durable immediately."""
         self._directories.add(path)
 
     def create(self, path: str) -> SimulatedFile:
-        """A new empty file."""
+        """Create an empty file."""
         self.call("create", path)
         inode = self._names[path] = _Inode()
         self._changed("", path, inode)
         return SimulatedFile(self, path, inode)
 
     def open(self, path: str, *, writable: bool) -> SimulatedFile:
-        """An existing file."""
+        """Open an existing file."""
         self.call("open", path)
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
         return SimulatedFile(self, path, self._names[path])
 
     def lock(self, path: str) -> SimulatedFile:
-        """Held until closed or crashed."""
+        """Take a lock, which is held until the file is closed or the disk crashes."""
         if path in self._locks:
             raise BlockingIOError(errno.EWOULDBLOCK, "locked", path)
         file = self._locks[path] = SimulatedFile(self, path, _Inode())
         return file
 
     def rename(self, old: str, new: str) -> None:
-        """In one step, durable with the directory."""
+        """Rename a file atomically. The change is durable once the directory is synced."""
         self.call("rename", new)
         inode = self._names.pop(old)
         self._names[new] = inode
         self._changed(old, new, inode)
 
     def unlink(self, path: str) -> None:
-        """Durable with the directory."""
+        """Remove a file. The change is durable once the directory is synced."""
         self.call("unlink", path)
         self._changed(path, "", self._names.pop(path))
 
     def sync_directory(self, path: str) -> None:
-        """All changes of names in ``path`` are durable."""
+        """Make all name changes in ``path`` durable."""
         self.call("sync_directory", path)
         for old, new, inode in self._pending.pop(path, ()):
             self._apply(old, new, inode)
 
-    # --- what happens to it ---------------------------------------------------------------------------------------
+    # --- faults and inspection ------------------------------------------------------------------------------------
 
     def crash(self, dice: Random) -> None:
-        """Power is lost and comes back: all handles are dead, what was not synced is anybody's guess."""
+        """Simulate a power cut: invalidate all handles, and randomly keep or lose unsynced changes."""
         self.life += 1
         self.calls.clear()
         self._locks.clear()
@@ -225,19 +225,19 @@ class SimulatedFiles:
             inode.crash(dice)
 
     def kill(self) -> None:
-        """The process is killed: what it wrote is all there, only its handles and locks are gone."""
+        """Simulate killing the process: its writes survive, but its handles and locks do not."""
         self.life += 1
         self.calls.clear()
         self._locks.clear()
         self.opened.clear()
 
     def content(self, path: str) -> bytes:
-        """What a reader of the file would see."""
+        """Return the file's current content."""
         inode = self._names[path]
         return inode.read(0, inode.size)
 
     def damage(self, path: str, content: bytes) -> None:
-        """The file has this content now, durably, whoever wrote it."""
+        """Durably replace the file's content, to simulate corruption."""
         inode = self._names[path]
         whole = content.ljust(-(-len(content) // SECTOR_BYTES) * SECTOR_BYTES, b"\0")
         inode.sectors = {at // SECTOR_BYTES: whole[at : at + SECTOR_BYTES] for at in range(0, len(whole), SECTOR_BYTES)}
@@ -246,12 +246,12 @@ class SimulatedFiles:
         inode.dirty.clear()
 
     def delete(self, path: str) -> None:
-        """The file is gone, durably, and nobody knows why."""
+        """Durably remove the file, to simulate its loss."""
         del self._names[path]
         self._durable_names.pop(path, None)
 
     def copy(self) -> SimulatedFiles:
-        """Another disk with what a reader would see of this one, all of it durable, nothing open."""
+        """Return a new disk with this one's current content, fully durable and with no open files."""
         other = SimulatedFiles(self.capacity_bytes)
         other._directories = set(self._directories)
         for path, inode in self._names.items():
@@ -264,17 +264,17 @@ class SimulatedFiles:
     # --- inside ---------------------------------------------------------------------------------------------------
 
     def call(self, name: str, path: str) -> None:
-        """Note an operation, and let it fail when asked to."""
+        """Record an operation, and give ``on_call`` the chance to fail it."""
         self.calls.append((name, path))
         self.on_call(name, path)
 
     def reserve(self, more: int) -> None:
-        """Raises ENOSPC when ``more`` bytes do not fit."""
+        """Raise ENOSPC if ``more`` bytes do not fit."""
         if more and sum(inode.size for inode in self._names.values()) + more > self.capacity_bytes:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def unlock(self, path: str, file: SimulatedFile) -> None:
-        """``file`` was closed."""
+        """Release the lock on ``path`` if ``file`` holds it."""
         if self._locks.get(path) is file:
             del self._locks[path]
 
