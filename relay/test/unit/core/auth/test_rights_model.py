@@ -150,6 +150,7 @@ class RightsMachine(RuleBasedStateMachine):
         welcome = guest.hello(token=token.text, features=["resume"])
         self.clients[slot] = Client(token, user, guest.connection.session, guest, welcome)
         self.acquire(slot)
+        self.subscribe_with_token(slot, user, "private", False)
 
     @rule(content=contents)
     def login_device(self, content):
