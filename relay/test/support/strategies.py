@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from relay.wire.kinds import FIELDS, FILTERS_MAX, KINDS, OUTCOMES
 from relay.wire.message import Fields, Message
 
-# Any: strategies of any values are mixed here.
+# Any, because strategies for different types are combined.
 Strategy = st.SearchStrategy[Any]
 
 
 def runs(examples: int) -> settings:
-    """Settings for a property on a shared machine: so many examples, and no clock."""
+    """Return Hypothesis settings for a busy host: this many examples, and no time limits."""
     return settings(
         max_examples=examples,
         deadline=None,
@@ -25,7 +25,7 @@ def runs(examples: int) -> settings:
 
 
 def text(bytes_max: int, bytes_min: int = 0) -> Strategy:
-    """Strings by their size in UTF-8."""
+    """Return a strategy for strings whose UTF-8 size is within these bounds."""
     short = st.text(min_size=bytes_min, max_size=min(bytes_max, 12))
     return st.one_of(short, st.text(min_size=bytes_min, max_size=bytes_max)).filter(
         lambda each: bytes_min <= len(each.encode()) <= bytes_max
@@ -44,7 +44,7 @@ _VALUES: dict[str, Strategy] = {
 
 
 def fields(most: int = 5) -> st.SearchStrategy[Fields | None]:
-    """Fields with values of their types; None when there are none."""
+    """Return a strategy for correctly typed message fields, or None for no fields."""
     pairs = [st.tuples(st.just(number), _VALUES[type_]) for number, (_, type_) in FIELDS.items()]
     several = st.lists(st.one_of(pairs), max_size=most, unique_by=lambda pair: pair[0])
     return several.map(lambda found: dict(found) or None)
@@ -61,7 +61,7 @@ json_bodies: Strategy = st.one_of(
 
 
 def messages() -> st.SearchStrategy[Message]:
-    """Messages that both forms can write and that nobody refuses."""
+    """Return a strategy for valid messages that both encodings can represent."""
     body_and_codec = st.one_of(
         st.tuples(st.binary(max_size=80), st.integers(0, 255)),
         st.tuples(json_bodies, st.just(2)),
@@ -79,7 +79,7 @@ def messages() -> st.SearchStrategy[Message]:
 
 
 def chunks(data: bytes, cuts: list[int]) -> list[bytes]:
-    """``data`` cut at ``cuts`` (taken modulo its size)."""
+    """Split ``data`` at the positions in ``cuts``, which wrap around at its length."""
     places = sorted({cut % (len(data) + 1) for cut in cuts} | {0, len(data)})
     return [data[a:b] for a, b in pairwise(places)]
 
@@ -89,7 +89,7 @@ cut_places: st.SearchStrategy[list[int]] = st.lists(st.integers(0, 2**20), max_s
 
 @st.composite
 def mutated(draw: st.DrawFn, valid: st.SearchStrategy[bytes]) -> bytes:
-    """Bytes of ``valid`` with a few of them changed, left out or doubled."""
+    """Draw bytes from ``valid``, and change, delete or duplicate a few of them."""
     data = bytearray(draw(valid))
     for _ in range(draw(st.integers(1, 4))):
         if not data:

@@ -35,7 +35,7 @@ from relay.wire.message import Message, Sender
 from relay.wire.text import LineDecoder, encode_line
 
 FORMS = ("tcp", "joined", "ws", "json")
-"""``joined``: TCP on a reactor that joins the writes of a turn."""
+"""The client transports. ``joined`` is TCP on a reactor that coalesces writes."""
 ANYTHING = msgspec.structs.replace(EVERYTHING, bind=("**",))
 RULES = (
     ChannelRule(pattern="quiet", echo=False),
@@ -55,7 +55,7 @@ _COMPARED = frozenset(
 
 
 class Own:
-    """Handlers of each kind."""
+    """One handler of each kind, running in the node."""
 
     def __init__(self, side: Side) -> None:
         self._side = side
@@ -103,13 +103,14 @@ class Own:
 
 
 class Joining(WireTransport):
-    """As a stream of relay's reactor says of itself."""
+    """A transport that claims to coalesce writes, like the streams of relay's reactor."""
 
     joins_writes = True
 
 
 class Side:
-    """One of the nodes. ``routed``: how many session frames went the long way; ``waiting``: handlers."""
+    """One of the two nodes. ``routed`` counts session frames on the Python path, and ``waiting`` has pending handlers.
+    """
 
     def __init__(self, config: Config, compiled: bool) -> None:
         core = self.core = Core(config, ANYTHING)
@@ -138,7 +139,7 @@ class Side:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Meanwhile compiled code is there, or not."""
+        """Disable the compiled code during the ``with`` block, if this is the pure Python side."""
         gone = [] if self._compiled else [(module, name, getattr(module, name)) for module, name in COMPILED]
         for module, name, _ in gone:
             setattr(module, name, None)
@@ -149,7 +150,7 @@ class Side:
                 setattr(module, name, function)
 
     def connect(self, form: str) -> None:
-        """One more transport, ready for a hello."""
+        """Open another connection, ready for a hello."""
         protocol = self.factory.buildProtocol(CLIENT)
         assert protocol is not None
         transport = (Joining if form == "joined" else WireTransport)(CLIENT)
@@ -161,7 +162,7 @@ class Side:
         transport.take()
 
     def state(self) -> dict[str, Any]:
-        """All that the lane touches, and all beside it."""
+        """Return the state that the fast path can change, and the related state that it must not."""
         core = self.core
         return {
             "metrics": _slots(core.hub.metrics),
@@ -182,7 +183,7 @@ class Side:
 
 @functools.cache
 def slots_of(kind: type) -> list[str]:
-    """All that its instances have."""
+    """Return the names of a class's slots, including inherited ones."""
     return [name for each in kind.__mro__ for name in vars(each).get("__slots__", ()) if name != "__weakref__"]
 
 
@@ -207,7 +208,7 @@ def _shown(value: object) -> Any:
 
 
 class Client:
-    """A connection to both nodes. ``got``: what came; ``received``: how many session frames that were."""
+    """A client of both nodes. ``got`` has the received messages, and ``received`` counts the session frames."""
 
     def __init__(self, twins: Twins, form: str, number: int) -> None:
         self.twins = twins
@@ -219,35 +220,35 @@ class Client:
         self._decoder = LineDecoder(1 << 24) if form == "json" else BinaryDecoder(1 << 24)
 
     def framed(self, frame: bytes) -> bytes:
-        """A frame of the binary form as this client's transport carries it."""
+        """Wrap a binary frame for this client's transport."""
         if self.form == "ws":
             return websocket.client_frame(websocket.BINARY, frame, MASK)
         return len(frame).to_bytes(4) + frame
 
     def written(self, *messages: Message) -> bytes:
-        """What it would send."""
+        """Encode messages as this client would send them."""
         if self.form == "json":
             return b"".join(map(encode_line, messages))
         return b"".join(self.framed(encode_frame(each)) for each in messages)
 
     def feed(self, data: bytes, step: int = 0) -> None:
-        """Send bytes."""
+        """Send bytes to both nodes."""
         self.twins.both(lambda side: side.transports[self.number].feed(data, step))
 
     def send(self, *messages: Message) -> int:
-        """Send them in one read; how many went the long way where there is a lane."""
+        """Send messages in one read, and return how many took the Python path on the compiled node."""
         before = self.twins.sides[0].routed
         self.feed(self.written(*messages))
         self.twins.agree()
         return self.twins.sides[0].routed - before
 
     def take(self) -> list[Message]:
-        """What came, which is forgotten."""
+        """Return and clear the received messages."""
         got, self.got = self.got, []
         return got
 
     def hear(self, data: bytes) -> None:
-        """Both nodes have written this."""
+        """Decode data that both nodes have sent."""
         if self.form == "ws":
             found = [decode_frame(payload) for opcode, payload in frames_of(data) if opcode == websocket.BINARY]
         else:
@@ -260,7 +261,7 @@ class Client:
 
 
 class Twins:
-    """``sides``: the node with compiled code, then the one without, unless the first is ``alone``."""
+    """Two nodes, ``sides``: one with compiled code and one without. With ``alone``, there is only the first."""
 
     def __init__(self, config: Config | None = None, alone: bool = False) -> None:
         self.config = msgspec.structs.replace(config or Config(), channels=RULES)
@@ -268,13 +269,13 @@ class Twins:
         self.clients: list[Client] = []
 
     def both(self, change: Callable[[Side], object]) -> None:
-        """Do the same to each."""
+        """Apply ``change`` to each node."""
         for side in self.sides:
             with side.running():
                 change(side)
 
     def client(self, form: str = "tcp", user: str = "", resume: bool = True, was: Client | None = None) -> Client:
-        """One that is welcomed; ``was``: whose session it asks for."""
+        """Connect a client and complete the handshake, resuming the session of ``was`` if given."""
         self.both(lambda side: side.connect(form))
         client = Client(self, form, len(self.clients))
         self.clients.append(client)
@@ -288,7 +289,7 @@ class Twins:
         return client
 
     def agree(self) -> None:
-        """End the turn, and compare. Raises ``AssertionError`` with the first difference."""
+        """End the reactor iteration and compare the nodes. Raise ``AssertionError`` at the first difference."""
         self.both(lambda side: side.core.clock.advance(0))
         for client in self.clients:
             written = [side.transports[client.number].take() for side in self.sides]

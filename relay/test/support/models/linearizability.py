@@ -29,25 +29,26 @@ from typing import Any, TypeVar
 
 State = TypeVar("State", bound=Hashable)
 Apply = Callable[[State, "Operation"], "State | None"]
-"""The state (never None) after an operation, or None if its result cannot be what was seen. An operation that did not
-return can have had any."""
+"""Returns the state after an operation, or None if the observed result is impossible. An operation that did not return
+may have had any result.
+"""
 
 
 @dataclass(frozen=True)
 class Operation:
-    """One call. ``called`` and ``returned`` order the events; no two of a history are equal."""
+    """One operation. ``called`` and ``returned`` order the events, and are unique within a history."""
 
     action: str
-    # Any: what a model is told and what it answers is the model's own.
+    # Any, because each model defines its own arguments and results.
     argument: Any
     result: Any
     called: int
     returned: int | None
-    """None: never, or with an unknown result."""
+    """None if the operation never returned or its result is unknown."""
 
 
 class _Event:
-    """A call or a return in the list. A call knows its return; that of a pending operation is None."""
+    """A call or return in the linked list. A call points to its return, or to None if it is pending."""
 
     __slots__ = ("bit", "next", "operation", "previous", "returning")
 
@@ -59,20 +60,20 @@ class _Event:
         self.next: _Event | None = None
 
     def unlink(self) -> None:
-        """Out of the list; the event keeps its neighbours, to come back between them."""
+        """Remove the event from the list, keeping its own pointers so that it can be put back."""
         self.previous.next = self.next
         if self.next is not None:
             self.next.previous = self.previous
 
     def relink(self) -> None:
-        """Back where it was; events come back in the reverse order of their going."""
+        """Put the event back. Events must be relinked in the reverse order of their removal."""
         self.previous.next = self
         if self.next is not None:
             self.next.previous = self
 
 
 def linearizable(operations: Iterable[Operation], initial: State, apply: Apply[State]) -> bool:
-    """Whether the history is linearizable from the state ``initial``. ``apply`` gives None for an impossible result."""
+    """Return whether the history is linearizable from ``initial``. ``apply`` returns None for an impossible result."""
     head = _chain(operations)
     state, done = initial, 0
     lifted: list[tuple[_Event, State]] = []
@@ -95,19 +96,19 @@ def linearizable(operations: Iterable[Operation], initial: State, apply: Apply[S
         elif not lifted:
             return False
         else:
-            # A return whose operation has not happened: the choice before was wrong.
+            # This return's operation has not been placed, so backtrack.
             event, state = lifted.pop()
             done &= ~event.bit
             if event.returning is not None:
                 event.returning.relink()
             event.relink()
             event = event.next
-    # No return is left, so all that returned has happened.
+    # No returns remain, so every completed operation has been placed.
     return True
 
 
 def _chain(operations: Iterable[Operation]) -> _Event:
-    """The events in order of time, behind a head."""
+    """Link the events in time order, and return the list's sentinel head."""
     events: list[tuple[int, _Event]] = []
     for number, operation in enumerate(operations):
         call = _Event(operation, 1 << number)
@@ -127,7 +128,7 @@ def _chain(operations: Iterable[Operation]) -> _Event:
 def linearizable_by_key(
     operations: Iterable[Operation], key: Callable[[Operation], Hashable], initial: State, apply: Apply[State]
 ) -> bool:
-    """The same for operations that each touch one key: a history is linearizable if that of each key is (locality)."""
+    """Check a history of single-key operations. By locality, it is linearizable if each key's history is."""
     of_key: dict[Hashable, list[Operation]] = {}
     for operation in operations:
         of_key.setdefault(key(operation), []).append(operation)
@@ -137,11 +138,11 @@ def linearizable_by_key(
 # --- a register, and its recorded histories ------------------------------------------------------------------------
 
 NIL = "nil"
-"""The value of a register that nobody wrote."""
+"""The value of a register that has never been written."""
 
 
 def register(state: str, operation: Operation) -> str | None:
-    """One value: ``read`` gives it, ``write`` sets it, ``cas`` of (old, new) sets it if it was old, and says so."""
+    """Apply a ``read``, ``write`` or ``cas`` (compare-and-swap) operation to a single register."""
     if operation.action == "write":
         return str(operation.argument)
     if operation.action == "read":
@@ -157,11 +158,11 @@ _LINE = re.compile(r"INFO\s+jepsen\.util - (\S+)\s+:(\w+)\s+:(read|write|cas)\s+
 
 
 class BadHistory(ValueError):
-    """A line of a recorded history makes no sense."""
+    """A line of a recorded history is invalid."""
 
 
 def read_history(lines: Iterable[str]) -> list[Operation]:
-    """The operations of a recorded register. ``:fail`` did not happen; ``:info`` and what never ends may have."""
+    """Parse a register's history. ``:fail`` operations did not happen; ``:info`` and unfinished ones may have."""
     pending: dict[str, tuple[str, Any, int]] = {}
     operations = []
     for moment, line in enumerate(lines):
@@ -187,7 +188,7 @@ def read_history(lines: Iterable[str]) -> list[Operation]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     if len(arguments) != 1:
         print("usage: python -m relay.test.support.models.linearizability DIR", file=sys.stderr)
         return 2

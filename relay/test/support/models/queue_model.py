@@ -60,39 +60,39 @@ STEPS: Final = st.one_of(
 
 
 class Worker:
-    """One consumer's session. ``held``: what it was given and has not settled."""
+    """One consumer's session. ``held`` has its unsettled deliveries."""
 
     def __init__(self, guest: Guest, welcome: Any) -> None:
         self.guest = guest
         self.welcome = welcome
         self.received = 0
         self.held: dict[int, int] = {}
-        self.away: set[int] = set()  # what it held when it went away: nobody else may get that
+        self.away: set[int] = set()  # held when it disconnected; must not go to another consumer
         self.asked: dict[int, int] = {}
 
 
 class Run:
-    """One history. Raises AssertionError where a promise is broken."""
+    """One random history. Raises AssertionError if a guarantee is violated."""
 
     def __init__(self) -> None:
         self.core = QueueCore(RULE, later=True)
         self._store_all()
         self.workers: dict[int, Worker] = {}
         self.producer = self.core.guest("ann")
-        self.puts: dict[int, tuple[str, bool, int]] = {}  # by seq of the put, until it is answered
-        self.known: dict[int, tuple[str, bool]] = {}  # by number: key, due from the start
+        self.puts: dict[int, tuple[str, bool, int]] = {}  # unanswered puts, by seq
+        self.known: dict[int, tuple[str, bool]] = {}  # by number: ordering key, and whether it was due immediately
         self.bodies = 0
-        self.kinds: dict[bytes, tuple[str, bool]] = {}  # by body, which no two messages share
+        self.kinds: dict[bytes, tuple[str, bool]] = {}  # by body, which is unique
         self.counts: dict[int, int] = {}
         self.done: set[int] = set()  # acknowledged or dead, as far as consumers know
-        self.certain: set[int] = set()  # answered as acknowledged
+        self.certain: set[int] = set()  # acknowledgement confirmed
         self.dead: set[int] = set()
         self.deliveries = 0
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
     def step(self, name: str, *args: Any) -> None:
-        """One step, and the checks."""
+        """Execute one step, then run the checks."""
         getattr(self, f"_{name}")(*args)
         self._look()
 
@@ -172,11 +172,11 @@ class Run:
         if found is not None:
             worker, number = found
             worker.guest.send(kinds.RENEW, "jobs", offset=number, seq=0)
-            # While it is held it is not dead, though this was its last delivery.
+            # A leased message is not dead yet, even on its last delivery.
             assert self._is_holder(worker, number, leased=True) or self.counts[number] >= DELIVERIES_MAX, number
 
     def _storm(self, who: int) -> None:
-        """A consumer that refuses whatever it gets."""
+        """Run a consumer that rejects every delivery."""
         self._consume(who, 5)
         for _ in range(6):
             self._store_all()
@@ -189,12 +189,12 @@ class Run:
         worker = self.workers.get(who)
         if worker is None or worker.guest.connection.session is None or not worker.held:
             return None
-        # What it held for longer than the lease may be somebody else's by now: a real one would be told so.
+        # A message whose lease has expired may now belong to another consumer, and a real client would be told so.
         numbers = [number for number in worker.held if self._is_holder(worker, number)]
         return (worker, numbers[which % len(numbers)]) if numbers else None
 
     def _is_holder(self, worker: Worker, number: int, leased: bool = False) -> bool:
-        """Whether a worker has a message, or had it last; ``leased``: and its lease runs."""
+        """Return whether ``worker`` is the message's latest holder and, with ``leased``, still has a valid lease."""
         queue = self.core.queues.desk.find("default", "jobs")
         entry = queue.window.entries.get(number) if queue is not None and queue.window is not None else None
         consumer: Any = entry.consumer if entry is not None else None
@@ -224,7 +224,7 @@ class Run:
         raise AssertionError("the queue never stops asking the store")
 
     def _crash(self) -> None:
-        """Everything is lost but what the store has done."""
+        """Restart the core, losing everything that the store has not written."""
         self._look()
         store = self.core.queue_store
         now = self.core.now
@@ -281,7 +281,7 @@ class Run:
             there = other.welcome.session in self.core.hub.sessions
             assert not (there and number in other.away), f"{number} was given away while its holder was away"
             if number in other.held:
-                # Only one whose lease was over.
+                # The previous holder's lease must have expired.
                 assert not self._is_holder(other, number) or other is worker, f"{number} is held by another"
                 del other.held[number]
         if key and at_once:
@@ -293,14 +293,14 @@ class Run:
         worker.held[number] = count
 
     def _is_dead(self, number: int) -> bool:
-        """Given up by the queue: after too many deliveries, whoever noticed."""
+        """Return whether the message has been dead-lettered, or has used up its deliveries and has no holder."""
         return number in self.dead or (
             self.counts.get(number, 0) >= DELIVERIES_MAX
             and not any(number in each.held and self._is_holder(each, number) for each in self.workers.values())
         )
 
     def finish(self) -> None:
-        """No more faults: everything that was answered is acknowledged or dead in the end."""
+        """Stop injecting faults, and check that every accepted message ends up acknowledged or dead-lettered."""
         self._store_all()
         self._look()
         for who in list(self.workers):
@@ -340,7 +340,7 @@ def _body(item: Any) -> bytes:
 
 
 def run(steps: list[Any]) -> Run:
-    """Carry out ``steps`` and the end."""
+    """Execute ``steps``, then run the final checks."""
     history = Run()
     for each in steps:
         history.step(*each)
@@ -349,7 +349,7 @@ def run(steps: list[Any]) -> Run:
 
 
 def campaign(examples: int, seed: int) -> dict[str, Any]:
-    """Many histories; the figures. Stops at the first that breaks a promise, with its steps."""
+    """Run many histories and return statistics. Stop at the first failure, and report its steps."""
     drawn = deliveries = messages = 0
     failure = ""
 
@@ -365,7 +365,7 @@ def campaign(examples: int, seed: int) -> dict[str, Any]:
 
     try:
         histories()
-    except Exception as error:  # noqa: BLE001 - whatever it is, it is the figure that counts
+    except Exception as error:  # noqa: BLE001 - any error is reported as the campaign's failure
         failure = f"{type(error).__name__}: {error}"
     return {
         "histories": drawn, "messages": messages, "deliveries": deliveries, "seed": seed, "failure": failure,
@@ -374,7 +374,7 @@ def campaign(examples: int, seed: int) -> dict[str, Any]:
 
 
 def main() -> int:
-    """The command; 1 when a promise was broken."""
+    """Run the command. Return 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(description="Check queues against a model in random histories.")
     parser.add_argument("--examples", type=int, default=5000)
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))

@@ -43,18 +43,18 @@ else:
 
 
 class Contract(_Case):
-    """What the mixins share. The test case they are mixed into is trial's."""
+    """Helpers that the contract mixins share. They must be mixed into a trial test case."""
 
     store: Any
     settled: Any
     trimmed: Any
 
     def setUp(self) -> None:
-        """Time stands still."""
+        """Freeze the store's time."""
         self.now_ms = NOW_MS
 
     async def ask(self, store: Any, method: Callable[..., None], *arguments: Any) -> Any:
-        """Call a store's method; what its ``done`` is called with."""
+        """Call a store method, and return the value that it passes to ``done``."""
         answer: Deferred[Any] = Deferred()
         method(*arguments, answer.callback)
         waited = self.settled(store)
@@ -65,13 +65,13 @@ class Contract(_Case):
     # --- histories ------------------------------------------------------------------------------------------------
 
     def publication(self, body: bytes = b"x", channel: str = "c", realm: str = "r", **fields: Any) -> HistoryAppend:
-        """One publication, accepted now."""
+        """Build a publication with the current time."""
         fields.setdefault("retention", KEEP)
         fields.setdefault("at_ms", self.now_ms)
         return HistoryAppend(realm, channel, body, **fields)
 
     async def append(self, store: Any, *batch: HistoryAppend) -> list[int]:
-        """Append them; their offsets. None may fail."""
+        """Append the publications, assert that none fails, and return their offsets."""
         await self.ask(store, store.history.append, batch)
         self.assertEqual([each.error for each in batch], [None] * len(batch))
         return [each.offset for each in batch]
@@ -84,18 +84,18 @@ class Contract(_Case):
         return page
 
     async def offsets(self, store: Any, channel: str = "c", realm: str = "r", **wanted: Any) -> list[int]:
-        """The offsets of a page."""
+        """Read a channel, and return the page's offsets."""
         page = await self.page(store, channel, realm, **wanted)
         return [each.offset for each in page.publications]
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
     def message(self, body: bytes = b"x", queue: str = "q", realm: str = "r", **fields: Any) -> QueuePut:
-        """One message, accepted now."""
+        """Build a queue message with the current time."""
         return QueuePut(realm, queue, body, fields.pop("at_ms", self.now_ms), **fields)
 
     async def put(self, store: Any, *batch: QueuePut) -> list[int]:
-        """Put them; their numbers. None may fail."""
+        """Store the messages, assert that none fails, and return their numbers."""
         await self.ask(store, store.queues.put, batch)
         self.assertEqual([each.error for each in batch], [None] * len(batch))
         return [each.number for each in batch]
@@ -107,27 +107,27 @@ class Contract(_Case):
         return settle
 
     async def load(self, store: Any, dead: bool = False, queue: str = "q", after: int = 0, limit: int = 100) -> Any:
-        """The messages of a queue."""
+        """Return a queue's messages."""
         return await self.ask(store, store.queues.load, "r", queue, after, limit, dead)
 
     async def numbers(self, store: Any, dead: bool = False, queue: str = "q", **wanted: int) -> list[int]:
-        """Their numbers."""
+        """Return the numbers of a queue's messages."""
         return [each.number for each in await self.load(store, dead, queue, **wanted)]
 
     async def states(self, store: Any) -> dict[tuple[str, str], QueueState]:
-        """The states of all queues."""
+        """Return the state of every queue, by realm and name."""
         return {(each.realm, each.queue): each for each in await self.ask(store, store.queues.states)}
 
 
 class LogContract(Contract):
-    """``IHistory``, wherever it is kept."""
+    """The contract of every ``IHistory`` implementation."""
 
     async def test_history_interface(self) -> None:
-        """It is what it says."""
+        """The history provides ``IHistory``."""
         verifyObject(IHistory, self.store().history)
 
     async def test_offsets_gapless(self) -> None:
-        """Offsets of a channel are 1, 2, 3 … in the order of submission, whatever goes to other channels and realms."""
+        """A channel's offsets are 1, 2, 3 … in submission order, regardless of other channels and realms."""
         store = self.store()
         batch = [self.publication(b"%d" % n, "ab"[n % 2], "rs"[n % 3 == 0]) for n in range(60)]
         await self.append(store, *batch[:7])
@@ -141,7 +141,7 @@ class LogContract(Contract):
                 self.assertEqual((page.first, page.last), (1, len(mine)))
 
     async def test_same_objects(self) -> None:
-        """The objects of the batch come back filled; all of a channel have its epoch."""
+        """The batch's own objects are returned with their results and the channel's epoch filled in."""
         store = self.store()
         batch = [self.publication(context=n) for n in range(3)]
         answer = await self.ask(store, store.history.append, batch)
@@ -152,7 +152,7 @@ class LogContract(Contract):
         self.assertEqual([each.context for each in batch], [0, 1, 2])
 
     async def test_unknown_channel(self) -> None:
-        """A channel that nobody published to has epoch '' and last 0."""
+        """A channel with no publications has an empty epoch and a last offset of 0."""
         store = self.store()
         await self.append(store, self.publication())
         for realm, channel in (("r", "other"), ("other", "c")):
@@ -160,7 +160,7 @@ class LogContract(Contract):
             self.assertEqual((page.epoch, page.first, page.last, page.publications), ("", 1, 0, ()))
 
     async def test_frames_and_fields(self) -> None:
-        """Frames of any bytes and all fields come back as they were stored."""
+        """Arbitrary frames and all fields are read back unchanged."""
         store = self.store()
         batch = [
             self.publication(frame, at_ms=self.now_ms + n, expires_ms=(self.now_ms + 10**6 + n) * (n % 2))
@@ -173,7 +173,7 @@ class LogContract(Contract):
         self.assertEqual(found, expected)
 
     async def test_ranges(self) -> None:
-        """Offsets over ``after`` and under ``before``, forwards and backwards, at most ``limit``."""
+        """A read returns at most ``limit`` offsets between ``after`` and ``before``, in either direction."""
         store = self.store()
         await self.append(store, *[self.publication() for _ in range(10)])
         self.assertEqual(await self.offsets(store, after=3, limit=4), [4, 5, 6, 7])
@@ -187,7 +187,7 @@ class LogContract(Contract):
         self.assertEqual((await self.page(store, limit=0)).last, 10)
 
     async def test_paging(self) -> None:
-        """Pages from one end to the other have every publication once, both ways."""
+        """Paging through a channel in either direction returns each publication once."""
         store = self.store()
         await self.append(store, *[self.publication() for _ in range(25)])
         found: list[int] = []
@@ -200,7 +200,7 @@ class LogContract(Contract):
         self.assertEqual(found, list(range(25, 0, -1)))
 
     async def test_page_bytes(self) -> None:
-        """A page ends where its bytes are over ``bytes_max``, and has at least one publication."""
+        """A page ends once it exceeds ``bytes_max``, but always has at least one publication."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(100)) for _ in range(10)])
         self.assertEqual(await self.offsets(store, bytes_max=1), [1])
@@ -208,14 +208,14 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, bytes_max=250, backwards=True), [10, 9, 8])
 
     async def test_page_without_bound(self) -> None:
-        """A page without a bound of its own ends at ``READ_BYTES_MAX``; who goes on from there gets the rest."""
+        """Without ``bytes_max``, a page ends at ``READ_BYTES_MAX``, and the next page has the rest."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(READ_BYTES_MAX // 4)) for _ in range(6)])
         self.assertEqual(await self.offsets(store), [1, 2, 3, 4])
         self.assertEqual(await self.offsets(store, after=4), [5, 6])
 
     async def test_since(self) -> None:
-        """``since_ms``: accepted then or later."""
+        """``since_ms`` selects the publications accepted at or after that time."""
         store = self.store()
         await self.append(store, *[self.publication(at_ms=self.now_ms + n * 10) for n in range(10)])
         self.assertEqual(await self.offsets(store, since_ms=self.now_ms + 45), [6, 7, 8, 9, 10])
@@ -226,7 +226,7 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, since_ms=self.now_ms + 91), [])
 
     async def test_retention_number(self) -> None:
-        """What is over the number of messages goes, the oldest first; offsets go on."""
+        """The oldest publications are removed when there are too many, and offsets continue."""
         store = self.store()
         few = Retention(messages_max=5)
         for n in range(40):
@@ -237,7 +237,7 @@ class LogContract(Contract):
         self.assertEqual((page.first, page.last), (36, 40))
 
     async def test_retention_bytes(self) -> None:
-        """What is over the bytes of frames goes."""
+        """Publications are removed when their frames exceed the byte limit."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(100), retention=Retention(bytes_max=350)) for _ in range(9)])
         await self.trimmed(store)
@@ -248,7 +248,7 @@ class LogContract(Contract):
         self.assertEqual((page.publications, page.first, page.last), ((), 11, 10))
 
     async def test_retention_age(self) -> None:
-        """What is over the age goes, also when nothing is published any more."""
+        """Old publications are removed even if nothing new is published."""
         store = self.store()
         short = Retention(age_ms_max=1000)
         for _ in range(4):
@@ -262,7 +262,7 @@ class LogContract(Contract):
         self.assertEqual((page.publications, page.first, page.last), ((), 5, 4))
 
     async def test_offsets_never_again(self) -> None:
-        """A channel whose publications have all gone goes on with its offsets and its epoch."""
+        """A channel keeps its offsets and epoch after all its publications have been removed."""
         store = self.store()
         await self.append(store, *[self.publication(retention=Retention(age_ms_max=10)) for _ in range(3)])
         epoch = (await self.page(store)).epoch
@@ -273,7 +273,7 @@ class LogContract(Contract):
         self.assertEqual((page.epoch, page.first, page.last), (epoch, 4, 4))
 
     async def test_idle_channel_forgotten(self) -> None:
-        """A channel that keeps nothing is forgotten after ``channel_idle_s``; then its epoch changes."""
+        """An empty channel is deleted after ``channel_idle_s``, and then gets a new epoch."""
         store = self.store(channel_idle_s=100.0)
         await self.append(store, self.publication(retention=Retention(age_ms_max=10)))
         epoch = (await self.page(store)).epoch
@@ -287,7 +287,7 @@ class LogContract(Contract):
         self.assertNotEqual((await self.page(store)).epoch, epoch)
 
     async def test_expiry(self) -> None:
-        """An expired publication is left out at once, wherever it stands, and removed later."""
+        """An expired publication is skipped immediately, wherever it is, and removed later."""
         store = self.store()
         batch = [self.publication(expires_ms=(self.now_ms + 100) * (n in (0, 2, 3))) for n in range(5)]
         await self.append(store, *batch)
@@ -301,7 +301,7 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store), [2, 5])
 
     async def test_expiry_of_all(self) -> None:
-        """When all have expired, the next offset is the first."""
+        """When every publication has expired, the first offset is the next one to be assigned."""
         store = self.store()
         await self.append(store, *[self.publication(expires_ms=self.now_ms + 1) for _ in range(3)])
         self.now_ms += 1
@@ -311,7 +311,7 @@ class LogContract(Contract):
             await self.trimmed(store)
 
     async def test_retained(self) -> None:
-        """The last value is the latest retained publication, also when it is no longer in the history."""
+        """The last value is the latest retained publication, even after it has left the history."""
         store = self.store()
         one = Retention(messages_max=1)
         await self.append(store, self.publication(b"1", retained=True), self.publication(b"2", retained=True))
@@ -323,7 +323,7 @@ class LogContract(Contract):
         self.assertEqual([each.offset for each in page.publications], [5])
 
     async def test_retained_expires(self) -> None:
-        """A last value expires as others do."""
+        """A last value expires like any other publication."""
         store = self.store()
         await self.append(store, self.publication(retained=True, expires_ms=self.now_ms + 5))
         self.assertNotEqual((await self.page(store)).retained, None)
@@ -333,7 +333,7 @@ class LogContract(Contract):
         self.assertEqual((await self.page(store)).retained, None)
 
     async def test_repeated_key(self) -> None:
-        """Within its window a key is answered with the first one's offset, and nothing is stored."""
+        """Repeating an idempotency key within its window returns the first offset and stores nothing."""
         store = self.store()
         until = self.now_ms + 1000
         first = self.publication(b"first", key="k", key_until_ms=until)
@@ -344,7 +344,7 @@ class LogContract(Contract):
         self.assertEqual([each.frame for each in (await self.page(store)).publications], [b"x", b"first", b"x"])
 
     async def test_key_of_other_content(self) -> None:
-        """A key that stands for other content is refused; where either digest is not known it is a repetition."""
+        """Reusing a key for different content is rejected. If either digest is unknown, it counts as a repeat."""
         store = self.store()
         until = self.now_ms + 1000
         await self.append(store, self.publication(key="k", key_until_ms=until, digest=7))
@@ -356,14 +356,14 @@ class LogContract(Contract):
         self.assertEqual(len((await self.page(store)).publications), 2)
 
     async def test_repeated_key_in_batch(self) -> None:
-        """Also within one batch, and without a gap for what follows."""
+        """A key repeated within one batch is deduplicated without leaving a gap in the offsets."""
         store = self.store()
         batch = [self.publication(key=key, key_until_ms=self.now_ms + 9) for key in ("a", "a", "b", "a")]
         self.assertEqual(await self.append(store, *batch), [1, 1, 2, 1])
         self.assertEqual([each.repeated for each in batch], [False, True, False, True])
 
     async def test_key_is_of_its_channel(self) -> None:
-        """The same key in another channel or realm is another one."""
+        """Idempotency keys are scoped to their realm and channel."""
         store = self.store()
         for realm, channel in (("r", "a"), ("r", "b"), ("s", "a")):
             append = self.publication(channel=channel, realm=realm, key="k", key_until_ms=self.now_ms + 9)
@@ -371,7 +371,7 @@ class LogContract(Contract):
             self.assertEqual(append.repeated, False)
 
     async def test_key_window_ends(self) -> None:
-        """After its window a key may be used again."""
+        """A key can be reused after its window."""
         store = self.store()
         await self.append(store, self.publication(key="k", key_until_ms=self.now_ms + 100))
         self.now_ms += 100
@@ -381,7 +381,7 @@ class LogContract(Contract):
         self.assertEqual(await self.append(store, self.publication(key="k", key_until_ms=self.now_ms + 100)), [2])
 
     async def test_purge(self) -> None:
-        """A purge forgets everything of that channel; the next publication begins another epoch at 1."""
+        """A purge deletes all of a channel's data, and the next publication starts a new epoch at offset 1."""
         store = self.store()
         fields: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 10**6, "retained": True}
         await self.append(store, self.publication(**fields), self.publication(), self.publication(channel="other"))
@@ -397,7 +397,7 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, "other"), [1])
 
     async def test_forgotten(self) -> None:
-        """A page tells a channel that was forgotten from what it was before; other channels are not concerned."""
+        """A page reveals that its channel has been deleted in the meantime, and other channels are unaffected."""
         store = self.store()
         before = await self.page(store)
         other = await self.page(store, "other")
@@ -411,13 +411,13 @@ class LogContract(Contract):
         self.assertEqual((await self.page(store, "other")).forgotten, other.forgotten)
 
     async def test_purge_of_nothing(self) -> None:
-        """A purge of a channel that is not there is no error, and makes none."""
+        """Purging an unknown channel succeeds and does not create it."""
         store = self.store(channels_max=1)
         self.assertEqual(await self.ask(store, store.history.purge, "r", "c"), None)
         self.assertEqual(await self.append(store, self.publication(channel="d")), [1])
 
     async def test_completion_order(self) -> None:
-        """Batches complete in the order of submission, each once, whatever becomes of them."""
+        """Batches complete once each and in submission order, whether they succeed or fail."""
         store = self.store(channels_max=1)
         order: list[int] = []
         for n in range(50):
@@ -429,7 +429,7 @@ class LogContract(Contract):
         self.assertEqual(order, list(range(50)))
 
     async def test_submitted_in_completion(self) -> None:
-        """A completion may submit more."""
+        """A completion callback may submit more work."""
         store = self.store()
         offsets: list[int] = []
 
@@ -447,10 +447,10 @@ class LogContract(Contract):
 
 
 class HistoryContract(LogContract):
-    """Histories in a store of the node, which has limits of its own."""
+    """The contract of histories in a node's store, which has its own limits."""
 
     async def test_keys_max(self) -> None:
-        """Of too many keys the oldest are forgotten."""
+        """The oldest idempotency keys are evicted when there are too many."""
         store = self.store(keys_max=3)
         for n in range(5):
             await self.append(store, self.publication(key=f"k{n}", key_until_ms=self.now_ms + 1000 + n))
@@ -459,7 +459,7 @@ class HistoryContract(LogContract):
         self.assertEqual(await self.append(store, self.publication(key="k0", key_until_ms=self.now_ms + 2000)), [6])
 
     async def test_channels_max(self) -> None:
-        """A channel too many is refused, temporarily and for certain; those that are there go on."""
+        """A channel over the limit is rejected with a temporary, definite error, and existing channels still work."""
         store = self.store(channels_max=2)
         batch = [self.publication(channel=each) for each in "abcab"]
         await self.ask(store, store.history.append, batch)
@@ -472,7 +472,7 @@ class HistoryContract(LogContract):
         self.assertEqual(await self.append(store, self.publication(channel="c")), [1])
 
     async def test_realm_full(self) -> None:
-        """A realm at its limit is refused without taking an offset; other realms and what has room go on."""
+        """A full realm rejects publications without using an offset. Other realms, and writes that fit, still work."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         batch = [self.publication(bytes(100)) for _ in range(5)]
         await self.ask(store, store.history.append, batch)
@@ -483,7 +483,7 @@ class HistoryContract(LogContract):
         self.assertEqual(await self.append(store, self.publication(bytes(100))), [1])
 
     async def test_realm_full_rolls(self) -> None:
-        """In a realm at its limit a channel that is at its own limit still goes on: the new one pushes the old out."""
+        """In a full realm, a channel at its own limit still accepts publications, because each evicts an old one."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         few = Retention(messages_max=3)
         for n in range(10):

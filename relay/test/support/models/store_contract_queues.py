@@ -14,14 +14,14 @@ from relay.test.support.models.store_contract import ODD_FRAMES, Contract
 
 
 class QueueContract(Contract):
-    """``IQueueStore``."""
+    """The contract of every ``IQueueStore`` implementation."""
 
     async def test_queue_interface(self) -> None:
-        """It is what it says."""
+        """The store provides ``IQueueStore``."""
         verifyObject(IQueueStore, self.store().queues)
 
     async def test_numbers(self) -> None:
-        """Numbers of a queue are 1, 2, 3 …; a queue of another realm is another one."""
+        """A queue's messages are numbered 1, 2, 3 …, separately in each realm."""
         store = self.store()
         batch = [self.message(b"%d" % n, "qp"[n % 2], "rs"[n % 3 == 0]) for n in range(30)]
         await self.put(store, *batch[:11])
@@ -32,7 +32,7 @@ class QueueContract(Contract):
                 self.assertEqual([each.number for each in mine], list(range(1, len(mine) + 1)))
 
     async def test_items(self) -> None:
-        """Every field comes back as it was stored."""
+        """Every field is read back unchanged."""
         store = self.store()
         later = self.now_ms + 10**6
         batch = [
@@ -50,7 +50,7 @@ class QueueContract(Contract):
         self.assertEqual((items[-1].priority, items[-1].frame), (PRIORITY_DEFAULT, b"plain"))
 
     async def test_load(self) -> None:
-        """``load`` gives numbers over ``after``, ascending, at most ``limit``."""
+        """``load`` returns at most ``limit`` messages numbered above ``after``, in ascending order."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(9)])
         self.assertEqual(await self.numbers(store, after=2, limit=3), [3, 4, 5])
@@ -59,7 +59,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store, queue="other"), [])
 
     async def test_acked(self) -> None:
-        """An acknowledged message is gone; its number is not given again."""
+        """An acknowledged message is removed, and its number is not reused."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(3)])
         for number in (2, 1, 3):
@@ -68,7 +68,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.put(store, self.message()), [4])
 
     async def test_settled_together(self) -> None:
-        """A batch may settle messages of many queues in different ways."""
+        """One batch can settle messages in many queues with different actions."""
         store = self.store()
         await self.put(store, *[self.message(queue=f"q{n % 5}") for n in range(50)])
         batch = [
@@ -83,7 +83,7 @@ class QueueContract(Contract):
         self.assertEqual({queue: await self.numbers(store, queue=queue) for queue in left}, left)
 
     async def test_settled_twice(self) -> None:
-        """The second time there is no such message any more, also within one batch."""
+        """Settling a message twice reports it as not found, even within one batch."""
         store = self.store()
         await self.put(store, self.message())
         batch = [QueueSettlement("r", "q", 1, ACKED), QueueSettlement("r", "q", 1, ACKED)]
@@ -92,7 +92,7 @@ class QueueContract(Contract):
         self.assertIsInstance((await self.settle(store, 1, ACKED)).error, NotFound)
 
     async def test_not_found(self) -> None:
-        """Numbers and queues that are not there are told, whatever number comes."""
+        """Unknown queues and message numbers are reported as not found, whatever the number."""
         store = self.store()
         await self.put(store, self.message())
         for action in (ACKED, RETRY, DEAD, REVIVED, REMOVED):
@@ -102,7 +102,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [1])
 
     async def test_settled_without_done(self) -> None:
-        """Who need not know passes no ``done``."""
+        """The ``done`` callback is optional when settling."""
         store = self.store()
         await self.put(store, self.message(), self.message())
         store.queues.settle([QueueSettlement("r", "q", 1, ACKED)], None)
@@ -110,7 +110,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [])
 
     async def test_retry(self) -> None:
-        """A postponed message stays, with the time and the deliveries that were given."""
+        """A postponed message stays in the queue with the given due time and delivery count."""
         store = self.store()
         await self.put(store, self.message(b"m"), self.message())
         await self.settle(store, 1, RETRY, deliveries=3, due_ms=self.now_ms + 500)
@@ -119,7 +119,9 @@ class QueueContract(Contract):
         self.assertEqual((other.deliveries, other.due_ms), (0, 0))
 
     async def test_dead_and_revived(self) -> None:
-        """A dead message is apart, with its reason; revived it waits again under its number, with no deliveries."""
+        """A dead letter is stored separately with its reason. Reviving it restores its number and resets its
+        deliveries.
+        """
         store = self.store()
         await self.put(store, self.message(b"m", ordering_key="o", priority=2), self.message())
         self.assertEqual((await self.settle(store, 1, DEAD, deliveries=5, reason="too often")).error, None)
@@ -134,7 +136,7 @@ class QueueContract(Contract):
         self.assertEqual((item.priority, item.frame), (2, b"m"))
 
     async def test_removed(self) -> None:
-        """A dead message can be removed; one that waits cannot, that way."""
+        """The remove action deletes dead letters, but not waiting messages."""
         store = self.store()
         await self.put(store, self.message(), self.message())
         self.assertIsInstance((await self.settle(store, 1, REMOVED)).error, NotFound)
@@ -144,7 +146,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [2])
 
     async def test_expiry(self) -> None:
-        """An expired message is left out at once and removed later; the dead and the revived do not expire."""
+        """An expired message is skipped immediately and removed later. Dead and revived messages do not expire."""
         store = self.store()
         await self.put(store, *[self.message(expires_ms=self.now_ms + 10) for _ in range(3)], self.message())
         await self.settle(store, 1, DEAD)
@@ -161,7 +163,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [1, 4])
 
     async def test_states(self) -> None:
-        """All queues that hold something or are paused, with what they hold."""
+        """``states`` lists every queue that is non-empty or paused, with its counts."""
         store = self.store()
         await self.put(store, *[self.message(bytes(10)) for _ in range(4)], self.message(queue="p", realm="s"))
         await self.put(store, self.message(queue="empty"))
@@ -179,7 +181,7 @@ class QueueContract(Contract):
         )
 
     async def test_pause(self) -> None:
-        """A pause is kept until it is taken back; one of a queue that is not there makes none when taken back."""
+        """A pause persists until it is lifted, and unpausing an unknown queue does not create it."""
         store = self.store(queues_max=1)
         self.assertEqual(await self.ask(store, store.queues.pause, "r", "none", False), None)
         await self.put(store, self.message())
@@ -190,7 +192,7 @@ class QueueContract(Contract):
         self.assertIsInstance(await self.ask(store, store.queues.pause, "r", "p", True), Full)
 
     async def test_purge(self) -> None:
-        """A purge removes all that wait, or all dead ones, says how many, and numbers go on."""
+        """A purge removes all waiting or all dead messages and returns the count, and numbering continues."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(6)])
         for number in (2, 3):
@@ -209,7 +211,7 @@ class QueueContract(Contract):
         self.assertEqual((await self.states(store))["r", "q"].waiting, 2)
 
     async def test_repeated_key(self) -> None:
-        """Within its window a key gets the first one's number, also when that message is gone already."""
+        """Repeating an idempotency key within its window returns the first number, even if that message is gone."""
         store = self.store()
         until = self.now_ms + 1000
         await self.put(store, self.message(), self.message(key="k", key_until_ms=until))
@@ -222,7 +224,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.put(store, self.message(key="k", key_until_ms=self.now_ms + 9)), [3])
 
     async def test_key_of_other_content(self) -> None:
-        """As for channels; within a batch, too."""
+        """Reusing a key for different content is rejected, even within one batch."""
         store = self.store()
         until = self.now_ms + 1000
         batch = [self.message(key="k", key_until_ms=until, digest=each) for each in (7, 7, 8, 0)]
@@ -232,7 +234,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [1])
 
     async def test_queue_full(self) -> None:
-        """``queue_bytes_max`` of a message is what its queue may hold, dead ones included."""
+        """A message's ``queue_bytes_max`` limits the size of its queue, including dead letters."""
         store = self.store()
         limit = 2 * (OVERHEAD_BYTES + 50)
         batch = [self.message(bytes(50), queue_bytes_max=limit) for _ in range(3)]
@@ -248,7 +250,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.put(store, self.message(bytes(50), queue_bytes_max=limit)), [3])
 
     async def test_realm_full(self) -> None:
-        """Queues and histories of a realm share its limit."""
+        """A realm's queues and histories share its byte limit."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         await self.append(store, self.publication(bytes(100)))
         batch = [self.message(bytes(100)) for _ in range(3)]
@@ -259,15 +261,15 @@ class QueueContract(Contract):
         self.assertEqual(await self.append(store, self.publication(bytes(100))), [2])
 
     async def test_queues_max(self) -> None:
-        """A queue too many is refused."""
+        """A queue over the limit is rejected."""
         store = self.store(queues_max=2)
         batch = [self.message(queue=each) for each in "abc"]
         await self.ask(store, store.queues.put, batch)
         self.assertEqual([type(each.error) for each in batch], [type(None), type(None), Full])
 
     async def test_empty_queues_forgotten(self) -> None:
-        """Near ``queues_max`` empty queues are forgotten, but for paused ones and those with keys; no number is given
-        twice."""
+        """Near ``queues_max``, empty queues are evicted unless they are paused or have keys. Numbers are never reused.
+        """
         store = self.store(queues_max=10)
         await self.put(store, *[self.message(queue=f"q{n % 8}") for n in range(24)], self.message(queue="full"))
         key: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 1000}
@@ -287,7 +289,7 @@ class QueueContract(Contract):
         self.assertEqual((await self.states(store))["r", "q0"].paused, True)
 
     async def test_completion_order(self) -> None:
-        """Puts and settlements complete in the order of submission."""
+        """Puts and settlements complete in submission order."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(20)])
         order: list[int] = []
@@ -303,14 +305,14 @@ class QueueContract(Contract):
 
 
 class PresenceContract(Contract):
-    """``IPresence``."""
+    """The contract of every ``IPresence`` implementation."""
 
     async def test_presence_interface(self) -> None:
-        """It is what it says."""
+        """The store provides ``IPresence``."""
         verifyObject(IPresence, self.store().presence)
 
     async def test_last_seen(self) -> None:
-        """The latest time of each user in each realm; 0 for who was never here."""
+        """The store returns each user's latest time in each realm, or 0 for an unknown user."""
         store = self.store()
         store.presence.seen([("r", "u", 5), ("r", "v", 6), ("s", "u", 7), ("r", "u", 4)])
         for _ in range(2):
@@ -322,7 +324,7 @@ class PresenceContract(Contract):
         self.assertEqual(await self.ask(store, store.presence.last_seen, "r", "u"), 9)
 
     async def test_users_max(self) -> None:
-        """Of too many users of a realm those longest away are forgotten."""
+        """When a realm has too many users, the least recently seen are evicted."""
         store = self.store(users_max=3)
         store.presence.seen([("r", f"u{n}", 100 + n) for n in range(5)] + [("s", "u", 1)])
         await self.trimmed(store)

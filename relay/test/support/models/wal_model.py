@@ -31,7 +31,7 @@ SMALL = LogOptions(
     cache_group_bytes_max=1000,
     copy_bytes_max=1500,
 )
-"""Limits so small that a test reaches all of them."""
+"""Limits that are small enough for a test to reach all of them."""
 
 DIRECTORY = "/log"
 
@@ -41,28 +41,28 @@ EMPTY: GroupState = (0, 0, (), HardState(), Snapshot())
 
 
 class Died(Exception):
-    """on_fatal was called."""
+    """The log called ``on_fatal``."""
 
 
 def die(error: BaseException) -> None:
-    """An on_fatal for tests."""
+    """Raise ``Died``. Tests pass this as ``on_fatal``."""
     raise Died from error
 
 
 def opened(disk: FileSystem, options: LogOptions = SMALL) -> WriteAheadLog:
-    """The log on ``disk``, recovered; it may not fail."""
+    """Open and recover the log on ``disk``. A fatal error raises ``Died``."""
     log = WriteAheadLog(disk, DIRECTORY, options, on_fatal=die, random_bytes=Random(7).randbytes)
     log.open()
     return log
 
 
 def entries(first: int, count: int, size: int = 10, term: int = 1) -> list[Entry]:
-    """Entries of ``size`` bytes."""
+    """Return ``count`` consecutive entries of ``size`` bytes."""
     return [Entry(0, term, index, bytes([index % 256]) * size) for index in range(first, first + count)]
 
 
 def drain(log: WriteAheadLog) -> None:
-    """Write all that waits, and what that leads to."""
+    """Run the log's writer until it has nothing left to do."""
     while log.run_once():
         pass
 
@@ -75,18 +75,18 @@ def fill(log: WriteAheadLog, group: int, count: int, size: int = 500) -> None:
 
 
 def state_of(log: WriteAheadLog) -> State:
-    """What the storages of ``log`` show, without groups that have nothing."""
+    """Return the state of every non-empty group in ``log``."""
     found = {number: group_state(log.group(number)) for number in log.table.numbers()}
     return visible(found)
 
 
 def visible(state: State) -> State:
-    """Without groups that have nothing: whether such a group was ever named does not matter."""
+    """Drop the empty groups, because an empty group is equivalent to one that never existed."""
     return {number: group for number, group in state.items() if group != EMPTY}
 
 
 def group_state(group: GroupLog) -> GroupState:
-    """What one storage shows, through the methods that the Raft core uses."""
+    """Read one group's state through the methods that the Raft core uses."""
     base = group.first_index() - 1
     last = group.last_index()
     entries = group.entries(base + 1, last + 1) if last > base else ()
@@ -100,7 +100,7 @@ Step = tuple[int, str, object]
 
 
 def steps_of(write: GroupWrite) -> list[Step]:
-    """The records of ``write``, which was submitted, in order."""
+    """Return the records of a submitted write, in order."""
     group = write.group
     if write.remove:
         return [(group, "remove", None)]
@@ -118,7 +118,7 @@ def steps_of(write: GroupWrite) -> list[Step]:
 
 
 def replayed(steps: list[Step]) -> State:
-    """The state after ``steps``."""
+    """Return the state that results from ``steps``."""
     state: State = {}
     for step in steps:
         advance(state, step)
@@ -126,7 +126,7 @@ def replayed(steps: list[Step]) -> State:
 
 
 def advance(state: State, step: Step) -> None:
-    """Do one step."""
+    """Apply one step to ``state``."""
     group, kind, value = step
     base, base_term, entries, hard, snapshot = state.get(group, EMPTY)
     if kind == "remove":
@@ -164,14 +164,16 @@ class _Group:
 
 @dataclass
 class Workload:
-    """Random writes such as a Raft node makes: only what is not committed is overwritten, only what is is compacted."""
+    """Generates random writes that obey Raft: only uncommitted entries are overwritten, and only committed ones
+    compacted.
+    """
 
     dice: Random
     groups: dict[int, _Group] = field(default_factory=dict)
 
     @classmethod
     def after(cls, dice: Random, log: WriteAheadLog) -> Workload:
-        """Going on with what ``log`` holds."""
+        """Return a workload that continues from the current contents of ``log``."""
         work = cls(dice)
         for number in log.table.numbers():
             group = log.group(number)
@@ -181,7 +183,7 @@ class Workload:
         return work
 
     def submit(self, log: WriteAheadLog, done: Callable[[], object], *, must_sync: bool) -> GroupWrite:
-        """Another write is submitted; when that raises, nothing has changed here either."""
+        """Submit the next write. If that raises, the workload's state is unchanged."""
         number = self.dice.choice((1, 1, 1, 2, 2, 3))
         write, after = self._next(number, self.groups.get(number, _Group()), log.group(number))
         log.submit([write], done, must_sync=must_sync)
@@ -200,7 +202,7 @@ class Workload:
             snapshot = Snapshot(b"", base, stored.term(base), self._conf_state())
             return GroupWrite(number, snapshot=snapshot, compact=base), replace(group, base=base)
         if chance < 0.35:
-            if not stored.pending:  # otherwise what is stored may be about to be overwritten
+            if not stored.pending:  # otherwise the stored entries may be about to be overwritten
                 group = replace(group, commit=dice.randint(group.commit, group.last))
             return GroupWrite(number, hard_state=HardState(group.term, dice.randrange(4), group.commit)), group
         return self._append(number, group)
@@ -228,21 +230,22 @@ class Workload:
 
 
 class Life:
-    """A log at work on a disk that may stop it at any call, and the list of what it has to answer for."""
+    """Runs a log on a disk that can crash at any call, and tracks what the log must recover."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
         self.disk = SimulatedFiles()
         self.steps: list[Step] = []  # submitted, in order
-        self.acknowledged = 0  # how many of them
+        self.acknowledged = 0  # how many of the steps were acknowledged
         self.lives = 0
         self.refused = 0
         self.counts: Counter[str] = Counter()
 
     def live(self, calls: int, turns: int) -> None:
-        """Recover, compare, work until the disk stops after ``calls`` operations or ``turns`` are over.
+        """Recover and check the log, then write for ``turns`` rounds or until the disk crashes after ``calls``
+        operations.
 
-        Then the power fails, or only the process ends.
+        The run ends with either a power cut or a killed process.
         """
         self.lives += 1
         countdown = calls
@@ -269,7 +272,7 @@ class Life:
             self.disk.kill()
 
     def compare(self, found: State) -> None:
-        """What was recovered is a prefix of what was submitted, and has all that was acknowledged."""
+        """Check that the recovered state is a prefix of the submitted steps that includes all acknowledged ones."""
         state = replayed(self.steps[: self.acknowledged])
         fits = self.acknowledged if visible(state) == found else None
         for count, step in enumerate(self.steps[self.acknowledged :], self.acknowledged + 1):
@@ -282,11 +285,11 @@ class Life:
         self.acknowledged = fits
 
     def work(self, log: WriteAheadLog, turns: int) -> None:
-        """Random submissions, and the steps of the writer in between."""
+        """Interleave random submissions with the writer's steps."""
         load = Workload.after(self.dice, log)
         batch: Batch | None = None
         written = False
-        durable: deque[Batch] = deque()  # the loop may be late: the writer goes on meanwhile
+        durable: deque[Batch] = deque()  # the writer continues even if the event loop lags
         for _ in range(turns):
             chance = self.dice.random()
             if chance < 0.4:
@@ -305,7 +308,7 @@ class Life:
                 batch = None
 
     def submit(self, log: WriteAheadLog, load: Workload) -> None:
-        """Submit the next write, and add its records to what must come back once it was acknowledged."""
+        """Submit the next write, and mark its records as required once it is acknowledged."""
         end = [0]
 
         def acknowledge() -> None:

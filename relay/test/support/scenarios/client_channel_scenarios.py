@@ -15,7 +15,7 @@ RETAINED = ("retained",)
 
 @Scenarios.add
 async def last_values(shell: Shell) -> None:
-    """Of each channel that a pattern stands for: first when subscribing, or read once; an empty one takes it away."""
+    """Last values that match a pattern arrive on subscribing or on request, and an empty one clears the value."""
     ann = await shell.connect(shell.url(), user="ann")
     bob = await shell.connect(shell.url("ws", "json"), user="bob")
     for number in range(3):
@@ -37,7 +37,7 @@ async def last_values(shell: Shell) -> None:
 
 @Scenarios.add
 async def groups(shell: Shell) -> None:
-    """Each member of a group gets a part of the messages, beside who gets all; nobody his own who does not want it."""
+    """A shared subscription splits messages among its members, and a subscriber can skip its own publications."""
     ann = await shell.connect(shell.url(), user="ann")
     bob = await shell.connect(shell.url("ws", "json"), user="bob")
     both: list[Event] = []
@@ -52,7 +52,7 @@ async def groups(shell: Shell) -> None:
     Check.equal((await first(others)).value, "last")
     await bob.publish("jobs.2", "end")
     while len(both) < 6 or len(everything) < 6:
-        await ann.presence("jobs.1")  # time for what is on its way
+        await ann.presence("jobs.1")  # a round trip lets in-flight messages arrive
         await bob.presence("jobs.1")
     Check.equal(sorted(str(each.value) for each in both), ["0", "1", "2", "3", "end", "last"])
     Check.equal([each.value for each in everything], [0, 1, 2, 3, "last", "end"])
@@ -60,7 +60,7 @@ async def groups(shell: Shell) -> None:
 
 @Scenarios.add
 async def wills(shell: Shell) -> None:
-    """Published when the client is lost, also in a further session; not when it has closed."""
+    """A will is published when the client is lost, even in a later session, but not after a clean close."""
     ann = await shell.connect(shell.url(), user="ann")
     gone = await ann.subscribe("gone")
     bob = await shell.connect(shell.url("ws"), user="bob")
@@ -81,7 +81,7 @@ async def wills(shell: Shell) -> None:
 
 @Scenarios.add
 async def members(shell: Shell) -> None:
-    """``members`` is who is there now; after a new session the difference is told."""
+    """``members`` tracks the current members, and the differences are reported after a new session."""
     ann = await shell.connect(shell.url(), user="ann")
     room = await ann.subscribe("room", presence=True)
     bob = await shell.connect(shell.url(), user="bob")
@@ -103,7 +103,7 @@ async def members(shell: Shell) -> None:
 
 @Scenarios.add
 async def at_boot(shell: Shell) -> None:
-    """Who keeps trying is connected when the server is there at last; others give up after one round."""
+    """A client that keeps retrying connects once the server starts, while others give up after one round."""
     port = free_port()
     url = f"tcp://127.0.0.1:{port}"
     await Check.raises(CannotConnect, shell.connect(url))

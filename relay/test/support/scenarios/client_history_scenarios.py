@@ -14,7 +14,7 @@ FAST = ClientOptions(backoff_s_min=0.01)
 
 @Scenarios.add
 async def history_is_read_and_recovered(shell: Shell) -> None:
-    """``last`` and ``since`` come before what is live; ``history`` reads in both directions; positions go on."""
+    """``last`` and ``since`` replay before live events, ``history`` reads both ways, and positions advance."""
     ann = await shell.connect(shell.url(), user="ann")
     for number in range(5):
         done = await ann.publish("lobby", number)
@@ -38,12 +38,12 @@ async def history_is_read_and_recovered(shell: Shell) -> None:
 
 
 async def _subscribe_again(client: object) -> None:
-    client.subscribe("lobby", last=1)  # type: ignore[attr-defined]  # a Client; it raises
+    client.subscribe("lobby", last=1)  # type: ignore[attr-defined]  # it is a Client, and this call raises
 
 
 @Scenarios.add
 async def a_lost_session_misses_nothing(shell: Shell) -> None:
-    """After a session that could not be resumed the client gets what it missed, in order, once; it is told so."""
+    """After losing its session, the client receives the missed events once and in order, and is notified."""
     ann = await shell.connect(shell.url(), user="ann")
     told = shell.future()
     bob = await shell.connect(
@@ -61,7 +61,7 @@ async def a_lost_session_misses_nothing(shell: Shell) -> None:
 
 @Scenarios.add
 async def a_position_counts_what_is_handled(shell: Shell) -> None:
-    """What waits in the client, or is being handled, comes again for who goes on from the position noted meanwhile."""
+    """Resuming from a saved position replays the events that were still buffered or being handled."""
     ann = await shell.connect(shell.url(), user="ann")
     began, go_on, finished = shell.future(), shell.future(), shell.future()
     handled: list[Any] = []
@@ -91,7 +91,7 @@ async def a_position_counts_what_is_handled(shell: Shell) -> None:
     seen = []
     async for event in later:
         seen.append(event.value)
-        Check.equal(eve.position("lobby"), (event.offset - 1, place[1]))  # type: ignore[operator]  # it has one
+        Check.equal(eve.position("lobby"), (event.offset - 1, place[1]))  # type: ignore[operator]  # the offset is set
         if len(seen) == 3:
             break
     Check.equal(seen, [2, 3, 4])

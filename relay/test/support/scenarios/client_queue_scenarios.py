@@ -12,7 +12,7 @@ from relay.test.support.scenarios.client_scenarios import Check, Scenarios, Shel
 
 
 async def later(client: Any, delay_s: float) -> None:
-    """Wait until the server's clock has gone on by that: it keeps a message for so long."""
+    """Wait until the server's clock has advanced by ``delay_s``, using a delayed message."""
     queue = f"later.{time.monotonic_ns()}"
     await client.enqueue(queue, deliver_at=int((time.time() + delay_s) * 1000))
     async with client.consume(queue) as consumption:
@@ -20,7 +20,7 @@ async def later(client: Any, delay_s: float) -> None:
 
 
 async def until_empty(client: Any, queue: str) -> dict[str, Any]:
-    """Ask until nothing waits in ``queue``; the last answer."""
+    """Poll until ``queue`` has no waiting messages, and return its final statistics."""
     while True:
         info: dict[str, Any] = await client.queue(queue, "info")
         if not info["waiting"]:
@@ -29,7 +29,7 @@ async def until_empty(client: Any, queue: str) -> dict[str, Any]:
 
 @Scenarios.add
 async def work_queue(shell: Shell) -> None:
-    """Two workers share a queue, one with a plain handler, one with a coroutine; what is done is gone."""
+    """Two workers, one synchronous and one async, share a queue, and finished jobs are removed."""
     producer = await shell.connect(shell.url("ws", "json"), user="ann")
     ann, bob = await shell.connect(shell.url()), await shell.connect(shell.url("tcp", "json"))
     done: list[tuple[str, Any, str, int]] = []
@@ -56,7 +56,7 @@ async def work_queue(shell: Shell) -> None:
 
 @Scenarios.add
 async def failing_handlers(shell: Shell) -> None:
-    """What a handler fails with comes again; at last it is dead, with the reason, and may be requeued."""
+    """A failed job is redelivered, then dead-lettered with its reason, and can be requeued."""
     client = await shell.connect(shell.url(), user="ann")
     seen: list[int] = []
     healed, gone = shell.future(), shell.future()
@@ -92,7 +92,7 @@ async def failing_handlers(shell: Shell) -> None:
 
 @Scenarios.add
 async def by_hand(shell: Shell) -> None:
-    """Iterating, and settling each delivery: as a context, by ack, by nack, by giving it up."""
+    """Deliveries from an iterator can be settled by a context manager, acknowledged, rejected or given up."""
     client = await shell.connect(shell.url())
     consumption = await client.consume("quick.hand", credits=1)
     for value in "abc":
@@ -106,7 +106,7 @@ async def by_hand(shell: Shell) -> None:
     except KeyError:
         pass
     delivery = await anext(consumption)
-    if delivery.value == "c":  # the back-off is short, not nothing
+    if delivery.value == "c":  # the backoff is short, but not zero
         await delivery.ack()
         delivery = await anext(consumption)
     Check.equal((delivery.value, delivery.deliveries), ("b", 2))
@@ -123,7 +123,7 @@ async def by_hand(shell: Shell) -> None:
 
 @Scenarios.add
 async def inboxes(shell: Shell) -> None:
-    """Who is away finds what was pushed at level 1 in the inbox; a repeated key is stored once."""
+    """A level 1 push to an offline user goes to their inbox, and a repeated key is stored once."""
     ann = await shell.connect(shell.url(), user="ann")
     done = await ann.push("news", "one", user="bob", level=1)
     Check.equal((done.addressed, done.offset), (0, 1))
@@ -158,7 +158,7 @@ async def inboxes(shell: Shell) -> None:
 
 @Scenarios.add
 async def queues_and_lost_connections(shell: Shell) -> None:
-    """A resumed session goes on with what it holds, and nothing is done twice; a new one gets it again."""
+    """A resumed session keeps its deliveries without repeating them, while a new session receives them again."""
     states: list[Any] = []
     resumed = shell.future()
     client = await shell.connect(shell.url(), user="ann", on_state=watched(states, resumed))
@@ -183,7 +183,7 @@ async def queues_and_lost_connections(shell: Shell) -> None:
 
 @Scenarios.add
 async def closing_with_deliveries(shell: Shell) -> None:
-    """A client that closes finishes what its handlers have begun; what an iterator has not taken goes back."""
+    """A closing client finishes its running handlers, and returns the deliveries that no iterator has taken."""
     client = await shell.connect(shell.url(), user="ann")
     other = await shell.connect(shell.url(), user="bob")
     began, go_on = shell.future(), shell.future()
@@ -217,8 +217,10 @@ def _note(offsets: list[int], delivery: Delivery) -> None:
 
 @Scenarios.add
 async def a_long_job_is_begun_once(shell: Shell) -> None:
-    """A job that takes longer than its lease is not begun beside itself: the lease is renewed, and where the server
-    cannot do that, what comes again is known."""
+    """A job that outlasts its lease never runs twice concurrently.
+
+    The lease is renewed or, if the server cannot renew it, the client recognizes the redelivery.
+    """
     other = await shell.connect(shell.url())
     for renews in (True, False):
         client = await shell.connect(shell.url())
@@ -243,7 +245,7 @@ async def a_long_job_is_begun_once(shell: Shell) -> None:
 
 @Scenarios.add
 async def what_waits_in_an_iterator_is_kept(shell: Shell) -> None:
-    """Each job is shorter than the lease, all that are held together are longer; settled as a context or by hand."""
+    """Deliveries buffered in an iterator keep their leases, even though together they take longer than one lease."""
     client, other = await shell.connect(shell.url()), await shell.connect(shell.url())
     for number in range(6):
         await client.enqueue("patient.row", number)
@@ -267,7 +269,7 @@ async def what_waits_in_an_iterator_is_kept(shell: Shell) -> None:
 
 @Scenarios.add
 async def a_lost_session_begins_nothing_again(shell: Shell) -> None:
-    """What a handler is at when its session is lost comes again; it is not begun beside itself, nor once it is done."""
+    """A job that is redelivered after a lost session does not run again, either concurrently or after it finishes."""
     client, other = await shell.connect(shell.url(), user="ann"), await shell.connect(shell.url())
     began, go_on = shell.future(), shell.future()
     begun: list[Any] = []
@@ -292,7 +294,7 @@ async def a_lost_session_begins_nothing_again(shell: Shell) -> None:
 
 @Scenarios.add
 async def slow_plain_handlers(shell: Shell) -> None:
-    """Between plain handlers that hold up the event loop it goes on: each job is acknowledged when it is done."""
+    """The event loop runs between blocking handlers, so each job is acknowledged as soon as it finishes."""
     client, other = await shell.connect(shell.url()), await shell.connect(shell.url())
     jobs = 10
     for number in range(jobs):
@@ -302,7 +304,7 @@ async def slow_plain_handlers(shell: Shell) -> None:
 
     def work(delivery: Delivery) -> None:
         done.append((delivery.value, delivery.deliveries))
-        time.sleep(0.06)  # it is the application that blocks here
+        time.sleep(0.06)  # simulates an application that blocks
         if delivery.value == jobs - 1:
             over.succeed(None)
 

@@ -29,37 +29,37 @@ from relay.wire.handshake import Members, UserPresence
 
 
 class Shell(Protocol):
-    """The event loop under test, and the node."""
+    """Gives a scenario access to the event loop under test and to the node."""
 
     async def connect(self, *urls: str, **settings: Any) -> Client:
-        """A client that is closed when the test ends."""
+        """Connect a client that is closed when the test ends."""
 
     def url(self, scheme: str = "tcp", form: str = "binary") -> str:
-        """The node's URL."""
+        """Return the node's URL."""
 
     async def node(self, method: str, *args: Any) -> Any:
         """Call a method of the ``ClientNode`` in its own thread."""
 
     @property
     def folder(self) -> str:
-        """The node's folder."""
+        """The node's directory."""
 
     def future(self) -> Any:
-        """Something to await that another callback settles."""
+        """Return an awaitable that a callback can complete."""
 
 
 class Check:
-    """Assertions for scenarios, which are no test cases."""
+    """Assertions for scenarios, which are not test cases."""
 
     @staticmethod
     def equal(first: object, second: object) -> None:
-        """They must be equal."""
+        """Assert that the values are equal."""
         if first != second:
             raise AssertionError(f"{first!r} != {second!r}")
 
     @staticmethod
     async def raises(type_: type[BaseException], awaitable: Awaitable[object]) -> Any:
-        """It must raise that; the error."""
+        """Assert that ``awaitable`` raises ``type_``, and return the error."""
         try:
             result = await awaitable
         except type_ as error:
@@ -71,24 +71,24 @@ Scenario = Callable[[Shell], Awaitable[None]]
 
 
 class Scenarios:
-    """All scenarios, by name."""
+    """The registry of scenarios, by name."""
 
     all: ClassVar[dict[str, Scenario]] = {}
 
     @classmethod
     def add(cls, scenario: Scenario) -> Scenario:
-        """Decorator."""
+        """Register the decorated scenario."""
         cls.all[scenario.__name__] = scenario
         return scenario
 
 
 async def never(event: Event) -> None:
-    """A callback that nobody calls."""
+    """Fail if called."""
     raise AssertionError(event)
 
 
 async def first(events: AsyncIterator[Event]) -> Event:
-    """The next one."""
+    """Return the next event."""
     return await anext(events)
 
 
@@ -97,7 +97,7 @@ async def first(events: AsyncIterator[Event]) -> Event:
 
 @Scenarios.add
 async def channels(shell: Shell) -> None:
-    """Patterns, no_echo, presence, leaving; publishing without waiting keeps its order."""
+    """Patterns, no_echo, presence and unsubscribing work, and unacknowledged publications stay in order."""
     ann = await shell.connect(shell.url(), user="ann")
     bob = await shell.connect(shell.url("ws"), user="bob")
     inbox = await ann.subscribe("chat", presence=True, info={"mood": "fine"})
@@ -117,12 +117,12 @@ async def channels(shell: Shell) -> None:
         Check.equal((await first(inbox)).value, "last")
     Check.equal([event.name async for event in other], [])
     Check.equal((await first(inbox)).kind, "left")
-    Check.equal((await ann.publish("nobody", 1)).reached, 0)  # type: ignore[union-attr]  # it waits for the answer
+    Check.equal((await ann.publish("nobody", 1)).reached, 0)  # type: ignore[union-attr]  # it waits for the reply
 
 
 @Scenarios.add
 async def callbacks(shell: Shell) -> None:
-    """Plain callbacks, coroutine callbacks one at a time and in order, one that fails, several of one name."""
+    """Callbacks may be synchronous or async, may fail, and may share a channel. Async ones run in order."""
     client = await shell.connect(shell.url())
     plain: list[Any] = []
     running = 0
@@ -151,7 +151,7 @@ async def callbacks(shell: Shell) -> None:
 
 @Scenarios.add
 async def presence(shell: Shell) -> None:
-    """The first and the last member of channels through a pattern; counts alone; a user who is watched."""
+    """A client can watch occupancy through a pattern, member counts alone, and a single user."""
     ann = await shell.connect(shell.url(), user="ann")
     rooms = await ann.subscribe("hall.*", presence=True)
     watched = await ann.subscribe("$user.eve", presence=True)
@@ -171,7 +171,7 @@ async def presence(shell: Shell) -> None:
 
 @Scenarios.add
 async def pushes(shell: Shell) -> None:
-    """To a user, one device, a session, everybody; what nobody takes goes to on_unclaimed."""
+    """Pushes reach a user, a device, a session or everyone, and unhandled ones go to ``on_unclaimed``."""
     unclaimed: list[Event] = []
     phone = await shell.connect(shell.url(), user="ann", device="phone", on_unclaimed=unclaimed.append)
     desk = await shell.connect(shell.url("ws", "json"), user="ann", device="desk")
@@ -194,7 +194,7 @@ async def pushes(shell: Shell) -> None:
 
 @Scenarios.add
 async def procedures(shell: Shell) -> None:
-    """Handlers of every sort; their errors; deadlines and cancelling reach them."""
+    """Every kind of handler works, its errors reach the caller, and deadlines and cancellation reach it."""
     provider = await shell.connect(shell.url("ws"), user="provider")
     caller = await shell.connect(shell.url(), user="caller")
     stopped = shell.future()
@@ -214,7 +214,7 @@ async def procedures(shell: Shell) -> None:
             yield number
 
     def given_up(pull: Pull) -> None:
-        raise asyncio.CancelledError  # as the result() of a cancelled task
+        raise asyncio.CancelledError  # as result() does on a cancelled task
 
     def broken(pull: Pull) -> None:
         if pull.value:
@@ -247,7 +247,7 @@ async def procedures(shell: Shell) -> None:
 
 @Scenarios.add
 async def leaving_a_stream_early(shell: Shell) -> None:
-    """Whoever leaves a stream of answers before its end stops the provider."""
+    """Abandoning a stream of replies stops the provider."""
     provider = await shell.connect(shell.url())
     caller = await shell.connect(shell.url("ws"))
     stopped = shell.future()
@@ -270,7 +270,7 @@ async def leaving_a_stream_early(shell: Shell) -> None:
 
 @Scenarios.add
 async def pulls_of_a_user(shell: Shell) -> None:
-    """A user's session answers what is addressed to it, without registering."""
+    """A session answers calls addressed to its user without registering."""
     ann = await shell.connect(shell.url(), user="ann")
     bob = await shell.connect(shell.url(), user="bob")
     stop = ann.on_pull("ask.*", lambda pull: pull.value * 2)
@@ -281,8 +281,8 @@ async def pulls_of_a_user(shell: Shell) -> None:
 
 @Scenarios.add
 async def refusals(shell: Shell) -> None:
-    """What is denied is an error of the call; without an answer it is a notice; a subscription raises where it is
-    used."""
+    """A denial raises from a call, produces a notice if no reply is expected, and raises when a subscription is used.
+    """
     notices: list[tuple[str, str]] = []
     client = await shell.connect(
         shell.url(), user="limited", on_notice=lambda name, error: notices.append((name, error.label))
@@ -298,7 +298,7 @@ async def refusals(shell: Shell) -> None:
 
 @Scenarios.add
 async def tokens(shell: Shell) -> None:
-    """A wrong token is refused for good; one that is made when it is wanted is shown."""
+    """A wrong token is rejected permanently, and a token callback supplies one on demand."""
     await Check.raises(Unauthenticated, shell.connect(shell.url(), user="tokened", token="bad"))
 
     async def make() -> str:
@@ -312,7 +312,7 @@ async def tokens(shell: Shell) -> None:
 
 @Scenarios.add
 async def slow_consumers(shell: Shell) -> None:
-    """An iterator that nobody takes from holds events_max, then ends with Full; the others go on."""
+    """An unread iterator buffers ``events_max`` events and then fails with ``Full``, without affecting others."""
     client = await shell.connect(shell.url(), options=ClientOptions(events_max=3))
     slow = await client.subscribe("c")
     for number in range(5):
@@ -328,7 +328,7 @@ async def slow_consumers(shell: Shell) -> None:
 
 
 def watched(states: list[Changed], ready: Any) -> Callable[[Changed], None]:
-    """An ``on_state`` that notes all, and settles ``ready`` at the second connection."""
+    """Return an ``on_state`` callback that records every state, and completes ``ready`` on the second connection."""
 
     def note(changed: Changed) -> None:
         states.append(changed)
@@ -340,7 +340,7 @@ def watched(states: list[Changed], ready: Any) -> Callable[[Changed], None]:
 
 @Scenarios.add
 async def a_broken_connection_is_invisible(shell: Shell) -> None:
-    """Resume: what both sides sent meanwhile arrives once and in order, pending calls are answered."""
+    """After a resume, messages in both directions arrive once and in order, and pending calls are answered."""
     for scheme in ("tcp", "ws"):
         states: list[Changed] = []
         ready, asked, go = shell.future(), shell.future(), shell.future()
@@ -371,7 +371,7 @@ async def a_broken_connection_is_invisible(shell: Shell) -> None:
 
 @Scenarios.add
 async def a_network_that_swallows_loses_nothing(shell: Shell) -> None:
-    """What a connection swallowed before it broke, in both directions, arrives after it once and in order."""
+    """Data lost in either direction before a connection broke arrives after the resume, once and in order."""
     for form in ("binary", "json"):
         ann = await shell.connect(shell.url("proxied", form), user="ann")
         bob = await shell.connect(shell.url("unix"), user="bob")
@@ -399,7 +399,7 @@ async def a_network_that_swallows_loses_nothing(shell: Shell) -> None:
 
 @Scenarios.add
 async def a_lost_session_is_made_anew(shell: Shell) -> None:
-    """resumed: false: subscriptions and registrations are made again, what was sent fails as unknown."""
+    """After a failed resume, subscriptions and registrations are restored, and sent requests fail as unknown."""
     states: list[Changed] = []
     ready = shell.future()
     client = await shell.connect(shell.url(), user="ann", on_state=watched(states, ready))
@@ -420,7 +420,7 @@ async def a_lost_session_is_made_anew(shell: Shell) -> None:
 
 @Scenarios.add
 async def goodbyes(shell: Shell) -> None:
-    """kicked ends the client and all that waits with the reason; drain does not."""
+    """Being kicked closes the client and fails its pending requests with the reason, but a drain does not."""
     states: list[Changed] = []
     ready = shell.future()
     client = await shell.connect(shell.url(), on_state=watched(states, ready))
@@ -439,7 +439,7 @@ async def goodbyes(shell: Shell) -> None:
 
 @Scenarios.add
 async def closing(shell: Shell) -> None:
-    """close delivers what was told before, ends iterators quietly, and answers the calls under way."""
+    """Closing flushes sent messages, ends iterators without an error, and answers the calls in flight."""
     listener = await shell.connect(shell.url())
     inbox = await listener.subscribe("c")
     client = await shell.connect(shell.url("ws"))

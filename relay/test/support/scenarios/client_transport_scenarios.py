@@ -17,7 +17,7 @@ from relay.wire.quic_link import APART
 
 @Scenarios.add
 async def every_transport_in_both_forms(shell: Shell) -> None:
-    """A message goes from each transport and form to all others, values as they were."""
+    """A value sent over any transport and encoding arrives unchanged over all the others."""
     tls = ClientOptions(tls=TlsFiles(ca=f"{shell.folder}/certificate.pem"))
     clients = [
         await shell.connect(shell.url(scheme, form), user=f"{scheme}-{form}", options=tls)
@@ -39,12 +39,12 @@ async def every_transport_in_both_forms(shell: Shell) -> None:
 
 
 PLACES = ("::1", "127.0.0.1")
-"""Of ``somewhere.test``, as the shells' resolvers say; the node listens at the second."""
+"""The addresses that ``somewhere.test`` resolves to in these tests. The node listens on the second."""
 
 
 @Scenarios.add
 async def a_host_with_several_addresses(shell: Shell) -> None:
-    """Where nobody listens at the first, the next is tried, over datagrams as over streams."""
+    """If the first address does not respond, the client tries the next, over both datagrams and streams."""
     for scheme in ("udp", "udps", "tcp"):
         client = await shell.connect(shell.url(scheme).replace("127.0.0.1", "somewhere.test"), user="ann")
         Check.equal((await client.publish("room.1", scheme)) is not None, True)
@@ -52,14 +52,14 @@ async def a_host_with_several_addresses(shell: Shell) -> None:
 
 @Scenarios.add
 async def no_trust_no_connection(shell: Shell) -> None:
-    """A certificate that nobody vouches for is refused."""
+    """An untrusted certificate is rejected."""
     error = await Check.raises(CannotConnect, shell.connect(shell.url("tls")))
     assert "certificate" in str(error), error
 
 
 @Scenarios.add
 async def quic_apart_and_back(shell: Shell) -> None:
-    """Unreliable and independent messages over QUIC both ways; a client that comes back says hello at once (0-RTT)."""
+    """QUIC carries unreliable and independent messages both ways, and a returning client uses 0-RTT."""
     forget_tickets()
     tls = ClientOptions(tls=TlsFiles(ca=f"{shell.folder}/certificate.pem"))
     for early in (False, True):
@@ -70,7 +70,7 @@ async def quic_apart_and_back(shell: Shell) -> None:
             (("unreliable",), kinds.UNRELIABLE), (("independent",), kinds.INDEPENDENT),
             (("unreliable", "independent"), APART), ((), 0),
         ):  # fmt: skip
-            # The first size is a DATAGRAM frame's, the second a stream's, the third more than the server takes on one.
+            # These sizes fit a DATAGRAM frame, need their own stream, and exceed the server's limit for such a stream.
             for size in (100, 20_000, 600_000):
                 await ann.publish("room", "x" * size, flags=names, ack=False)
                 event = await first(events)
@@ -80,14 +80,14 @@ async def quic_apart_and_back(shell: Shell) -> None:
         for client in (ann, bob):
             Check.equal(client._driver.core.outbound.apart, APART)
             await client.close()
-    # The tickets are of connections that trusted the certificate; they do not stand for one that does not.
+    # Tickets from connections that trusted the certificate must not be used by one that does not.
     error = await Check.raises(CannotConnect, shell.connect(shell.url("quic")))
     assert "certificate" in str(error), error
 
 
 @Scenarios.add
 async def keys_of_the_secure_channel(shell: Shell) -> None:
-    """A server with another key than the one pinned, or than at first use, is refused with both sides' words."""
+    """A server key that differs from the pinned or first-seen key is rejected with a clear error."""
     url = shell.url("secure")
     pinned = url.partition("key=")[0] + "key=SHA256:" + "A" * 43
     error = await Check.raises(CannotConnect, shell.connect(pinned))
@@ -104,7 +104,7 @@ async def keys_of_the_secure_channel(shell: Shell) -> None:
 
 @Scenarios.add
 async def nobody_listens(shell: Shell) -> None:
-    """A refused connection is one clear error; with another address it is none."""
+    """A refused connection raises one clear error, unless another address works."""
     error = await Check.raises(CannotConnect, shell.connect("tcp://127.0.0.1:1"))
     assert "127.0.0.1:1: " in str(error) and "refused" in str(error).lower(), error
     client = await shell.connect("tcp://127.0.0.1:1", shell.url())
@@ -114,7 +114,7 @@ async def nobody_listens(shell: Shell) -> None:
 
 @Scenarios.add
 async def filters_and_msgpack(shell: Shell) -> None:
-    """Filtered bodies arrive undone by the server, or by this side when it offers to."""
+    """The server decodes filtered bodies, unless the client offers to do so itself."""
     offers = await shell.connect(shell.url(), options=ClientOptions(filters=("gzip", "crc32c")))
     plain = await shell.connect(shell.url())
     subscriptions = [await client.subscribe("c") for client in (offers, plain)]
@@ -127,7 +127,7 @@ async def filters_and_msgpack(shell: Shell) -> None:
 
 @Scenarios.add
 async def udp_that_is_blocked(shell: Shell) -> None:
-    """Nothing answers over UDP and KCP: the client goes on over TCP, stays there, and leaves no socket behind."""
+    """If UDP and KCP get no response, the client falls back to TCP, stays on it, and leaks no sockets."""
     options = ClientOptions(kcp=KcpSettings(key="secret"), fallback_delay_s=0.05, backoff_s_min=0.001)
     tried: list[str] = []
 
@@ -151,7 +151,7 @@ async def udp_that_is_blocked(shell: Shell) -> None:
         Check.equal((await first(inbox)).value, 1)
         Check.equal((client.welcome.session, tried), (session, ["connecting tcp", "ready tcp"]))
         await client.close()
-        # ``close`` waits for every transport of the client: none of the datagram sockets is open any more.
+        # ``close`` waits for all the client's transports, so no datagram socket is still open.
         silent.setblocking(False)
         with suppress(BlockingIOError):
             while True:
@@ -165,7 +165,7 @@ async def udp_that_is_blocked(shell: Shell) -> None:
 
 @Scenarios.add
 async def udp_that_gets_through(shell: Shell) -> None:
-    """Where the best way works nothing else is tried: the session is on UDP, in the secure channel."""
+    """If the preferred transport (encrypted UDP) works, no other is tried."""
     tried: list[str] = []
 
     def changed(state: Changed) -> None:
@@ -180,7 +180,7 @@ async def udp_that_gets_through(shell: Shell) -> None:
 
 @Scenarios.add
 async def a_time_out_closes_the_socket(shell: Shell) -> None:
-    """Nobody answers over UDP: one clear error, and the hello is not said again behind it."""
+    """If UDP gets no response, the client raises one clear error and stops resending its hello."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         options = ClientOptions(connect_timeout_s=0.3)
@@ -188,7 +188,7 @@ async def a_time_out_closes_the_socket(shell: Shell) -> None:
         error = await Check.raises(CannotConnect, shell.connect(url, options=options))
         assert "no connection within 0.3 s" in str(error), error
         _, place = silent.recvfrom(2000)
-        await (await shell.connect(shell.url())).presence("c")  # event loops close sockets in their next turn
-        # Its port is free again: nobody is there to answer.
+        await (await shell.connect(shell.url())).presence("c")  # event loops close sockets in their next iteration
+        # The client's port can be bound again, so its socket is closed.
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
             other.bind(("127.0.0.1", place[1]))

@@ -19,10 +19,10 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess
 
 START_S: Final = 400.0
-"""A JVM or Erlang on a machine that is busy with much else."""
+"""The start-up timeout, long enough for a JVM or Erlang on a busy host."""
 USER: Final = "guest"
 PASSWORD: Final = "guest"
-"""RabbitMQ has them from the start."""
+"""RabbitMQ's default credentials."""
 KAFKA: Final = "3.9.1"
 POM: Final = f"""<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersion>4.0.0</modelVersion>
 <groupId>relay</groupId><artifactId>kafka</artifactId><version>1</version><dependencies>
@@ -32,15 +32,17 @@ POM: Final = f"""<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersio
 
 
 class BrokerProcess(ServerProcess):
-    """``start`` begins it, after ``end`` anew on the same ports and data. On ``port`` it asks for nothing; on
-    ``secure_port`` it speaks TLS and checks the password."""
+    """A broker that is open on ``port``, and requires TLS and a password on ``secure_port``.
+
+    Calling ``start`` after ``end`` restarts it with the same ports and data.
+    """
 
     wait_s = START_S
     kind: ClassVar[str]
     requirement: ClassVar[str]
     """The entry of ``REQUIREMENTS`` without which tests of this broker are skipped."""
     greeting: ClassVar[bytes] = b""
-    """What it answers once it serves."""
+    """A request that the broker answers once it is ready."""
 
     def __init__(self, more: str = "") -> None:
         self.program = require(self.requirement)
@@ -48,25 +50,25 @@ class BrokerProcess(ServerProcess):
         self.port, self.secure_port = free_port(), free_port()
         self.certificate, self.key = make_certificate(str(self.folder))
         self.more = more
-        """More lines of its configuration."""
+        """Extra lines for the broker's configuration file."""
 
     @property
     def section(self) -> dict[str, Any]:
-        """How a node's configuration names it."""
+        """The broker's section in a node's configuration."""
         return {"kind": self.kind, "servers": [f"127.0.0.1:{self.port}"]}
 
     @property
     def secure_section(self) -> dict[str, Any]:
-        """The same with TLS and a password."""
+        """The broker's section in a node's configuration, with TLS and a password."""
         secure = {"tls": {"ca": self.certificate}, "username": USER, "password": PASSWORD}
         return self.section | secure | {"servers": [f"127.0.0.1:{self.secure_port}"]}
 
     def command(self) -> list[str]:
-        """Write its files; how it is started."""
+        """Write the broker's configuration files, and return its command line."""
         raise NotImplementedError
 
     def start(self) -> Self:
-        """Start it and wait until it answers."""
+        """Start the broker and wait until it responds."""
         self.launch(self.command(), self._answers)
         return self
 
@@ -82,7 +84,7 @@ class BrokerProcess(ServerProcess):
 
 
 class NatsProcess(BrokerProcess):
-    """With JetStream."""
+    """A NATS server with JetStream."""
 
     kind = "nats"
     requirement = "nats-server"
@@ -102,7 +104,7 @@ class NatsProcess(BrokerProcess):
 
 
 class MosquittoProcess(BrokerProcess):
-    """It saves sessions and their messages when it is told to end."""
+    """A Mosquitto broker, which saves sessions and their messages on a graceful shutdown."""
 
     kind = "mqtt"
     requirement = "mosquitto"
@@ -112,7 +114,7 @@ class MosquittoProcess(BrokerProcess):
         passwords = str(self.folder / "passwords")
         subprocess.run(["mosquitto_passwd", "-b", "-c", passwords, USER, PASSWORD], check=True)
         lines = (
-            "user root",  # counts only when root starts it
+            "user root",  # applies only when started as root
             "allow_anonymous true", f"password_file {passwords}", "max_queued_messages 100000", "persistence true",
             f"persistence_location {self.folder}/", "set_tcp_nodelay true", "max_packet_size 1000000",
             f"listener {self.port} 127.0.0.1", f"listener {self.secure_port} 127.0.0.1",
@@ -123,7 +125,7 @@ class MosquittoProcess(BrokerProcess):
 
 
 class RabbitProcess(BrokerProcess):
-    """With a port mapper of its own, so that no daemon stays behind."""
+    """A RabbitMQ broker with a private Erlang port mapper, so that no daemon is left running."""
 
     kind = "rabbitmq"
     requirement = "rabbitmq-server"
@@ -153,7 +155,7 @@ class RabbitProcess(BrokerProcess):
         }  # fmt: skip
         return [
             "env", f"HOME={folder}", f"ERL_EPMD_PORT={self._mapper_port}", "ERL_EPMD_ADDRESS=127.0.0.1",
-            "RUNNING_UNDER_SYSTEMD=true",  # the script becomes the server, which gets the signals then
+            "RUNNING_UNDER_SYSTEMD=true",  # makes the script exec the server, so signals reach it
             *(f"RABBITMQ_{name}={value}" for name, value in settings.items()), self.program,
         ]  # fmt: skip
 
@@ -165,7 +167,7 @@ class RabbitProcess(BrokerProcess):
 
 
 class KafkaProcess(BrokerProcess):
-    """Broker and controller in one process (KRaft). Topics are not made by being used."""
+    """A combined Kafka broker and controller (KRaft), with automatic topic creation disabled."""
 
     kind = "kafka"
     requirement = "mvn"

@@ -24,7 +24,7 @@ QUIET = (
 
 
 class Tab:
-    """One browser with the page in it."""
+    """One browser that shows the demo page."""
 
     def __init__(self) -> None:
         options = Options()
@@ -38,44 +38,44 @@ class Tab:
     def sign_in(self, page: str, name: str) -> None:
         """Open the page and sign in."""
         self.driver.get(page)
-        self.one("#name").clear()  # a tab remembers who it was
+        self.one("#name").clear()  # the page remembers the previous name
         self.one("#name").send_keys(name)
         self.one("#sign-in button").click()
         self.wait(lambda: self.one("#me").text == name)
         self.wait(lambda: "lobby" in self.one("#title").text)
 
     def one(self, css: str) -> Any:
-        """The element that matches."""
+        """Return the element that matches a CSS selector."""
         return self.driver.find_element(By.CSS_SELECTOR, css)
 
     def texts(self, css: str) -> list[str]:
-        """The texts of all that match."""
+        """Return the text of every element that matches a CSS selector."""
         script = "return [...document.querySelectorAll(arguments[0])].map((each) => each.textContent)"
         return list(self.driver.execute_script(script, css))
 
     def say(self, text: str) -> None:
-        """Write into the talk that is open."""
+        """Send a message in the open conversation."""
         self.one("#text").send_keys(text + "\n")
 
     def said(self) -> list[str]:
-        """What the open talk shows, without notes."""
+        """Return the messages in the open conversation, excluding notes."""
         return self.texts("#messages li:not(.note) .text")
 
     def wait(self, condition: Callable[[], bool], seconds: float = WAIT_S) -> None:
-        """Until ``condition``; fails after ``seconds``."""
+        """Wait until ``condition()`` is true, or fail after ``seconds``."""
         WebDriverWait(self.driver, seconds, poll_frequency=0.05).until(lambda _: condition())
 
     def complaints(self) -> list[str]:
-        """Warnings and errors on the page's console."""
+        """Return the messages in the browser's console."""
         return [entry["message"] for entry in self.driver.get_log("browser")]
 
     def close(self) -> None:
-        """End the browser."""
+        """Quit the browser."""
         self.driver.quit()
 
 
 class Loop:
-    """An asyncio loop in a thread, for what must go on while the browser's driver blocks."""
+    """An asyncio loop in a thread, for work that must continue while the browser driver blocks."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -83,15 +83,15 @@ class Loop:
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Its result, waited for."""
+        """Run a coroutine and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S)
 
     def begin(self, coroutine: Coroutine[Any, Any, T]) -> None:
-        """Let it run."""
+        """Start a coroutine without waiting for it."""
         asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def close(self) -> None:
-        """End the loop."""
+        """Stop and close the loop."""
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(WAIT_S)
         self._loop.close()

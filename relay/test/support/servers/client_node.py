@@ -42,15 +42,20 @@ QUEUES = (
     ),
     QueueRule(pattern="patient.**", backoff_s_min=0.0, backoff_s_max=0.0, deliveries_max=1000),
 )
-"""Queues of the scenarios: what fails, or is held for longer than its lease, comes again at once; in the first it is
-dead soon."""
+"""Queue rules for the scenarios. Failed or expired deliveries are retried immediately, and ``quick.**`` dead-letters a
+message after two attempts.
+"""
 IDENTITY = bytes(range(32))
 """The node's private key for the secure channel."""
 
 
 class ClientNode:
-    """Listens on loopback ports of the system's choice. ``token``: what ``user`` "tokened" must show. ``permit``: of
-    the user "limited"."""
+    """An in-process node that listens on free loopback ports.
+
+    Attributes:
+        token: The token that the user "tokened" must present.
+        permit: The permissions of the user "limited".
+    """
 
     def __init__(self, reactor: Any, folder: str, **config: Any) -> None:
         self.reactor = reactor
@@ -80,7 +85,7 @@ class ClientNode:
         return Identity(hello.user, hello.realm or "default", permissions_for(permit, hello.user), "test")
 
     async def start(self, tls: bool = False) -> None:
-        """Listen: ``tcp`` with all protocols, ``unix``, and ``tls`` when wanted."""
+        """Start the listeners, including those that need a certificate if ``tls`` is set."""
         local = "tcp:0:interface=127.0.0.1"
         listeners = [
             Listener(name="tcp", address=local, protocols=("relay", "http", "websocket")),
@@ -116,7 +121,7 @@ class ClientNode:
         return 200, {"status": "ok"}
 
     def url(self, scheme: str, form: str = "binary") -> str:
-        """The URL of one listener by one transport; ``proxied`` is tcp through the proxy."""
+        """Return the URL for a transport. The scheme ``proxied`` means TCP through the proxy."""
         if scheme == "proxied":
             return f"tcp://127.0.0.1:{self.proxy.port}?form={form}"
         if scheme == "unix":
@@ -134,7 +139,7 @@ class ClientNode:
         return f"{scheme}://127.0.0.1:{port}{path}?form={form}"
 
     async def stop(self) -> None:
-        """Close all."""
+        """Close all listeners and connections."""
         await self.proxy.stop()
         for service in self.services.values():
             await service.stop_accepting()
@@ -145,15 +150,15 @@ class ClientNode:
         self.hub.wheel.stop()
 
     def turn(self) -> Deferred[None]:
-        """Fires a little later."""
+        """Return a Deferred that fires after 5 ms."""
         later: Deferred[None] = Deferred()
         self.reactor.callLater(0.005, later.callback, None)
         return later
 
-    # --- what goes wrong ------------------------------------------------------------------------------------------
+    # --- fault injection ------------------------------------------------------------------------------------------
 
     def listen_at(self, port: int) -> Deferred[None]:
-        """Listen there, too."""
+        """Start another listener on ``port``."""
         listener = Listener(name="late", address=f"tcp:{port}:interface=127.0.0.1")
         service = self.services["late"] = ListenerService(
             listener, self.reactor, self.gate, self.flusher, self.hub.wheel, self.config.limits, self.config.timing,
@@ -162,29 +167,29 @@ class ClientNode:
         return service.listen()
 
     def break_connections(self, user: str | None = None) -> None:
-        """Cut the connections of a user, or all, as a network does."""
+        """Abort one user's connections, or all of them, as a network failure would."""
         for connection in list(self.gate.connections):
             peer: Any = connection.peer
             if user is None or (connection.session is not None and connection.session.user == user):
                 peer._io.abortConnection()
 
     def swallow(self) -> None:
-        """What passes the proxy is lost from now on."""
+        """Make the proxy discard all data from now on."""
         self.proxy.swallow()
 
     def break_off(self) -> int:
-        """Break what passes the proxy; how many bytes were lost."""
+        """Reset the proxied connections, and return the number of bytes that were discarded."""
         self.proxy.break_off()
         return self.proxy.swallowed_bytes
 
     def forget_sessions(self) -> None:
-        """Cut every connection and end every session: nothing can be resumed."""
+        """End every session and abort every connection, so that nothing can be resumed."""
         for session in list(self.hub.sessions.values()):
             self.sessions.end(session, "test")
         self.break_connections()
 
     def end_session(self, user: str) -> None:
-        """Of a user, as when it cannot be resumed."""
+        """End a user's sessions and abort their connections, so that they cannot resume."""
         for session in list(self.hub.realms["default"].users[user]):
             self.sessions.end(session, "test")
         self.break_connections(user)
@@ -194,12 +199,13 @@ class ClientNode:
                 peer._io.abortConnection()
 
     def lose(self, watcher: str, user: str) -> None:
-        """End the sessions of ``watcher``, who comes back, and of ``user``, who does not, without telling of it."""
+        """End the session of ``watcher``, who reconnects, and meanwhile kick ``user``, so that the watcher misses it.
+        """
         self.end_session(watcher)
         for session in list(self.hub.realms["default"].users[user]):
             self.sessions.close(session, kinds.KICKED)
 
     def goodbye(self, reason: int) -> None:
-        """Say goodbye to everybody."""
+        """Close every connection with a goodbye frame."""
         for connection in list(self.gate.connections):
             connection.close(reason, "test")

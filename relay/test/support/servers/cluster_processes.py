@@ -21,7 +21,9 @@ LEADER_S = 60.0
 
 
 class ClusterProcesses:
-    """``nodes`` by id; those up to ``voters`` found the cluster. ``settings`` are laid over the file of each."""
+    """Node processes by ID, of which the first ``voters`` bootstrap the cluster. ``settings`` override each one's
+    configuration.
+    """
 
     def __init__(self, voters: int = 3, learners: int = 0, **settings: Any) -> None:
         self._settings = settings
@@ -32,17 +34,17 @@ class ClusterProcesses:
         self.nodes = {node: NodeProcess(self.config(node, port, peers)) for node, port in ports.items()}
 
     def config(self, node: int, port: int, peers: list[dict[str, Any]]) -> dict[str, Any]:
-        """One node's own settings."""
+        """Return one node's configuration."""
         listen = f"tcp:{port}:interface=127.0.0.1"
         cluster = {"name": "test", "node": node, "listen": listen, "peers": peers}
         return merged({"cluster": cluster | {"secret": "the secret of the tests"}}, self._settings)
 
     def url(self, node: int) -> str:
-        """Where clients reach that node."""
+        """Return a node's client URL."""
         return self.nodes[node].tcp
 
     async def status(self, node: int) -> Answer | None:
-        """The node's view; None while it cannot be asked."""
+        """Return a node's Raft status, or None if it is unreachable."""
         try:
             client = await connect(self.url(node))
             async with client:
@@ -51,7 +53,7 @@ class ClusterProcesses:
             return None
 
     async def leader(self, *among: int) -> int:
-        """The node that leads, once all of ``among`` (default: all that run) say the same."""
+        """Wait until the nodes in ``among`` (default: all running nodes) agree on a leader, and return it."""
         deadline = time.monotonic() + LEADER_S
         running = among or tuple(node for node, each in self.nodes.items() if each.process is not None)
         while True:
@@ -63,7 +65,7 @@ class ClusterProcesses:
                 raise RuntimeError(f"no leader: {found}\n" + "\n".join(each.log for each in self.nodes.values()))
 
     async def founded(self, *channels: str) -> None:
-        """Until each node takes publications for these durable channels: it has their groups, and they have leaders."""
+        """Wait until every node is ready to accept publications for these durable channels."""
         deadline = time.monotonic() + LEADER_S
         for node in self.nodes:
             async with await connect(self.url(node)) as client:
@@ -73,13 +75,13 @@ class ClusterProcesses:
                         await asyncio.sleep(0.05)
 
     def close(self) -> None:
-        """Stop all and remove what they left."""
+        """Stop all nodes and delete their files."""
         for each in self.nodes.values():
             each.close()
 
 
 async def _is_led(client: Client, channel: str) -> bool:
-    """A node that is asked for what it has not got answers only behind its leader."""
+    """Return whether the channel has a leader. A read past the end succeeds only after consulting the leader."""
     try:
         await client.history(channel, after=1 << 40)
     except Unavailable:
@@ -91,7 +93,7 @@ async def _is_led(client: Client, channel: str) -> bool:
 def cluster(
     voters: int = 3, learners: int = 0, before: Callable[[ClusterProcesses], object] | None = None, **settings: Any
 ) -> Iterator[ClusterProcesses]:
-    """A cluster whose voters run, for the length of a ``with`` block. ``before`` is called before they start."""
+    """Run a cluster's voters during a ``with`` block. ``before`` is called before they start."""
     found = ClusterProcesses(voters, learners, **settings)
     try:
         if before is not None:
@@ -104,7 +106,7 @@ def cluster(
 
 
 def keep_logs(campaign: str, logs: Mapping[int, str]) -> None:
-    """Leave what the nodes wrote for who looks into a campaign that failed, and say where."""
+    """Save the nodes' logs from a failed campaign, and print their location."""
     kept = Path(tempfile.mkdtemp(prefix=f"relay-{campaign}-logs-"))
     for node, log in logs.items():
         (kept / f"n{node}.log").write_text(log)

@@ -30,7 +30,7 @@ WAIT_S = 60.0
 
 
 def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
-    """``over`` laid over ``base``, section by section."""
+    """Return ``base`` recursively merged with ``over``, whose values take precedence."""
     out = dict(base)
     for key, value in over.items():
         out[key] = merged(out[key], value) if isinstance(value, dict) and isinstance(out.get(key), dict) else value
@@ -38,12 +38,12 @@ def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
 
 
 def inherited() -> dict[str, str]:
-    """The environment for a process of relay: without the settings of who runs the tests, and with ``RELAY_PURE``."""
+    """Return the environment for a relay process, without any ``RELAY_`` variables except ``RELAY_PURE``."""
     return {name: value for name, value in os.environ.items() if name == "RELAY_PURE" or not name.startswith("RELAY_")}
 
 
 class Terminal:
-    """What a node writes to a terminal. ``end`` is the node's side, closed with it."""
+    """A pseudo-terminal that captures a node's output. ``end`` is the node's side, and is closed with the node."""
 
     def __init__(self) -> None:
         self._master, self.end = pty.openpty()
@@ -51,7 +51,7 @@ class Terminal:
         threading.Thread(target=self._read, daemon=True).start()
 
     def _read(self) -> None:
-        # At the end of the last writer Linux answers with an error.
+        # Linux raises an error once the last writer has closed the terminal.
         with contextlib.suppress(OSError):
             while data := os.read(self._master, 65536):
                 self.text += data.decode("utf-8", "replace")
@@ -59,7 +59,7 @@ class Terminal:
 
 
 class NodeProcess:
-    """``config`` is laid over a default with a web and a stream listener. ``log``: what the node wrote."""
+    """A node process. ``config`` is merged over defaults that provide a web listener and a stream listener."""
 
     def __init__(self, config: dict[str, Any] | None = None, reactor: str = "auto") -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-node-"))
@@ -81,15 +81,15 @@ class NodeProcess:
         self._terminal: Terminal | None = None
         self.process: subprocess.Popen[bytes] | None = None
         self.environment: dict[str, str] = {}
-        """Of the node, beside the test's own."""
+        """Extra environment variables for the node."""
         self.inside: Callable[[list[str]], list[str]] = list
-        """The command line that starts it somewhere else: in a network namespace."""
+        """Wraps the node's command line, for example to run it in a network namespace."""
         self.socket = ""
-        """A Unix socket of the node; then it is ready when that takes connections."""
+        """The path of a Unix listener. If set, the node counts as ready once that accepts connections."""
 
     @property
     def page(self) -> str:
-        """The page's URL."""
+        """The demo page's URL."""
         return f"http://127.0.0.1:{self.web}/"
 
     @property
@@ -104,19 +104,19 @@ class NodeProcess:
 
     @property
     def log(self) -> str:
-        """What the node wrote so far."""
+        """The node's output so far."""
         if self._terminal is not None:
             return self._terminal.text
         return (self.folder / "log").read_text("utf-8", "replace")
 
     @property
     def pid(self) -> int:
-        """The node's process."""
+        """The node's process ID."""
         assert self.process is not None
         return self.process.pid
 
     def on_terminal(self) -> NodeProcess:
-        """Before the start: as somebody starts it by hand, on a terminal, with the lines that say where to go."""
+        """Make the node run on a terminal and print its banner, as if started by hand. Call this before ``start``."""
         self._log.close()
         self._terminal = Terminal()
         self._log = os.fdopen(self._terminal.end, "wb")
@@ -128,7 +128,7 @@ class NodeProcess:
         self.file.write_text(json.dumps(self.config))
 
     def start(self) -> NodeProcess:
-        """Start it and wait until it is ready."""
+        """Start the node and wait until it is ready."""
         self.write_config()
         script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
         twistd = [sys.executable, script, "--nodaemon", "--pidfile=", "relay", f"--config={self.file}"]
@@ -143,13 +143,13 @@ class NodeProcess:
         while not self.ready():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"the node did not start:\n{self.log}")
-            # Waiting for the process is waiting for its end, too: no sleep that a dead node would wait out.
+            # Wait on the process instead of sleeping, so that an early exit is noticed immediately.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(0.05)
         return self
 
     def ready(self) -> bool:
-        """Whether ``/readyz`` says so."""
+        """Return whether the node is ready, according to ``/readyz`` or its Unix socket."""
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
@@ -160,7 +160,8 @@ class NodeProcess:
             return False
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Until ``condition`` holds; an ``AssertionError`` with the log when it does not, or the node has ended."""
+        """Wait until ``condition()`` is true. On a timeout or if the node exits, raise ``AssertionError`` with the log.
+        """
         assert self.process is not None
         deadline = time.monotonic() + WAIT_S
         while not condition():
@@ -168,18 +169,18 @@ class NodeProcess:
             time.sleep(0.01)
 
     def metrics(self) -> dict[str, float]:
-        """All samples of ``/metrics``, by name with labels."""
+        """Return the samples from ``/metrics``, keyed by name and labels."""
         with urllib.request.urlopen(self.page + "metrics", timeout=10) as answer:
             lines = answer.read().decode().splitlines()
         pairs = (line.rpartition(" ") for line in lines if line and not line.startswith("#"))
         return {name: float(value) for name, _, value in pairs}
 
     def rss(self) -> int:
-        """Resident memory in bytes."""
+        """Return the node's resident memory in bytes."""
         return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def cpu_s(self) -> float:
-        """User and system time so far."""
+        """Return the node's user and system CPU time."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -189,7 +190,7 @@ class NodeProcess:
         self.process.send_signal(number)
 
     def stop(self) -> int:
-        """SIGTERM; returns the exit status. Kills it when it does not end."""
+        """Stop the node with SIGTERM, or with SIGKILL after a timeout, and return its exit status."""
         assert self.process is not None
         if self.process.poll() is None:
             self.signal()
@@ -201,7 +202,7 @@ class NodeProcess:
         return self.process.returncode
 
     def close(self) -> None:
-        """Stop it, if it runs, and remove what it left."""
+        """Stop the node if it is running, and delete its files."""
         if self.process is not None:
             self.stop()
         self._log.close()
@@ -210,7 +211,7 @@ class NodeProcess:
 
 @contextlib.contextmanager
 def running(config: dict[str, Any] | None = None, reactor: str = "auto") -> Iterator[NodeProcess]:
-    """A node for the length of a ``with`` block."""
+    """Run a node during a ``with`` block."""
     node = NodeProcess(config, reactor)
     try:
         yield node.start()
@@ -219,7 +220,7 @@ def running(config: dict[str, Any] | None = None, reactor: str = "auto") -> Iter
 
 
 def report(figures: dict[str, Any], as_json: bool) -> int:
-    """Print a campaign's figures; the exit status that its ``ok`` means."""
+    """Print a campaign's results, and return exit status 0 if their ``ok`` is true."""
     if as_json:
         print(json.dumps(figures))
     else:
@@ -229,7 +230,7 @@ def report(figures: dict[str, Any], as_json: bool) -> int:
 
 
 def run_campaign(node: NodeProcess, campaign: Callable[[], dict[str, Any]], as_json: bool) -> int:
-    """Run ``campaign`` on a node that is started for it; its report, with the end of the node's log if it is not ok."""
+    """Start ``node``, run ``campaign`` and return the exit status. On failure, print the end of the node's log."""
     try:
         node.start()
         figures = campaign()

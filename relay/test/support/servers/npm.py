@@ -19,7 +19,7 @@ WAMPY: Final = {"wampy": "8.0.2"}
 
 
 def packages(wanted: dict[str, str]) -> Path:
-    """The folder ``node_modules`` with these packages, by name and version. Processes wait for one another."""
+    """Install the packages (name to version) if needed, and return ``node_modules``. Safe across processes."""
     require("npm")
     folder = BENCH / ".build" / "npm" / "-".join(f"{name}-{version}" for name, version in sorted(wanted.items()))
     folder.mkdir(parents=True, exist_ok=True)

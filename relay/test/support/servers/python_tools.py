@@ -14,7 +14,7 @@ SCHEMATHESIS: Final = "schemathesis==4.32.5"
 
 
 def program(package: str) -> Path:
-    """The command of ``package``, given as ``name==version``. Processes wait for one another."""
+    """Install ``package`` (``name==version``) if needed, and return the path of its command. Safe across processes."""
     folder = BENCH / ".build" / "python" / package.replace("==", "-")
     folder.mkdir(parents=True, exist_ok=True)
     done = folder / "done"

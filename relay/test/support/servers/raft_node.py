@@ -38,7 +38,7 @@ from relay.tap import GC_THRESHOLDS
 
 
 class Load:
-    """Keeps ``outstanding`` proposals under way for some time."""
+    """Keeps ``outstanding`` proposals in flight for ``seconds``."""
 
     def __init__(self, groups: MultiRaft, seconds: float, outstanding: int, size: int, told: Any) -> None:
         self.group = groups.groups[1]
@@ -83,7 +83,7 @@ class Load:
 
 
 class Commands(LineReceiver):
-    """Standard input and output."""
+    """The command protocol on standard input and output."""
 
     delimiter = b"\n"
 
@@ -95,7 +95,7 @@ class Commands(LineReceiver):
 
     def started(self, groups: MultiRaft) -> None:
         self.groups = groups
-        # As relay.tap does.
+        # Tune the garbage collector as relay.tap does.
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)

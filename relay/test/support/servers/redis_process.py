@@ -15,7 +15,7 @@ from relay.test.support.servers.server_process import ServerProcess
 
 
 class RedisProcess(ServerProcess):
-    """``settings``: more of its command line. ``sentinel``: it is one."""
+    """A Redis server, or a Sentinel if ``sentinel`` is set. ``settings`` are extra command-line arguments."""
 
     def __init__(self, *settings: str, sentinel: bool = False) -> None:
         self.program = require("redis-server")
@@ -26,11 +26,11 @@ class RedisProcess(ServerProcess):
 
     @property
     def address(self) -> str:
-        """For ``redis.address``."""
+        """The value for the ``redis.address`` setting."""
         return f"tcp:127.0.0.1:{self.port}"
 
     def start(self) -> RedisProcess:
-        """Start it and wait until it answers."""
+        """Start Redis and wait until it responds."""
         command = [self.program]
         if self.sentinel:
             file = self.folder / "sentinel.conf"
@@ -43,7 +43,7 @@ class RedisProcess(ServerProcess):
         return self
 
     def ask(self, *words: str) -> bytes | None:
-        """The beginning of the raw answer to a command; None: it does not listen."""
+        """Send a command, and return the start of the raw reply, or None if Redis is not listening."""
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 60) as connection:
             parts = "".join(f"${len(word.encode())}\r\n{word}\r\n" for word in words)
             connection.sendall(f"*{len(words)}\r\n{parts}".encode())
@@ -52,7 +52,7 @@ class RedisProcess(ServerProcess):
 
 
 def linked(node: NodeProcess) -> int:
-    """How many others it exchanges messages with."""
+    """Return the number of peers that ``node`` has a message link to."""
     return round(sum(value for name, value in node.metrics().items() if name.startswith("relay_cluster_messages_up{")))
 
 
@@ -64,7 +64,7 @@ def _linked_to(node: NodeProcess, others: int) -> bool:
 def sharing(
     nodes: int = 2, config: dict[str, Any] | None = None, *settings: str
 ) -> Iterator[tuple[RedisProcess, list[NodeProcess]]]:
-    """A Redis and nodes that share it, for the length of a ``with`` block."""
+    """Run a Redis and nodes that share it during a ``with`` block."""
     redis = RedisProcess(*settings)
     found: list[NodeProcess] = []
     try:

@@ -26,7 +26,7 @@ CONSUL: Final = "consul=1.7.3"
 
 
 class Server:
-    """After ``kill``, ``start`` begins it on the same port; only ZooKeeper keeps its data."""
+    """A registry server. Calling ``start`` after ``kill`` reuses the port, but only ZooKeeper keeps its data."""
 
     kind = ""
     requirement = ""
@@ -47,11 +47,11 @@ class Server:
         raise NotImplementedError
 
     def answers(self) -> bool:
-        """Whether it works. May raise ``OSError``."""
+        """Return whether the server is ready. May raise ``OSError``."""
         raise NotImplementedError
 
     def start(self) -> None:
-        """And wait until it works."""
+        """Start the server and wait until it is ready."""
         command = self.command(Path(tempfile.mkdtemp(dir=self.folder)))
         with (self.folder / "log").open("wb") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -61,23 +61,23 @@ class Server:
                 if self.answers():
                     return
             except OSError:
-                pass  # not yet
+                pass  # not listening yet
             time.sleep(0.05)
         raise RuntimeError(f"{self.kind} did not start:\n{(self.folder / 'log').read_text()}")
 
     def kill(self) -> None:
-        """At once."""
+        """Kill the server immediately."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     def close(self) -> None:
-        """End it and remove what it left."""
+        """Kill the server and delete its files."""
         self.kill()
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def ask(self, method: str, path: str, body: Any = None) -> Any:
-        """By HTTP. Raises ``OSError``."""
+        """Send an HTTP request and return the decoded JSON. Raise ``OSError`` on failure."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         request = urllib.request.Request(self.address + path, data, method=method)
         with urllib.request.urlopen(request, timeout=30) as got:
@@ -89,13 +89,12 @@ class Server:
 
 
 class EtcdServer(Server):
-    """Of one member."""
+    """A single-member etcd cluster."""
 
     kind = "etcd"
     requirement = "etcd"
 
     def command(self, data: Path) -> list[str]:
-        """See ``Server``."""
         peer = f"http://127.0.0.1:{self.second}"
         return [
             "etcd", f"--data-dir={data}", f"--listen-client-urls={self.address}", f"--listen-peer-urls={peer}",
@@ -104,23 +103,20 @@ class EtcdServer(Server):
         ]  # fmt: skip
 
     def answers(self) -> bool:
-        """See ``Server``."""
         return "header" in self.ask("POST", "/v3/kv/range", {"key": "AA=="})
 
     def put(self, key: str, value: bytes) -> None:
-        """See ``Server``."""
         pair = {"key": base64.b64encode(key.encode()).decode(), "value": base64.b64encode(value).decode()}
         self.ask("POST", "/v3/kv/put", pair)
 
 
 class ConsulServer(Server):
-    """An agent that is its own server."""
+    """A Consul agent in development mode, which acts as its own server."""
 
     kind = "consul"
     requirement = "micromamba"
 
     def command(self, data: Path) -> list[str]:
-        """See ``Server``."""
         ports = f"http={self.port} serf_lan={self.second} server={self.third} serf_wan=-1 dns=-1 grpc=-1"
         return [
             str(consul()), "agent", "-dev", "-bind=127.0.0.1", "-node=test", "-log-level=warn",
@@ -128,16 +124,14 @@ class ConsulServer(Server):
         ]  # fmt: skip
 
     def answers(self) -> bool:
-        """See ``Server``."""
         return bool(self.ask("GET", "/v1/health/service/consul?passing=true"))
 
     def put(self, key: str, value: bytes) -> None:
-        """See ``Server``."""
         self.ask("PUT", f"/v1/kv/{key}", value)
 
 
 class ZooKeeperServer(Server):
-    """One on its own."""
+    """A standalone ZooKeeper server."""
 
     kind = "zookeeper"
     requirement = "zookeeper"
@@ -147,7 +141,6 @@ class ZooKeeperServer(Server):
         self.address = f"127.0.0.1:{self.port}"
 
     def command(self, data: Path) -> list[str]:
-        """See ``Server``."""
         file = self.folder / "zoo.cfg"
         file.write_text(
             f"dataDir={self.folder}\nclientPort={self.port}\nclientPortAddress=127.0.0.1\ntickTime=500\n"
@@ -157,7 +150,6 @@ class ZooKeeperServer(Server):
         return [*java, "-cp", self.program, "org.apache.zookeeper.server.ZooKeeperServerMain", str(file)]
 
     def answers(self) -> bool:
-        """See ``Server``."""
         with socket.create_connection(("127.0.0.1", self.port), 5) as connection:
             connection.sendall(b"srvr")
             return b"Zookeeper version" in connection.recv(100)

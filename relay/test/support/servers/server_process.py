@@ -13,7 +13,12 @@ from typing import ClassVar
 
 
 class ServerProcess:
-    """``folder``: its files, and what it prints. ``wait_s``: how long its start, or its end, may take."""
+    """A third-party server process.
+
+    Attributes:
+        folder: The directory for its files and output.
+        wait_s: The timeout for starting and stopping.
+    """
 
     wait_s: ClassVar[float] = 30.0
 
@@ -22,7 +27,7 @@ class ServerProcess:
         self.process: subprocess.Popen[bytes] | None = None
 
     def launch(self, command: list[str], answers: Callable[[], object]) -> None:
-        """Start it and wait until it ``answers``."""
+        """Run ``command``, and wait until ``answers()`` is true."""
         self.process = self._run(command)
         until = time.monotonic() + self.wait_s
         while not answers():
@@ -35,17 +40,17 @@ class ServerProcess:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=self.folder)
 
     def send(self, number: int) -> None:
-        """SIGSTOP, SIGCONT, …"""
+        """Send the server a signal, such as SIGSTOP or SIGCONT."""
         assert self.process is not None
         self.process.send_signal(number)
 
     def end(self, number: int = signal.SIGTERM) -> None:
-        """End it by that signal."""
+        """Send the server a signal, and wait for it to exit."""
         if self.process is not None and self.process.poll() is None:
             self.send(number)
             self.process.wait(self.wait_s)
 
     def close(self) -> None:
-        """End it and remove what it left."""
+        """Kill the server and delete its files."""
         self.end(signal.SIGKILL)
         shutil.rmtree(self.folder, ignore_errors=True)
