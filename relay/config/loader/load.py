@@ -26,6 +26,7 @@ from relay.config.loader.error_messages import explain, mend, not_one_of
 from relay.config.loader.parsers import Tree, parse_yaml, read_file, read_sent, read_text, said
 from relay.config.loader.paths import found as found_path
 from relay.config.loader.paths import located
+from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.loader.schema import Path, dotted
 from relay.config.registry import Registry
 from relay.config.types import SecretRef, Sent
@@ -265,6 +266,7 @@ def _own(
 
 def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
     """Yield an error for each unknown protocol. The dialect registry defines them, so the schema cannot check."""
+    register_protocols(config)
     for number, listener in enumerate(config.listeners):
         for place, name in enumerate(listener.protocols):
             if name not in protocols():

@@ -1,0 +1,39 @@
+"""Loading wire protocols from the entry points of other packages."""
+
+import importlib.metadata
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Listener
+from relay.config.loader.protocol_plugins import GROUP, register_protocols
+from relay.dialects import registry
+from relay.errors import ConfigError
+
+GOOD = (registry.DialectSpec(name="toy.a", protocol="toy"), registry.DialectSpec(name="toy.b", protocol="toy"))
+OTHER_PROTOCOL = registry.DialectSpec(name="toy", protocol="other")
+TAKEN_NAME = registry.DialectSpec(name="mqtt", protocol="toy")
+
+
+class RegisterTests(SynchronousTestCase):
+    def register(self, value, protocol="toy"):
+        entry = importlib.metadata.EntryPoint("toy", value, GROUP)
+        self.patch(importlib.metadata, "entry_points", lambda group: [entry])
+        self.patch(registry, "ROWS", dict(registry.ROWS))
+        register_protocols(Config(listeners=(Listener(address="tcp:1", protocols=(protocol,)),)))
+
+    def test_all_specs_are_registered(self):
+        self.register(f"{__name__}:GOOD")
+        self.assertLessEqual({"toy.a", "toy.b"}, set(registry.ROWS))
+
+    def test_unused_plugin_is_not_imported(self):
+        self.register("no_such_module:SPEC", "unknown")
+        self.assertNotIn("toy", registry.protocols())
+
+    def test_invalid_plugins_are_reported(self):
+        for value, message in (
+            ("no_such_module:SPEC", "cannot load no_such_module:SPEC"),
+            (f"{__name__}:GROUP", "must be a DialectSpec"),
+            (f"{__name__}:OTHER_PROTOCOL", "must be a DialectSpec"),
+            (f"{__name__}:TAKEN_NAME", "belongs to another protocol"),
+        ):
+            self.assertRaisesRegex(ConfigError, message, self.register, value)
