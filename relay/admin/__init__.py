@@ -20,3 +20,19 @@ To add an operation, declare it in ``schema`` and register a handler with the di
 line's help and the OpenAPI document pick it up automatically. Then list it in ``docs/http-api.md`` and regenerate the
 gRPC definition with ``python -m relay.test.tools.make_proto``.
 """
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from relay.admin.resource import AdminResource
+
+__all__ = ["AdminResource"]
+
+
+def __getattr__(name: str) -> Any:
+    # Imported lazily, because the command line uses this package's schema and must not load Twisted.
+    if name == "AdminResource":
+        from relay.admin.resource import AdminResource
+
+        return AdminResource
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

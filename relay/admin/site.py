@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from importlib.resources import files
 from typing import Final
 
 import msgspec
 
+from relay.admin.auth import ApiKeyAuthenticator
+from relay.admin.dispatcher import Caller
+from relay.config import Http, Listener
+from relay.dialects.registry import ADMIN
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
 from relay.http.site import Route, Site
 from relay.http.static_memory import file
+from relay.util.addresses import NetworkFilter
 
 CONSOLE: Final = (
     "api", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list", "log", "main",
@@ -41,6 +46,11 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     **{f"console/{name}.js": (f"admin/console/{name}.js", "text/javascript; charset=utf-8") for name in CONSOLE},
 }
 """Path -> (file in the package, content type)."""
+BROWSER_CLIENT: Final = "client/browser"
+DEMO: Final = "admin/static"
+CONSOLE_PAGES: Final = "admin/console"
+ALL_PAGES: Final = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
+"""The groups of files in ``STATIC`` that a listener can turn off separately, named after their directories."""
 
 SECURITY: Final[Headers] = [
     (b"Content-Security-Policy", b"default-src 'self'; connect-src 'self' ws: wss:; frame-ancestors 'none'"),
@@ -70,34 +80,55 @@ def answer(make: Callable[[], tuple[int, object]]) -> Handler:
     return serve
 
 
-def local_only(handler: Handler) -> Handler:
-    """Restrict ``handler`` to clients on this host, as determined by ``relay.http.client_address``."""
+def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -> Handler | None:
+    """Return ``serve`` restricted as a listener's settings say, or None if it serves no metrics."""
+    if settings.metrics != "local":
+        return serve if settings.metrics == "public" else None
+    networks = NetworkFilter(allow=settings.metrics_networks) if settings.metrics_networks else None
 
-    async def serve(request: Request) -> Response:
-        if not request.caller.local:
+    async def restricted(request: Request) -> Response:
+        client = request.caller
+        if client.local or (networks is not None and client.address and networks.admits(client.address)):
+            return await serve(request)
+        if request.get(b"authorization") is None:
             message = (
-                "only available to clients on this machine that request localhost without a proxy; set "
-                "http.metrics: public to serve it to everyone"
+                "only available to clients on this machine that request localhost without a proxy; send an API key "
+                "with the read permission, or add your network to http.metrics_networks"
             )
             raise HttpError(403, message)
-        return await handler(request)
+        found = keys.caller(request)
+        caller = found if isinstance(found, Caller) else await found
+        if "read" not in caller.permissions or not caller.of_node:
+            raise HttpError(403, "metrics need an API key with the read permission that is not limited to a realm")
+        return await serve(request)
 
-    return serve
+    return restricted
+
+
+def pages_of(listener: Listener) -> frozenset[str]:
+    """Return the groups of static files that a listener serves."""
+    http, public = listener.http, ADMIN not in listener.protocols
+    enabled = {
+        BROWSER_CLIENT: public and http.page,
+        DEMO: public and (http.page if http.demo is None else http.demo),
+        CONSOLE_PAGES: http.page if http.console is None else http.console,
+    }
+    return frozenset(group for group, served in enabled.items() if served)
 
 
 def site(
-    page: bool,
+    pages: Collection[str],
     metrics: Handler | None,
     healthy: Callable[[], tuple[int, object]],
     ready: Callable[[], tuple[int, object]],
     api: Iterable[Route] = (),
     websocket: str = "/ws",
 ) -> Site:
-    """Build the site for one listener. ``websocket`` is the path of its WebSocket endpoint."""
+    """Build the site for one listener. ``pages`` is from ``pages_of``; ``websocket`` is its WebSocket path."""
     routes = [Route("GET", "/healthz", answer(healthy)), Route("GET", "/readyz", answer(ready))]
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))
-    if page:
-        for path, (name, content_type) in STATIC.items():
+    for path, (name, content_type) in STATIC.items():
+        if name.rpartition("/")[0] in pages or (pages and path == "icon.svg"):
             routes.append(Route("GET", f"/{path}", file(static(name, websocket), content_type, SECURITY)))
     return Site([*routes, *api])

@@ -24,10 +24,12 @@ from relay.config.udp import Udp
 from relay.config.wamp import Wamp
 
 PROTOCOLS: Final = (
-    "cable", "centrifuge", "due", "fabrica", "grpc", "http", "janus", "majula", "majula-signaling", "mqtt", "proxy",
-    "relay", "teleport", "wamp", "websocket",
+    "admin", "cable", "centrifuge", "due", "fabrica", "grpc", "http", "janus", "majula", "majula-signaling", "mqtt",
+    "proxy", "relay", "teleport", "wamp", "websocket",
 )  # fmt: skip
 """The built-in protocols, for the JSON Schema. A test checks that ``relay.dialects.registry`` has the same ones."""
+EXTERNAL: Final = "external"
+"""The address of a listener whose port is opened by the application that embeds the node."""
 Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
 """A protocol name. The loader validates it against the dialect registry, to which plugins may add."""
 
@@ -58,7 +60,14 @@ class WebSocket(Section, frozen=True, kw_only=True):
 class Http(Section, frozen=True, kw_only=True):
     """HTTP on a listener."""
 
-    page: Annotated[bool, Meta(description="serve the demo page at / and the browser client at /relay.js")] = True
+    page: Annotated[
+        bool, Meta(description="serve the browser client at /relay.js; also the default of `demo` and `console`")
+    ] = True
+    demo: Annotated[bool | None, Meta(description="serve the demo app at /, which needs `page`")] = None
+    console: Annotated[bool | None, Meta(description="serve the admin console at /console")] = None
+    openapi: Annotated[
+        bool, Meta(description="serve the OpenAPI document at /api/v1/openapi.json; the console's API page reads it")
+    ] = True
     files: Annotated[
         str,
         Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
@@ -66,9 +75,13 @@ class Http(Section, frozen=True, kw_only=True):
     metrics: Annotated[
         Literal["off", "local", "public"],
         Meta(
-            description="who may read /metrics (Prometheus): nobody, this machine (not through a proxy), or everybody"
+            description="who may read /metrics (Prometheus). `local` allows this machine (not through a proxy), "
+            "`metrics_networks`, and API keys with the read permission for all realms"
         ),
     ] = "local"
+    metrics_networks: Annotated[
+        tuple[Text, ...], Meta(description="networks (CIDR) that may read /metrics without a key")
+    ] = ()
     api: Annotated[bool, Meta(description="serve the HTTP API at /api/v1; the `api` section controls access")] = True
     events: Annotated[
         bool, Meta(description="serve channels to clients without a library at /events (docs/events.md)")
@@ -114,7 +127,8 @@ class Listener(Section, frozen=True, kw_only=True):
         Text,
         Meta(
             description="a Twisted endpoint string: `tcp:8000:interface=127.0.0.1`, `tcp6:8000`, "
-            "`unix:/run/relay.sock`, `systemd:domain=INET:index=0`; for datagrams `udp:HOST:PORT`"
+            "`unix:/run/relay.sock`, `systemd:domain=INET:index=0`; for datagrams `udp:HOST:PORT`; "
+            "`external` if an application that embeds the node opens the port"
         ),
     ]
     transport: Annotated[
@@ -129,7 +143,8 @@ class Listener(Section, frozen=True, kw_only=True):
         Meta(
             min_length=1,
             description="protocols that clients may use on this port; relay recognises them by their first bytes. "
-            "`relay` is the stream protocol, binary or JSON; `websocket` carries it and the others in this list",
+            "`relay` is the stream protocol, binary or JSON; `websocket` carries it and the others in this list; "
+            "`admin` serves only the console, the HTTP API, metrics and health checks",
         ),
     ] = ("relay",)
     tls: Annotated[Tls | None, Meta(description="TLS; without this section, connections are not encrypted")] = None

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 CARRIERS: Final = ("http", "websocket")
 """Transports that a listener's ``protocols`` may list in addition to the registered protocols."""
+ADMIN: Final = "admin"
+"""HTTP that serves only the admin interface."""
 GRPC: Final = "grpc"
 """The transport for gRPC sessions and the gRPC API, detected by the HTTP/2 preface."""
 GRPC_FIRST: Final = b"PRI * HTTP/2.0\r\n"
@@ -248,12 +250,12 @@ ROWS: Final[dict[str, DialectSpec]] = {
         DialectSpec(name=MAJULA, protocol=MAJULA, first=ANY, quiet=True, stream=_majula),
     )
 }  # fmt: skip
-"""The registered protocols by name. Tests and plugins may add entries before listeners are created."""
+"""The registered protocols by name. ``relay.config.loader.protocol_plugins`` adds those of plugins."""
 
 
 def protocols() -> tuple[str, ...]:
     """Return the valid values for a listener's ``protocols`` setting."""
-    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *CARRIERS, GRPC, PROXY]))
+    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *CARRIERS, GRPC, PROXY, ADMIN]))
 
 
 def on_streams(spoken: Iterable[str]) -> list[DialectSpec]:
@@ -312,6 +314,7 @@ def conflicts(spoken: Iterable[str]) -> list[tuple[str, str]]:
     prefixes += [(carrier, HTTP_METHODS) for carrier in CARRIERS if carrier in named]
     prefixes += [(GRPC, (GRPC_FIRST,))] if GRPC in named else []
     prefixes += [(PROXY, PROXY_FIRST)] if PROXY in named else []
+    prefixes += [(ADMIN, HTTP_METHODS)] if ADMIN in named else []
     found = {
         (one, other): None
         for place, (one, some) in enumerate(prefixes)

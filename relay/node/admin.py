@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import attrs
-from twisted.logger import LogEvent, PredicateResult, globalLogPublisher
+from twisted.logger import LogEvent, PredicateResult
 
 from relay.admin.auth import SOURCE, ApiKeyAuthenticator
 from relay.admin.fanout.coordinator import FanoutCoordinator
@@ -51,6 +51,7 @@ class AdminService(NodeService):
     Attributes:
         api: The REST API, served by HTTP listeners.
         metrics: The ``/metrics`` endpoint, served by HTTP listeners.
+        log_buffer: A log observer that keeps recent events for the API. Whoever owns the process installs it.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -78,7 +79,7 @@ class AdminService(NodeService):
         TokenOperations(desk, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
         self._traces = TraceOperations(desk, hub, config.api, self._fanout)
         ConfigOperations(desk, lambda: settings(node.config), node.file)
-        self._lines = LogBuffer(config.api.log_lines_max, self._admits)
+        self.log_buffer = LogBuffer(config.api.log_lines_max, self._admits)
         self._levels = node.levels
         LoggerOperations(desk, node.levels, node.reactor, hub.wall)
         DrainOperations(desk, gate)
@@ -88,7 +89,7 @@ class AdminService(NodeService):
         operations = NodeOperations(
             desk, gate, core.node_id,
             lambda: {name: (each.listener, each.open) for name, each in listeners.items()},
-            lambda: node.draining or gate.draining.on, refusals, self._lines,
+            lambda: node.draining or gate.draining.on, refusals, self.log_buffer,
         )  # fmt: skip
         self._figures = operations.figures
         add_procedures(core.application, desk)
@@ -119,18 +120,8 @@ class AdminService(NodeService):
         self._fanout.configure(config.api)
         self._traces.configure(config.api)
         self._levels.set(config.log)
-        self._lines.resize(config.api.log_lines_max)
+        self.log_buffer.resize(config.api.log_lines_max)
         self.refusals.count_max = config.api.refusals_max
-
-    def startService(self) -> None:
-        """Start buffering log events for the admin API."""
-        super().startService()
-        globalLogPublisher.addObserver(self._lines)
-
-    def stopService(self) -> None:
-        """Stop buffering log events."""
-        super().stopService()
-        globalLogPublisher.removeObserver(self._lines)
 
     def tick(self, now_s: float) -> None:
         """Sample the console's statistics, and expire temporary log levels."""

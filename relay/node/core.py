@@ -57,6 +57,8 @@ class CoreService(NodeService):
         entrances: The contexts of the open listeners, by label.
     """
 
+    name = "routing"
+
     def __init__(self, node: NodeServices) -> None:
         config, reactor, storage = node.config, node.reactor, node[StorageService]
         self._reactor = reactor

@@ -13,6 +13,7 @@ from twisted.plugin import getPlugins
 
 from relay.config.addresses import PORT_MAX
 from relay.config.endpoints import endpoint_for
+from relay.config.listener import EXTERNAL
 from relay.config.loader.error_messages import nearest
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
@@ -50,6 +51,8 @@ class Endpoint:
 
 def endpoint(address: str) -> Endpoint:
     """Parse a listener's address. Raise ``ConfigError`` if it is invalid."""
+    if address == EXTERNAL:
+        return Endpoint(EXTERNAL, {})
     if address.startswith("udp:"):
         host, port = datagram_address(address)
         return Endpoint("udp", {"port": str(port), "interface": "" if host in ("0.0.0.0", "::") else host})

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import os
-
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -20,7 +17,7 @@ class HandlerService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         self._core = node[CoreService]
-        self._reactor = node.reactor
+        self._failed = node.plugin_failed
 
     def startService(self) -> None:
         """Start the plugins."""
@@ -38,8 +35,6 @@ class HandlerService(NodeService):
         return Deferred.fromCoroutine(self._core.hooks.stop())
 
     def _not_started(self, failure: Failure) -> None:
-        """Stop the node with exit status 1. A plugin that fails to start is a configuration error."""
+        """Stop the node. A plugin that fails to start is a configuration error."""
         log.critical("{error}", error=failure.getErrorMessage())
-        # twistd offers no way to set the exit status. This handler runs after twistd's own cleanup.
-        atexit.register(os._exit, 1)
-        self._reactor.callWhenRunning(self._reactor.stop)
+        self._failed()

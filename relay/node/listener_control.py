@@ -35,7 +35,7 @@ ANSWER_S: Final = 0.2
 """The delay before disconnecting a stopped listener's clients, one of which may be waiting for the response."""
 
 OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
-    "the HTTP API and the console": lambda each: "http" in each.protocols and each.http.api,
+    "the HTTP API and the console": lambda each: bool({"http", "admin"} & set(each.protocols)) and each.http.api,
     "relay's protocol": lambda each: each.transport != "stun" and not {"relay", "websocket"}.isdisjoint(each.protocols),
 }
 """The ways in which an operator can reach the node. The last listener that offers one cannot be stopped."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from socket import socket
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+import attrs
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.internet.task import deferLater
@@ -14,12 +16,14 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.listeners import ListenerOperations
 from relay.admin.rest import problems
-from relay.admin.site import local_only, site
+from relay.admin.site import metrics_handler, pages_of, site
 from relay.config import Config, Listener
-from relay.dialects.registry import CABLE, GRPC, OWN_UPGRADES, PROXY
+from relay.config.listener import EXTERNAL
+from relay.dialects.registry import ADMIN, CABLE, GRPC, OWN_UPGRADES, PROXY
 from relay.errors import ConfigError
 from relay.http import static_directory
-from relay.http.site import Route
+from relay.http.message import Request
+from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.compat.centrifuge import http_transports
@@ -35,13 +39,25 @@ from relay.node.nat.tunnels.service import TunnelService
 from relay.node.process.fd_limit import FdExhaustionMonitor
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.http.events import EventsEndpoint
+from relay.protocols.http.server import AdmittedRoutes
 from relay.protocols.listener import ListenerService
-from relay.protocols.listener_context import HttpLocation
+from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
 
 if TYPE_CHECKING:
     from relay.node.compat.majula.http.routes import MajulaWeb
 
 log = Logger(namespace="relay.tap")
+
+
+@attrs.frozen
+class _AdminSource:
+    """Gives the ``AdminResource`` of an admin listener that listener's routes."""
+
+    reactor: Any
+    routes: RouteFinder
+
+    def admin_route(self, request: Request) -> Route:
+        return self.routes.find(request)
 
 
 class ListenersService(NodeService, MultiService):
@@ -54,6 +70,7 @@ class ListenersService(NodeService, MultiService):
         self._descriptors = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
         self._answers = LazyGrpcService(node)
+        self._embedded_site: Site | None = None
         self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
         """The error for each configured listener that failed to start, by label."""
@@ -68,7 +85,7 @@ class ListenersService(NodeService, MultiService):
 
     def drain(self) -> Deferred[None]:
         """Stop accepting connections, after giving ``/readyz`` and gRPC health checks time to report the drain."""
-        told = any(not {"http", GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
+        told = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
         wait_s = self._node.config.timing.unready_s if told else 0.0
         return deferLater(self._node.reactor, wait_s, self._close)
 
@@ -131,9 +148,7 @@ class ListenersService(NodeService, MultiService):
         core, gate, administration = self._core, self._node[AdmissionService].gate, self._node[AdminService]
         root = None
         if "http" in listener.protocols:
-            serve = administration.metrics.serve
-            metrics = {"off": None, "local": local_only(serve), "public": serve}[listener.http.metrics]
-            api = list(administration.api.routes()) if listener.http.api else []
+            api = []
             if listener.http.events:
                 api += EventsEndpoint(administration.api.keys.listener, problems.of_error, problems.answer).routes()
             if "centrifuge" in listener.protocols:
@@ -149,14 +164,15 @@ class ListenersService(NodeService, MultiService):
             api += self._node[FileService].routes()
             if listener.http.files:
                 api += static_directory.routes(listener.http.files)
-            path = listener.websocket.path
-            root = site(listener.http.page, metrics, self._healthy, self._ready, api, path)
+            root = self._site(listener, api)
         direct = self._node[DirectPathService]
         service = ListenerService(
             listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
             config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
             doors=direct.doors, turn=lambda: direct.turn,
         )  # fmt: skip
+        if ADMIN in listener.protocols:
+            service.entrance.pages = self._admin_server(service.entrance)
         if PROXY in listener.protocols:
             service.entrance.pages = self._node[ProxyService].make(config).door(service.entrance, service.contexts)
         if self._node.place is not None:
@@ -170,6 +186,28 @@ class ListenersService(NodeService, MultiService):
         if listener.secure is not None:
             service.entrance.identity = load_identity(Path(config.data))
         return service
+
+    def _site(self, listener: Listener, more: Iterable[Route] = ()) -> Site:
+        """Return a listener's pages, metrics, health checks and HTTP API, together with the routes in ``more``."""
+        admin, http = self._node[AdminService], listener.http
+        metrics = metrics_handler(http, admin.api.keys, admin.metrics.serve)
+        routes = [*(admin.api.routes(http.openapi) if http.api else ()), *more]
+        return site(pages_of(listener), metrics, self._healthy, self._ready, routes, listener.websocket.path)
+
+    def admin_route(self, request: Request) -> Route:
+        """Return the route for a request to an ``AdminResource`` in an application's own site."""
+        if self._embedded_site is None:
+            self._embedded_site = self._site(Listener(address=EXTERNAL, protocols=(ADMIN,)))
+        return self._embedded_site.find(request)
+
+    def _admin_server(self, context: ListenerContext) -> HttpAcceptor:
+        # Imported lazily: twisted.web's server adds to the start-up time, and only an admin listener needs it.
+        from relay.admin.resource import AdminResource
+        from relay.protocols.http.web_site import WebSiteServer, listener_peer
+
+        routes = AdmittedRoutes(context, self._site(context.listener))
+        resource = AdminResource(_AdminSource(self._node.reactor, routes), listener_peer)
+        return WebSiteServer(context, resource, lambda: self._node.config.api.request_bytes_max)
 
     def _of_majula(self, config: Config, listener: Listener) -> list[Route]:
         if OWN_UPGRADES.isdisjoint(listener.protocols):

@@ -7,7 +7,8 @@ configuration, the earlier ones are rolled back.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from twisted.application.service import MultiService, Service
@@ -41,6 +42,8 @@ class NodeService(Service):
     ``ConfigError`` with a one-line message.
     """
 
+    name: Any = None
+    """The name for ``getServiceNamed``. The default is derived from the name of the class."""
     collectors: tuple[Collector, ...] = ()
     """The Prometheus collectors that this service adds to ``/metrics``."""
 
@@ -70,6 +73,11 @@ class NodeService(Service):
         """Finish outstanding work before shutdown. A returned Deferred fires when it is done or abandoned."""
 
 
+def _default_name(kind: type[NodeService]) -> str:
+    """Derive a service's name from its class: ``RedisStorageService`` is called ``redis-storage``."""
+    return re.sub(r"(?<=.)(?=[A-Z])", "-", kind.__name__.removesuffix("Service")).lower()
+
+
 class NodeServices(MultiService):
     """Creates a node's services and runs them in order. The constructor may raise ``ConfigError``.
 
@@ -78,6 +86,7 @@ class NodeServices(MultiService):
         tried_out: Whether the node was started without a configuration file.
         place: This process's worker identity, or None in a single-process node.
         levels: The log level filter.
+        plugin_failed: Stops the node because a plugin could not start.
     """
 
     def __init__(
@@ -88,6 +97,8 @@ class NodeServices(MultiService):
         file: ConfigFile | None = None,
         place: WorkerIdentity | None = None,
         levels: LogLevelFilter | None = None,
+        plugin_failed: Callable[[], object] = lambda: None,
+        tried_out: bool = False,
     ) -> None:
         MultiService.__init__(self)
         self.config = config
@@ -95,13 +106,15 @@ class NodeServices(MultiService):
         self.file = file
         self.place = place
         self.levels = levels or LogLevelFilter(config.log)
-        self.tried_out = file is not None and file.path is None
+        self.plugin_failed = plugin_failed
+        self.tried_out = tried_out
         self.keeps_data = place is None or not place.number
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.draining = False
         self._made: dict[type[NodeService], NodeService] = {}
         for kind in kinds:
             made = self._made[kind] = kind(self)
+            made.name = made.name or _default_name(kind)
             made.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def __getitem__(self, kind: type[Made]) -> Made:

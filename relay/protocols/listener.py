@@ -29,12 +29,15 @@ from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.python.failure import Failure
 
 from relay.config import Limits, Listener, Slow, Timing
+from relay.config.listener import EXTERNAL
 from relay.core.sessions.outbox import Flusher
 from relay.dialects.registry import CABLE, GRPC
 from relay.errors import ConfigError
 from relay.http.site import RouteFinder
 from relay.interfaces import IAdmission
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
+from relay.protocols.datagram.endpoint import DatagramEndpoint
+from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.http.server import HttpServer
 from relay.protocols.kcp.endpoint import KcpEndpoint
@@ -236,6 +239,13 @@ class ListenerService(Service):
             return succeed(None)
         return maybeDeferred(port.stopListening).addCallback(lambda _: None)
 
+    def datagram_port(self) -> DatagramPort:
+        """Create a port for this listener's datagram transport that has no socket yet."""
+        endpoint = self._endpoint()
+        if not isinstance(endpoint, DatagramEndpoint):
+            raise ConfigError(f"listener {self.name}: its protocols can only be served on a port of the node's own")
+        return endpoint.build_port(self.factory)
+
     def port(self) -> int:
         """Return the bound port number, or 0 for a Unix socket or if the listener is not open."""
         host = None if self._port is None else self._port.getHost()
@@ -258,7 +268,7 @@ class ListenerService(Service):
             return False
         if (listener.tls is None) != (old.tls is None) or listener.protocols != old.protocols:
             return False
-        routes = ("page", "metrics", "api", "events", "files")
+        routes = ("page", "demo", "console", "openapi", "metrics", "metrics_networks", "api", "events", "files")
         if any(getattr(listener.http, name) != getattr(old.http, name) for name in routes):
             return False  # the routes must be rebuilt
         if entrance.pages is not None and listener.websocket.path != old.websocket.path:
@@ -300,6 +310,10 @@ class ListenerService(Service):
         if self._port is not None:
             return
         self.factory.accepting = True
+        if self.entrance.listener.address == EXTERNAL:
+            if self.contexts is not None and self.running:
+                self.contexts.start()
+            return
         failures: list[Failure] = []
         self.listen().addErrback(failures.append)
         # Binding is synchronous, so any failure is known by now. twistd reports it and exits.

@@ -191,7 +191,7 @@ class ListenerContext:
         self.listener = listener
         rows = registry.on_streams(listener.protocols)
         names = tuple(row.name for row in rows if row.first != registry.ANY)
-        if not set(listener.protocols).isdisjoint(registry.CARRIERS):
+        if not set(listener.protocols).isdisjoint((*registry.CARRIERS, registry.ADMIN)):
             names += (sniff.HTTP,)
         names += tuple(each for each in (registry.GRPC, registry.PROXY) if each in listener.protocols)
         self.spoken = (*names, *(row.name for row in rows if row.first == registry.ANY))

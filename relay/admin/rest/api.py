@@ -65,9 +65,9 @@ class RestApi:
         self.keys = keys
         self._limits = RouteLimits(request_bytes_max, BODY_S, None)
 
-    def routes(self) -> list[Route]:
-        """Return the API's routes, for a ``Site``."""
-        found = [self._route("GET", "openapi.json", file(document(SHORT), "application/json", []))]
+    def routes(self, openapi: bool = True) -> list[Route]:
+        """Return the API's routes, for a ``Site``. ``openapi`` includes the OpenAPI document."""
+        found = [self._route("GET", "openapi.json", file(document(SHORT), "application/json", []))] if openapi else []
         for operation in OPERATIONS.values():
             post = partial(self._from_body, operation, msgspec.json.Decoder(operation.request))
             found.append(self._route("POST", operation.name, post))

@@ -11,9 +11,11 @@ from relay.config import Config, Http, Listener, Proxies, WebSocket
 from relay.config.direct import turn_problems
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.grpc import Grpc
+from relay.config.listener import EXTERNAL
 from relay.config.quic import Quic
 from relay.config.udp import Udp
 from relay.dialects.registry import (
+    ADMIN,
     CABLE,
     GRPC,
     JANUS,
@@ -67,7 +69,10 @@ def check_listeners(config: Config) -> Iterator[str]:
                 yield from _covered(path, listener.address, place, places)
         if listener.reuse_port and found.kind not in ("tcp", "tcp6", "udp"):
             yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
-        if listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
+        if found.kind == EXTERNAL:
+            if listener.transport == "stun":
+                yield f"{path}.address: transport stun cannot be external; give it an address"
+        elif listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
             wanted = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
             yield f"{path}.address: transport {listener.transport} needs {wanted}, the address is {listener.address}"
         yield from _spoken(listener, path)
@@ -149,7 +154,7 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.protocols: grpc needs h2 and protobuf: pip install 'relay-messaging[grpc]'"
     if listener.grpc != Grpc() and GRPC not in listener.protocols:
         yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
-    if listener.http != Http() and not {"http", PROXY} & set(listener.protocols):
+    if listener.http != Http() and not {"http", ADMIN, PROXY} & set(listener.protocols):
         yield f"{path}.http: has no effect without http in {path}.protocols"
     if listener.http.files and not Path(listener.http.files).is_dir():
         yield f"{path}.http.files: there is no directory {listener.http.files}"
@@ -163,9 +168,16 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         check_name(listener.realm)
     except BadName as error:
         yield f"{path}.realm: {error}"
-    if listener.proxies != Proxies() and not {"http", "websocket", GRPC, PROXY} & set(listener.protocols):
+    if listener.proxies != Proxies() and not {"http", "websocket", ADMIN, GRPC, PROXY} & set(listener.protocols):
         yield f"{path}.proxies: has no effect without http, websocket or grpc in {path}.protocols; see proxy_protocol"
-    networks = {"allow": listener.allow, "deny": listener.deny, "proxies.trusted": listener.proxies.trusted}
+    if listener.http.demo and not listener.http.page:
+        yield f"{path}.http.demo: the demo app needs the browser client; remove {path}.http.page"
+    networks = {
+        "allow": listener.allow,
+        "deny": listener.deny,
+        "proxies.trusted": listener.proxies.trusted,
+        "http.metrics_networks": listener.http.metrics_networks,
+    }
     for name, found in networks.items():
         for index, network in enumerate(found):
             try:

@@ -104,6 +104,6 @@ def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
     """Return whether an undeclared proxy could expose the listener. With ``anonymous``, not only HTTP matters."""
     if listener.protocols == ("proxy",):
         return False
-    if listener.transport != "stream" or not (anonymous or {"http", "websocket"} & set(listener.protocols)):
+    if listener.transport != "stream" or not (anonymous or {"http", "websocket", "admin"} & set(listener.protocols)):
         return False
     return endpoint(listener.address).local and not (listener.proxies.trusted or listener.proxy_protocol)

@@ -59,6 +59,8 @@ LEAVE_S: Final = 2.0
 class ClusterNodeService(NodeService):
     """Connects the core to the cluster. Runs when the ``cluster`` section is configured."""
 
+    name = "cluster"
+
     def __init__(self, node: NodeServices) -> None:
         config, core, reactor = node.config, node[CoreService], node.reactor
         section = config.cluster

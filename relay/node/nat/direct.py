@@ -45,6 +45,8 @@ class DirectPathService(NodeService):
         doors: The demultiplexers for the UDP addresses of all listeners.
     """
 
+    name = "signaling"
+
     def __init__(self, node: NodeServices) -> None:
         core = self._core = node[CoreService]
         self.doors = DatagramDemuxRegistry()

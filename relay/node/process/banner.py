@@ -8,9 +8,10 @@ import shutil
 import sys
 from typing import Final
 
+from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
 from relay.core.auth.chain import asks_anonymous
-from relay.dialects.registry import CARRIERS, RELAY
+from relay.dialects.registry import ADMIN, CARRIERS, RELAY
 from relay.node.endpoints import endpoint
 
 PLACES_MAX: Final = 8
@@ -26,15 +27,17 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
     for listener in config.listeners:
         place, secure = place_of(listener), listener.tls is not None
         kind = endpoint(listener.address).kind
-        if "http" in listener.protocols and listener.http.page:
+        pages = pages_of(listener) if {"http", ADMIN} & set(listener.protocols) else ()
+        if DEMO in pages:
             lines.append(f"  demo app     {'https' if secure else 'http'}://{place}/")
+        if CONSOLE_PAGES in pages:
             lines.append(f"  console      {'https' if secure else 'http'}://{place}/console{ticket}")
         if "websocket" in listener.protocols:
             lines.append(f"  WebSocket    {'wss' if secure else 'ws'}://{place}{listener.websocket.path}")
         if RELAY in listener.protocols:
             lines.append(f"  clients      {_scheme(listener, kind)}{place}")
         for name in listener.protocols:
-            if name not in (*CARRIERS, RELAY):
+            if name not in (*CARRIERS, ADMIN, RELAY):
                 others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
     if others:
         lines.append(f"  protocols    {', '.join(others.values())}")

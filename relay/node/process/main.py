@@ -1,6 +1,6 @@
 """The top-level service of a relay process.
 
-It runs the node's services, and handles signals, logging, configuration reloads, garbage collector tuning and the exit
+It adds the process-wide parts to ``RelayService``: signals, logging, workers, garbage collector tuning and the exit
 status.
 """
 
@@ -13,33 +13,26 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
-import msgspec
 from twisted.application.service import MultiService
-from twisted.internet.task import LoopingCall
-from twisted.logger import ILogObserver, Logger
+from twisted.logger import ILogObserver, Logger, globalLogPublisher
 
 from relay.admin.dispatcher import Caller
 from relay.config import Config
-from relay.config.loader.error_messages import follows, sourced
-from relay.config.loader.load import differences, load, review
-from relay.config.types import Sent
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
-from relay.node.assembly import capabilities
-from relay.node.checks.preflight import moved
 from relay.node.checks.warnings import advise
 from relay.node.core import CoreService
-from relay.node.listeners import ListenersService
+from relay.node.embedded import RelayService
 from relay.node.plugins import look_beside
 from relay.node.process.banner import banner
 from relay.node.process.fd_limit import raise_fd_limit
-from relay.node.process.logs import LogLevelFilter, LogWriter, observer
+from relay.node.process.logs import LogWriter, observer
 from relay.node.process.malloc_trim import share_heaps
 from relay.node.process.privileges import DaemonStartupTerminal, hand_over, unreadable_certificates
-from relay.node.process.signals import Signals
-from relay.node.service import TICK_S, NodeServices
+from relay.node.process.signals import Signals, exit_with_error
+from relay.node.service import NodeServices
 from relay.util.monotonic_clock import make_steady
 
 if TYPE_CHECKING:
@@ -62,8 +55,8 @@ def freeze_startup_objects() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
 
 
-class Node(MultiService):
-    """The service that twistd runs. ``parts`` holds the node's services once they have been created."""
+class Node(RelayService):
+    """The service that twistd runs: a node that owns its process."""
 
     def __init__(
         self,
@@ -75,10 +68,8 @@ class Node(MultiService):
         ports: Sequence[str] = (),
     ) -> None:
         """Create the node. ``ports`` holds the ``--port`` options, which are applied again on each reload."""
-        MultiService.__init__(self)
-        self.config = config
+        super().__init__(config)
         self.path = path
-        self.parts: NodeServices | None = None
         self.user: int | None = None
         self.group: int | None = None
         """The user and group that twistd switches to after starting as root."""
@@ -89,8 +80,6 @@ class Node(MultiService):
         self._written = os.path.abspath(written) if written else ""  # twistd changes its directory later
         self._ports = ports
         self._terminal: DaemonStartupTerminal | None = None
-        self._levels = LogLevelFilter(config.log)
-        self._ticker: LoopingCall | None = None
         self._signals: Signals | None = None
         self._writer: LogWriter | None = None
         self._reload_pending = False
@@ -116,24 +105,25 @@ class Node(MultiService):
 
     def privilegedStartService(self) -> None:
         """Create the services and open the ports, before twistd drops root privileges."""
-        from twisted.internet import reactor
-
-        make_steady(reactor)
+        make_steady(self.reactor)
         share_heaps()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         look_beside(self.path)
         with self._exit_on_config_error():
-            place = self._place()
-            parts = NodeServices(
-                self.config, reactor, capabilities(self.config, place), file=self, place=place, levels=self._levels
-            )
-            parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
-            self.parts = parts
-            MultiService.privilegedStartService(self)
+            super().privilegedStartService()
             if self.user is not None and os.geteuid() == 0:
                 hand_over(self.config, self._logfile, self.user, self.group)
 
-    def _place(self) -> WorkerIdentity | None:
+    def _checked(self, config: Config) -> Config:
+        return config  # the command line has checked it
+
+    def _has_defaults_only(self) -> bool:
+        return self.path is None
+
+    def _plugin_failed(self) -> None:
+        exit_with_error(self.reactor)
+
+    def _worker_identity(self) -> WorkerIdentity | None:
         """Return the identity of the primary worker, or None if the node has a single process."""
         if self.config.workers == 1:
             return None
@@ -145,14 +135,10 @@ class Node(MultiService):
         """Start the services, the periodic tick and signal handling."""
         if self.parts is None:
             self.privilegedStartService()
-        parts = self.parts
-        assert parts is not None
         with self._exit_on_config_error():
-            MultiService.startService(self)
-        reactor = parts.reactor
-        ticker = self._ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
-        ticker.clock = reactor
-        ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
+            globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
+            super().startService()
+        reactor = self.reactor
         self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log)
         reactor.callWhenRunning(self._signals.install)
         reactor.callWhenRunning(self._running)
@@ -229,63 +215,11 @@ class Node(MultiService):
         except ConfigError as error:
             log.error("the configuration has an error; the node keeps the old one: {error}", error=str(error))
 
-    # --- the configuration's file, for operators ----------------------------------------------------------------------
-
-    def changes(self, sent: Sent | None = None) -> tuple[list[str], list[str]]:
-        """Preview a reload of the configuration file, or of ``sent`` if it is given.
-
-        Returns:
-            The settings that would change immediately, and those that would need a restart.
-
-        Raises:
-            ConfigError: If the configuration is invalid. The message lists every error.
-        """
-        parts = self.parts
-        assert parts is not None
-        from relay.node.checks.config import problems  # imported lazily: it loads most of relay
-
-        found, messages, places, source = review(self.path, os.environ, sent)
-        config = parts[ListenersService].run_time.switched.over(moved(found, self._ports))
-        messages += [
-            sourced(each, source) for each in problems(config) if not any(follows(each, place) for place in places)
-        ]
-        if messages:
-            raise ConfigError("\n".join(messages))
-        return differences(parts.config, config)
-
-    def reload(self) -> tuple[list[str], list[str]]:
-        """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes.
-        """
-        parts = self.parts
-        assert parts is not None
-        whole, config = self._read(parts)
-        before = parts.config
-        live, restart = differences(before, config)
-        # These settings keep their current values until a restart.
-        config = msgspec.structs.replace(config, data=before.data, reactor=before.reactor)
-        parts.reconfigure(config)
-        parts[ListenersService].run_time.switched.keep(whole)
-        self.config = config
-        log.info("applied the changed configuration: {live}", live=", ".join(live) or "no changes")
-        if restart:
-            log.warn("restart the node to apply: {restart}", restart=", ".join(restart))
-        return live, restart
-
-    def _read(self, parts: NodeServices) -> tuple[Config, Config]:
-        """Return the file's configuration, both without and with the run-time listener overrides."""
-        from relay.node.checks.config import check  # imported lazily: it loads most of relay
-
-        whole = moved(load(self.path, os.environ), self._ports)
-        config = parts[ListenersService].run_time.switched.over(whole)
-        check(config)
-        return whole, config
-
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def stopService(self) -> Any:
         """Stop all services. The reactor calls this at shutdown."""
         if self._signals is not None:
             self._signals.remove()
-        if self._ticker is not None and self._ticker.running:
-            self._ticker.stop()
-        return MultiService.stopService(self)
+        globalLogPublisher.removeObserver(cast(ILogObserver, self.observe_log))
+        return self._stop()

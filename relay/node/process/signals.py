@@ -10,6 +10,8 @@ They only wake the reactor, which does the actual work.
 
 from __future__ import annotations
 
+import atexit
+import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -81,3 +83,10 @@ class Signals:
             self._draining = True
             log.info("{name}: draining", name=signal.Signals(number).name)
             self._drain()
+
+
+def exit_with_error(reactor: Any) -> None:
+    """Stop the reactor, and end the process with exit status 1."""
+    # twistd offers no way to set the exit status. This handler runs after twistd's own cleanup.
+    atexit.register(os._exit, 1)
+    reactor.callWhenRunning(reactor.stop)

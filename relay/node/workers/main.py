@@ -14,10 +14,12 @@ from typing import Any, Final
 import msgspec
 from twisted.internet.error import ReactorNotRunning
 from twisted.internet.task import LoopingCall
-from twisted.logger import Logger, globalLogBeginner
+from twisted.logger import Logger, globalLogBeginner, globalLogPublisher
 
 from relay.config import Config
+from relay.config.loader.protocol_plugins import register_protocols
 from relay.errors import ConfigError
+from relay.node.admin import AdminService
 from relay.node.assembly import capabilities
 from relay.node.plugins import look_beside
 from relay.node.process.fd_limit import raise_fd_limit
@@ -25,6 +27,7 @@ from relay.node.process.logs import LogLevelFilter, LogWriter, observer
 from relay.node.process.main import freeze_startup_objects
 from relay.node.process.malloc_trim import share_heaps
 from relay.node.process.reactor import choose_reactor
+from relay.node.process.signals import exit_with_error
 from relay.node.service import TICK_S, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, read, receive, send
 from relay.node.workers.identity import WorkerIdentity
@@ -58,11 +61,16 @@ class WorkerProcess:
         self._channel = ControlChannel(end, reactor, self._message_received, self._primary_lost)
         # Start without listeners. Connections wait in the kernel until this worker has the shared state.
         config = msgspec.structs.replace(config, listeners=())
-        self.parts = NodeServices(config, reactor, capabilities(config, place), place=place, levels=levels)
+        register_protocols(self._config)
+        self.parts = NodeServices(
+            config, reactor, capabilities(config, place), place=place, levels=levels,
+            plugin_failed=lambda: exit_with_error(reactor),
+        )  # fmt: skip
 
     def start(self) -> None:
         """Start the services. May raise ``ConfigError``."""
         parts, reactor = self.parts, self._reactor
+        globalLogPublisher.addObserver(parts[AdminService].log_buffer)
         parts.privilegedStartService()  # type: ignore[no-untyped-call]  # twisted's is untyped
         parts.startService()  # type: ignore[no-untyped-call]  # as above
         ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
@@ -84,6 +92,7 @@ class WorkerProcess:
 
     def _configure(self) -> None:
         try:
+            register_protocols(self._config)
             self.parts.reconfigure(self._config)
         except ConfigError as error:
             log.error("worker {number} keeps the old configuration: {error}",

@@ -88,6 +88,23 @@ class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
         return arrival.entrance.locality.client(arrival.host, headers, arrival.local)
 
 
+class AdmittedRoutes:
+    """Routes the requests of one listener, after applying admission control to a client behind a trusted proxy."""
+
+    def __init__(self, context: ListenerContext, routes: RouteFinder) -> None:
+        self._context = context
+        self._routes = routes
+
+    def find(self, request: Request) -> Route:
+        return self._routes.find(request) if _is_admitted(self._context, request) else NOT_ADMITTED
+
+
+def _is_admitted(context: ListenerContext, request: Request) -> bool:
+    """Return whether the client that a trusted proxy names may connect. The proxy itself was checked earlier."""
+    address = request.caller.address
+    return address == request.client.host or not context.gate.admit(address, context.name)
+
+
 class HttpServer:
     """Serves HTTP on one listener. ``site`` routes every request except those for the WebSocket path."""
 
@@ -123,8 +140,7 @@ class HttpServer:
             return known.route
         entrance = self._entrance
         if entrance.locality.trusts(request.client.host):
-            address = request.caller.address
-            if address != request.client.host and entrance.gate.admit(address, entrance.name):
+            if not _is_admitted(entrance, request):
                 return NOT_ADMITTED
             return self._find(request)  # not cached, because admission must be checked for each request
         known.route = self._find(request)

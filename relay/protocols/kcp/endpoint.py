@@ -52,5 +52,5 @@ class KcpEndpoint(DatagramEndpoint):
         self._options = options_of(settings)
         self._cipher = cipher_for(settings)
 
-    def _build_port(self, factory: ProtocolDetectorFactory) -> KcpPort:
+    def build_port(self, factory: ProtocolDetectorFactory) -> KcpPort:
         return KcpPort(factory, self._settings, self._options, self._cipher, self._reactor, time.monotonic, os.urandom)

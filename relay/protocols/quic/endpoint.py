@@ -81,7 +81,7 @@ class QuicEndpoint(DatagramEndpoint):
         self._loaded: object = None
         self._keys: TextIO | None = None
 
-    def _build_port(self, factory: ProtocolDetectorFactory) -> DatagramPort:
+    def build_port(self, factory: ProtocolDetectorFactory) -> DatagramPort:
         from relay.protocols.quic.port import QuicPort
 
         self._keys = key_log(self._settings.key_log)

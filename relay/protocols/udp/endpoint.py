@@ -22,5 +22,5 @@ class UdpEndpoint(DatagramEndpoint):
         super().__init__(reactor, address, reuse_port, given)
         self._settings = settings
 
-    def _build_port(self, factory: ProtocolDetectorFactory) -> UdpPort:
+    def build_port(self, factory: ProtocolDetectorFactory) -> UdpPort:
         return UdpPort(factory, self._settings, self._reactor, time.monotonic, os.urandom)

@@ -44,6 +44,7 @@ LAYERS = {
     "relay.bridges": 4,
     "relay.admin": 4,
     "relay.plugins": 4,
+    "relay.service": 5,
     "relay.tap": 5,
     "relay.node": 5,
     "relay.config.loader": 5,
@@ -76,7 +77,7 @@ IMPURE_MODULES = (
 IMPURE_CALLS = ("os.urandom", "os.getrandom", "datetime.now", "datetime.utcnow", "date.today", "uuid.uuid4")
 IMPURE_NAMES = ("urandom", "getrandom", "generate_private_key")
 
-PACKAGES_WITH_CODE = ("relay", "relay.app", "relay.client", "relay.config", "relay.interfaces")
+PACKAGES_WITH_CODE = ("relay", "relay.admin", "relay.app", "relay.client", "relay.config", "relay.interfaces")
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {

@@ -103,7 +103,7 @@ class ClientNode:
             secure = Tls(certificate=self.certificate, key=key)
             listeners.append(Listener(name="quic", address=datagrams, transport="quic", tls=secure))
             listeners.append(Listener(name="tls", address=local, protocols=("relay", "websocket"), tls=secure))
-        pages = site(False, MetricsEndpoint(self.gate).serve, self._fine, self._fine)
+        pages = site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine)
         self.hub.start()
         self.router.queues.open(self.queue_store)
         for listener in listeners:
@@ -162,7 +162,7 @@ class ClientNode:
         listener = Listener(name="late", address=f"tcp:{port}:interface=127.0.0.1")
         service = self.services["late"] = ListenerService(
             listener, self.reactor, self.gate, self.flusher, self.hub.wheel, self.config.limits, self.config.timing,
-            self.config.slow, site(False, MetricsEndpoint(self.gate).serve, self._fine, self._fine),
+            self.config.slow, site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine),
         )  # fmt: skip
         return service.listen()
 

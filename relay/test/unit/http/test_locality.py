@@ -11,8 +11,8 @@ from twisted.internet.address import IPv4Address, UNIXAddress
 from twisted.internet.interfaces import IAddress
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.site import local_only
-from relay.config import Limits, Proxies, WebSocket
+from relay.admin.site import metrics_handler
+from relay.config import Http, Limits, Proxies, WebSocket
 from relay.http.client_address import PROXY_HEADERS, ClientAddress, ClientAddressResolver, Headers, on_this_machine
 from relay.http.site import Route, Site
 from relay.test.support.fakes import WireTransport
@@ -166,7 +166,7 @@ class ListenerTests(SynchronousTestCase):
 
     def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> Door:
         """A listener with both, behind a proxy on this machine."""
-        site = Site([Route("GET", "/metrics", local_only(saying(b"relay_sessions 1\n")))])
+        site = Site([Route("GET", "/metrics", metrics_handler(Http(), None, saying(b"relay_sessions 1\n")))])
         return Door("http", "websocket", site=site, proxies=Proxies(trusted=trusted), **options)
 
     def opened(self, door: Door, headers: Mapping[str, str], at: IAddress = HERE) -> WireTransport:

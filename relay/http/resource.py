@@ -1,0 +1,162 @@
+"""Serves relay's HTTP routes as a ``twisted.web`` resource."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Any
+
+from twisted.internet.address import UNIXAddress
+from twisted.internet.defer import CancelledError, Deferred, TimeoutError
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
+
+from relay.http.body import RequestBody
+from relay.http.exchange import FAILED, LATE
+from relay.http.head import ParsedHead
+from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
+from relay.http.response_writer import ResponseWriter, without_body
+from relay.http.site import Route, RouteFinder
+
+log = Logger(namespace="relay.protocols.http")
+
+
+class RouteResource(Resource):
+    """Answers every path below its own with the matching route.
+
+    Routes see paths relative to the resource, so it works under any prefix. Routes that take over the connection, such
+    as WebSocket upgrades, are not supported.
+
+    Args:
+        peer_of: Describes the client of a ``twisted.web`` request. The default uses the connection's address.
+    """
+
+    isLeaf = True
+
+    def __init__(
+        self, routes: RouteFinder, clock: IReactorTime, peer_of: Callable[[Any], HttpPeer] | None = None
+    ) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # Twisted's is untyped
+        self._routes = routes
+        self._clock = clock
+        self._peer_of = peer_of or _connection_peer
+
+    def render(self, web_request: Any) -> int:
+        """Start the route's handler, which is cancelled if the client disconnects."""
+        lost = web_request.notifyFinish()
+        work = Deferred.fromCoroutine(self._serve(web_request))
+        work.addErrback(_abort, web_request)
+        lost.addErrback(lambda _: work.cancel())
+        return NOT_DONE_YET
+
+    async def _serve(self, web_request: Any) -> None:
+        head = _head_of(web_request)
+        request = Request(head, self._peer_of(web_request), HeadCache(head.headers, None))
+        route = self._routes.find(request)
+        try:
+            if head.length:
+                request.body = _body_of(web_request, head.length, route.limits.body_bytes_max)
+            response = await self._handle(route, request)
+        except HttpError as error:
+            response = route.refusal(error)
+        await self._respond(web_request, response)
+
+    async def _handle(self, route: Route, request: Request) -> Response:
+        """Run the handler within the route's time limit, turning any failure into an ``HttpError``."""
+        work = Deferred.fromCoroutine(route.handler(request))
+        if route.limits.answer_s is not None:
+            work.addTimeout(route.limits.answer_s, self._clock)
+        try:
+            return await work
+        except (HttpError, CancelledError):
+            raise
+        except TimeoutError:
+            raise LATE from None
+        except Exception:  # noqa: BLE001 - a handler's exception is logged and becomes an error response
+            log.failure("failed to answer {method} {path!r}", method=request.method, path=request.path)
+            raise FAILED from None
+
+    async def _respond(self, web_request: Any, response: Response) -> None:
+        body, bodiless = response.body, without_body(response.status)
+        web_request.defaultContentType = None
+        web_request.setResponseCode(int(response.status))
+        for name, value in response.headers:
+            web_request.responseHeaders.addRawHeader(name, value)
+        length = len(body) if isinstance(body, bytes) and response.length is None else response.length
+        if length is not None and not bodiless:
+            web_request.setHeader(b"Content-Length", b"%d" % length)
+        if isinstance(body, bytes):
+            web_request.write(body)  # twisted.web leaves it out for HEAD
+        else:
+            async with aclosing(body):
+                if web_request.method != b"HEAD" and not bodiless:
+                    await self._stream(web_request, body, response)
+        web_request.finish()
+
+    async def _stream(self, web_request: Any, body: AsyncGenerator[bytes, None], response: Response) -> None:
+        """Write ``body`` as fast as the client reads it, with the response's keep-alive bytes in between."""
+        writer = ResponseWriter(lambda function: self._clock.callLater(0, function), lambda: None)
+        interval_s, beat = response.beat or (0.0, b"")
+        heartbeat = LoopingCall(lambda: writer.blocked or web_request.write(beat))
+        heartbeat.clock = self._clock
+        web_request.registerProducer(writer, True)
+        if beat:
+            heartbeat.start(interval_s, now=False)
+        try:
+            await writer.send(web_request.write, body, response.length, chunked=False)  # twisted.web adds the chunks
+        finally:
+            if heartbeat.running:
+                heartbeat.stop()
+        web_request.unregisterProducer()
+
+
+class _NoConnection:
+    """The source of a request body that ``twisted.web`` has already received."""
+
+    def write(self, data: bytes) -> None:
+        pass
+
+    def pace(self) -> None:
+        pass
+
+
+def _head_of(web_request: Any) -> ParsedHead:
+    # ``postpath`` is percent-decoded, but routes decode paths themselves.
+    segments = web_request.path.split(b"/")
+    path = (b"/" + b"/".join(segments[len(segments) - len(web_request.postpath) :])).decode("latin-1")
+    query = web_request.uri.partition(b"?")[2].decode("latin-1")
+    raw_headers = web_request.requestHeaders.getAllRawHeaders()
+    headers = [(name.lower(), value) for name, values in raw_headers for value in values]
+    length = web_request.content.seek(0, io.SEEK_END)
+    target = f"{path}?{query}" if query else path
+    return ParsedHead(web_request.method.decode("latin-1"), target, path, query, headers, length, False, True, False)
+
+
+def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:
+    """Return the request's body. Raises ``HttpError``, without reading it, if it is too large."""
+    body = RequestBody(length, bytes_max, False, _NoConnection())
+    if body.failure is not None:
+        raise body.failure
+    web_request.content.seek(0)
+    body.feed(web_request.content.read())
+    return body
+
+
+def _connection_peer(web_request: Any) -> HttpPeer:
+    address = web_request.getClientAddress()
+    # An empty host means a Unix socket, which is local. A client of any other kind of transport must not be.
+    host = "" if isinstance(address, UNIXAddress) else getattr(address, "host", "0.0.0.0")
+    return HttpPeer(address, host.removeprefix("::ffff:"), web_request.isSecure())
+
+
+def _abort(failure: Failure, web_request: Any) -> None:
+    """Drop the connection, so that the client can tell that the response is incomplete."""
+    if not failure.check(CancelledError):
+        log.failure("failed to send the response to {path!r}", failure, path=web_request.path)
+    if web_request.channel is not None:
+        web_request.transport.abortConnection()

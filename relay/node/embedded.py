@@ -1,0 +1,229 @@
+"""A node as a Twisted service that leaves the rest of the process alone."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.application.service import IService, MultiService
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from relay.config import Config
+from relay.config.loader.error_messages import follows, sourced
+from relay.config.loader.load import differences, follow_secrets, load, review
+from relay.config.loader.protocol_plugins import register_protocols
+from relay.config.types import Sent
+from relay.dialects.registry import protocols
+from relay.errors import ConfigError
+from relay.http.site import Route, refusing
+from relay.node.admin import AdminService
+from relay.node.assembly import capabilities
+from relay.node.checks.config import check, problems
+from relay.node.checks.preflight import moved
+from relay.node.listeners import ListenersService
+from relay.node.process.logs import LogLevelFilter
+from relay.node.service import TICK_S, NodeServices
+
+if TYPE_CHECKING:
+    from twisted.logger import LogEvent
+
+    from relay.http.message import Request
+    from relay.node.workers.identity import WorkerIdentity
+    from relay.protocols.listener import ListenerService
+
+log = Logger(namespace="relay.tap")
+
+NOT_RUNNING: Final = refusing(HTTPStatus.SERVICE_UNAVAILABLE, "the relay service is not running")
+
+
+class RelayService(MultiService):
+    """A relay node that an application runs among its own services.
+
+    It installs no signal handlers or log observers, and changes neither the reactor nor the garbage collector. Several
+    can run in one process, each with its own data directory. A service that has been stopped cannot be started again.
+
+    Args:
+        config: The configuration. Use ``from_file`` to read it from a file.
+        reactor: The reactor to run on. The default is the global one.
+
+    Attributes:
+        path: The configuration file, or None.
+        parts: The node's services, which are created when the service starts.
+
+    Raises:
+        ConfigError: If the configuration is invalid. Starting the service raises it too, for example for a port that is
+            in use; call ``stopService`` then, to release what was opened.
+    """
+
+    def __init__(self, config: Config, reactor: Any = None) -> None:
+        MultiService.__init__(self)
+        config = self._checked(config)
+        self.name = "relay"
+        self.config = config
+        self.path: str | None = None
+        self.parts: NodeServices | None = None
+        self._reactor = reactor
+        self._ports: Sequence[str] = ()
+        self._levels = LogLevelFilter(config.log)
+        self._ticker: LoopingCall | None = None
+
+    @classmethod
+    def from_file(cls, path: str | os.PathLike[str], reactor: Any = None) -> RelayService:
+        """Create a service from a YAML, JSON or TOML file and the ``RELAY_…`` environment variables."""
+        path = os.path.abspath(path)
+        service = cls(load(path, os.environ), reactor)
+        service.path = path
+        return service
+
+    @property
+    def reactor(self) -> Any:
+        """The reactor that the node runs on."""
+        if self._reactor is None:
+            from twisted.internet import reactor
+
+            self._reactor = reactor
+        return self._reactor
+
+    def getServiceNamed(self, name: str) -> IService:  # noqa: N802 - Twisted's name
+        """Return one of the node's services, such as ``routing``, or else a listener. Raises ``KeyError``."""
+        parts = self._build()
+        for parent in (self, parts, parts[ListenersService]):
+            if name in parent.namedServices:
+                found: IService = parent.namedServices[name]
+                return found
+        raise KeyError(name)
+
+    def listener(self, name: str) -> ListenerService:
+        """Return the listener called ``name``. Raises ``ConfigError`` if there is none."""
+        listening = self._build()[ListenersService].listening
+        if name not in listening:
+            raise ConfigError(f"there is no listener {name}; the configuration has {', '.join(listening)}")
+        return listening[name]
+
+    def admin_route(self, request: Request) -> Route:
+        """Return the route that answers a request to ``relay.admin.AdminResource``."""
+        if self.parts is None or not self.parts.running:
+            return NOT_RUNNING
+        return self.parts[ListenersService].admin_route(request)
+
+    def observe_log(self, event: LogEvent) -> None:
+        """Keep a log event for the console's log page. This is a log observer that the application may install."""
+        if self.parts is not None:
+            self.parts[AdminService].log_buffer(event)
+
+    # --- starting and stopping --------------------------------------------------------------------------------------
+
+    def privilegedStartService(self) -> None:
+        """Create the node's services and open the ports, before twistd drops root privileges."""
+        self._build()
+        MultiService.privilegedStartService(self)
+
+    def startService(self) -> None:
+        """Start the node's services and their periodic work."""
+        parts = self._build()
+        MultiService.startService(self)
+        ticker = self._ticker = LoopingCall(lambda: parts.tick(self.reactor.seconds()))
+        ticker.clock = parts.reactor
+        ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
+
+    def stopService(self) -> Deferred[Any]:
+        """Disconnect the clients in an orderly way, unless that has been done, and stop the node's services."""
+        if self.parts is not None and self._ticker is not None and not self.parts.draining:
+            return self.parts.drain().addCallback(lambda _: self._stop())
+        return self._stop()
+
+    def _stop(self) -> Deferred[Any]:
+        ticker, self._ticker = self._ticker, None
+        if ticker is not None and ticker.running:
+            ticker.stop()
+        return maybeDeferred(MultiService.stopService, self)
+
+    def _checked(self, config: Config) -> Config:
+        """Validate ``config`` as if it came from a file, and return it with its secrets resolved."""
+        try:
+            # Constructing a section in Python checks neither types nor bounds.
+            msgspec.convert(msgspec.to_builtins(config, enc_hook=str.__str__), Config)
+        except (msgspec.ValidationError, TypeError) as error:
+            raise ConfigError(f"the configuration is invalid: {error}") from None
+        config = follow_secrets(config, os.environ)
+        register_protocols(config)
+        for name in {name for listener in config.listeners for name in listener.protocols} - set(protocols()):
+            raise ConfigError(f"listeners: there is no protocol {name!r}; choose from {', '.join(sorted(protocols()))}")
+        check(config)
+        if config.workers != 1:
+            raise ConfigError("workers: an embedded node runs in one process; remove this setting, or use relay run")
+        return config
+
+    def _build(self) -> NodeServices:
+        if self.parts is None:
+            place = self._worker_identity()
+            parts = NodeServices(
+                self.config, self.reactor, capabilities(self.config, place), self, place, self._levels,
+                self._plugin_failed, self._has_defaults_only(),
+            )  # fmt: skip
+            parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
+            self.parts = parts
+        return self.parts
+
+    def _worker_identity(self) -> WorkerIdentity | None:
+        return None
+
+    def _has_defaults_only(self) -> bool:
+        """Return whether nobody has configured the node, which opens its API to local clients."""
+        return False
+
+    def _plugin_failed(self) -> None:
+        """Stop serving, because a plugin that failed to start may be the one that checks permissions."""
+        self.reactor.callLater(0, self.stopService)
+
+    # --- reloading --------------------------------------------------------------------------------------------------
+
+    def changes(self, sent: Sent | None = None) -> tuple[list[str], list[str]]:
+        """Preview a reload of the configuration file, or of ``sent`` if it is given.
+
+        Returns:
+            The settings that would change immediately, and those that would need a restart.
+
+        Raises:
+            ConfigError: If the configuration is invalid. The message lists every error.
+        """
+        parts = self._build()
+        found, messages, places, source = review(self.path, os.environ, sent)
+        config = parts[ListenersService].run_time.switched.over(moved(found, self._ports))
+        messages += [
+            sourced(each, source) for each in problems(config) if not any(follows(each, place) for place in places)
+        ]
+        if messages:
+            raise ConfigError("\n".join(messages))
+        return differences(parts.config, config)
+
+    def reload(self) -> tuple[list[str], list[str]]:
+        """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes.
+        """
+        parts = self._build()
+        if self.path is None and not self._has_defaults_only():
+            raise ConfigError("the service was created from a configuration object, so there is no file to reload")
+        whole, config = self._read(parts)
+        before = parts.config
+        live, restart = differences(before, config)
+        # These settings keep their current values until a restart.
+        config = msgspec.structs.replace(config, data=before.data, reactor=before.reactor)
+        parts.reconfigure(config)
+        parts[ListenersService].run_time.switched.keep(whole)
+        self.config = config
+        log.info("applied the changed configuration: {live}", live=", ".join(live) or "no changes")
+        if restart:
+            log.warn("restart the node to apply: {restart}", restart=", ".join(restart))
+        return live, restart
+
+    def _read(self, parts: NodeServices) -> tuple[Config, Config]:
+        """Return the file's configuration, both without and with the run-time listener overrides."""
+        whole = moved(load(self.path, os.environ), self._ports)
+        config = parts[ListenersService].run_time.switched.over(whole)
+        check(config)
+        return whole, config

@@ -1,0 +1,139 @@
+"""A factory and datagram protocols that connect an application's own ports to an embedded node.
+
+Each names a listener of the node's configuration, which supplies the protocols, certificates and limits. Give that
+listener ``address: external`` if the node should not open a port for it itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+
+from twisted.internet.interfaces import IAddress, IProtocol
+from twisted.internet.protocol import DatagramProtocol, ServerFactory
+
+from relay.errors import ConfigError
+
+if TYPE_CHECKING:
+    from relay.protocols.datagram.port import DatagramPort
+    from relay.protocols.datagram.sockets import Address
+    from relay.protocols.listener import ListenerService
+
+
+class ListenerSource(Protocol):
+    """The part of ``relay.service.RelayService`` that these classes use."""
+
+    def listener(self, name: str) -> ListenerService:
+        """Return the listener called ``name``. Raises ``ConfigError`` if there is none."""
+
+
+class StreamFactory(ServerFactory):
+    """Serves a listener's protocols, including HTTP and WebSocket, on a TCP, TLS or Unix endpoint.
+
+    Args:
+        service: The ``relay.service.RelayService`` that the clients connect to.
+        listener: The name of a listener with ``transport: stream``, which is the default.
+    """
+
+    noisy = False
+
+    def __init__(self, service: ListenerSource, listener: str) -> None:
+        self._service = service
+        self._name = listener
+
+    def startFactory(self) -> None:
+        """Raise ``ConfigError`` if the listener does not exist or has another transport."""
+        _find(self._service, self._name, "stream")
+
+    def buildProtocol(self, addr: IAddress | None) -> Any:
+        """Return the protocol for a new connection, or None if the node does not admit it."""
+        protocol: IProtocol | None = self._service.listener(self._name).factory.buildProtocol(addr)
+        return protocol
+
+
+class ListenerDatagramProtocol(DatagramProtocol):
+    """Serves a listener on a port of ``reactor.listenUDP``. Use the subclass for the listener's transport.
+
+    Such a port handles one datagram per system call. A port that the node opens itself handles them in batches.
+
+    Args:
+        service: The ``relay.service.RelayService`` that the clients connect to.
+        listener: The name of a listener.
+    """
+
+    transport_name: ClassVar[str]
+    noisy = False
+
+    def __init__(self, service: ListenerSource, listener: str) -> None:
+        self._service = service
+        self._name = listener
+        self._port: DatagramPort | None = None
+
+    def startProtocol(self) -> None:
+        """Start serving. Raises ``ConfigError`` if the listener does not exist or has another transport."""
+        self._port = _find(self._service, self._name, self.transport_name).datagram_port()
+        self._port.open(_TransportSocket(self))
+        self._port.startListening()
+
+    def datagramReceived(self, datagram: bytes, addr: Address) -> None:
+        """Pass a datagram to the connection that it belongs to."""
+        assert self._port is not None
+        self._port.receive([(datagram, addr)])
+
+    def stopProtocol(self) -> None:
+        """Stop serving. The node notices the loss of open connections by their heartbeats."""
+        port, self._port = self._port, None
+        if port is not None:
+            port.socket_lost()
+
+
+class UdpProtocol(ListenerDatagramProtocol):
+    """Serves a listener with ``transport: udp``."""
+
+    transport_name = "udp"
+
+
+class KcpProtocol(ListenerDatagramProtocol):
+    """Serves a listener with ``transport: kcp``."""
+
+    transport_name = "kcp"
+
+
+class QuicProtocol(ListenerDatagramProtocol):
+    """Serves a listener with ``transport: quic``."""
+
+    transport_name = "quic"
+
+
+class _TransportSocket:
+    """Lets a ``DatagramPort`` send through the transport of a datagram protocol, which the application owns."""
+
+    def __init__(self, protocol: Any) -> None:
+        self._protocol = protocol
+        host = protocol.transport.getHost()
+        self.place: Address = (host.host, host.port)
+        self.dropped = 0
+
+    def send(self, datagrams: Sequence[bytes], place: Address) -> None:
+        transport = self._protocol.transport
+        if transport is None:
+            return
+        for datagram in datagrams:
+            try:
+                transport.write(datagram, place)
+            except OSError:
+                self.dropped += 1  # the kernel's buffer is full; the protocols retransmit what matters
+
+    def start(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
+def _find(service: ListenerSource, name: str, transport: str) -> ListenerService:
+    found = service.listener(name)
+    configured = found.entrance.listener.transport
+    if configured != transport:
+        raise ConfigError(f"listener {name} has transport: {configured}, but this port needs transport: {transport}")
+    return found

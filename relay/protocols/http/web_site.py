@@ -1,0 +1,105 @@
+"""Serves a ``twisted.web`` resource on a listener, within the listener's limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any
+
+from twisted.python.failure import Failure
+from twisted.web.http import HTTPChannel
+from twisted.web.resource import IResource
+from twisted.web.server import Request, Site
+
+from relay.http.message import HttpPeer
+from relay.protocols.http.server import ListenerHttpPeer, error_response
+from relay.protocols.listener_context import ListenerContext, PendingConnection
+
+
+class WebSiteServer:
+    """Accepts a listener's HTTP connections for ``resource``.
+
+    Args:
+        body_bytes_max: Returns the size limit of a request body. ``twisted.web`` has none, and receives the whole body
+            before the resource can reject it.
+    """
+
+    def __init__(self, context: ListenerContext, resource: IResource, body_bytes_max: Callable[[], int]) -> None:
+        self._context = context
+        self._site = _UnloggedSite(  # type: ignore[no-untyped-call]  # Twisted's is untyped
+            resource, reactor=context.clock, parsePOSTFormSubmission=False
+        )
+        self._body_bytes_max = body_bytes_max
+
+    def configure(self) -> None:
+        """Do nothing: each new connection reads the listener's current settings."""
+
+    def stop(self) -> None:
+        """Do nothing: connections close at their idle timeout."""
+
+    def serve(self, arrival: PendingConnection) -> HTTPChannel:
+        """Create the protocol for a new connection."""
+        return _ListenerChannel(self._site, arrival, self._body_bytes_max())
+
+
+def listener_peer(request: Any) -> HttpPeer:
+    """Return the client of a request that a ``WebSiteServer`` received, as its listener knows it."""
+    arrival: PendingConnection = request.channel.arrival
+    return ListenerHttpPeer(
+        arrival.remote, arrival.host, arrival.secure, arrival.entrance.name, arrival.certificate, arrival=arrival
+    )
+
+
+class _UnloggedSite(Site):
+    def log(self, request: Any) -> None:
+        """Write no access log: a query string may contain a ticket."""
+
+
+class _BoundedRequest(Request):
+    """Closes the connection as soon as the body exceeds the limit."""
+
+    channel: Any
+    _received = 0
+
+    def gotLength(self, length: int | None) -> None:  # noqa: N802 - Twisted's name
+        super().gotLength(length)  # type: ignore[no-untyped-call]  # Twisted's is untyped
+        self._within_limit(length or 0)
+
+    def handleContentChunk(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
+        self._received += len(data)
+        if self._within_limit(self._received):
+            super().handleContentChunk(data)  # type: ignore[no-untyped-call]  # Twisted's is untyped
+
+    def process(self) -> None:
+        if not self.channel.rejected:
+            super().process()  # type: ignore[no-untyped-call]  # Twisted's is untyped
+
+    def _within_limit(self, size: int) -> bool:
+        channel = self.channel
+        if size > channel.body_bytes_max and not channel.rejected:
+            channel.rejected = True
+            message = f"the body is larger than {channel.body_bytes_max} bytes (api.request_bytes_max)"
+            channel.transport.write(error_response(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message))
+            channel.loseConnection()
+        return not channel.rejected
+
+
+class _ListenerChannel(HTTPChannel):
+    """One HTTP connection, which counts towards the listener's connection limits until it closes."""
+
+    requestFactory = _BoundedRequest  # noqa: N815 - Twisted's name
+
+    def __init__(self, site: Site, arrival: PendingConnection, body_bytes_max: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # Twisted's is untyped
+        settings = arrival.entrance.listener.http
+        self.arrival = arrival
+        self.body_bytes_max = body_bytes_max
+        self.rejected = False
+        self.factory = self.site = site
+        self.callLater = arrival.entrance.clock.callLater  # type: ignore[method-assign, assignment]  # as Site does
+        self.timeOut = settings.idle_timeout_s  # type: ignore[assignment]  # Twisted declares it as None
+        self.totalHeadersSize = settings.request_bytes_max
+
+    def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # HTTPChannel has no default either
+        self.arrival.entrance.leave(self.arrival.host)
+        super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's is untyped

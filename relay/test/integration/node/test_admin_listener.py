@@ -1,0 +1,66 @@
+"""A private admin listener next to a public one that serves no admin pages."""
+
+import http.client
+import socket
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.auth import hash_of
+from relay.bench.ports import free_port
+from relay.test.support.servers.node_process import NodeProcess
+
+KEYS = [
+    {"name": "reader", "hash": hash_of("reader"), "role": "read"},
+    {"name": "publisher", "hash": hash_of("publisher"), "role": "publish"},
+    {"name": "tenant", "hash": hash_of("tenant"), "role": "read", "realm": "shop"},
+]
+
+
+class AdminListenerTests(SynchronousTestCase):
+    def setUp(self):
+        self.admin = free_port()
+        self.node = NodeProcess({"api": {"keys": KEYS, "request_bytes_max": 4096}})
+        self.addCleanup(self.node.close)
+        listeners = self.node.config["listeners"]
+        public = next(each for each in listeners if "http" in each["protocols"])
+        public["http"] = {"demo": False, "console": False, "openapi": False}
+        listeners.append({
+            "name": "operators", "address": f"tcp:{self.admin}:interface=127.0.0.1", "protocols": ["admin"],
+            "proxies": {"trusted": ["127.0.0.1"]}, "deny": ["198.51.100.0/24"],
+            "http": {"metrics_networks": ["192.0.2.0/24"]},
+        })  # fmt: skip
+        self.node.start()
+
+    def status(self, port, path, body=None, key="", client=""):
+        headers = {"Authorization": f"Bearer {key}"} if key else {}
+        headers |= {"X-Forwarded-For": client} if client else {}
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
+        try:
+            connection.request("GET" if body is None else "POST", path, body, headers)
+            return connection.getresponse().status
+        finally:
+            connection.close()
+
+    def test_each_listener_serves_its_own_pages(self):
+        expected = {
+            "/": (404, 302), "/relay.js": (200, 404), "/console": (404, 200), "/console/main.js": (404, 200),
+            "/api/v1/openapi.json": (404, 200), "/healthz": (200, 200), "/readyz": (200, 200), "/metrics": (200, 200),
+        }  # fmt: skip
+        found = {path: (self.status(self.node.web, path), self.status(self.admin, path)) for path in expected}
+        self.assertEqual(found, expected)
+        self.assertEqual(self.status(self.admin, "/api/v1/publish/news", b"hi", "publisher"), 200)
+        self.assertEqual(self.status(self.admin, "/api/v1/publish/news", b"hi", "reader"), 403)
+
+    def test_access_to_metrics(self):
+        expected = {"": 403, "reader": 200, "publisher": 403, "tenant": 403, "wrong": 401}
+        found = {key: self.status(self.admin, "/metrics", key=key, client="203.0.113.1") for key in expected}
+        self.assertEqual(found, expected)
+        self.assertEqual(self.status(self.admin, "/metrics", client="192.0.2.9"), 200)
+        self.assertEqual(self.status(self.admin, "/metrics", key="reader", client="198.51.100.1"), 403)
+
+    def test_large_body_is_rejected_before_it_arrives(self):
+        for framing in (b"Content-Length: 9000\r\n\r\n", b"Transfer-Encoding: chunked\r\n\r\n2000\r\n" + bytes(5000)):
+            with socket.create_connection(("127.0.0.1", self.admin), timeout=30) as connection:
+                connection.sendall(b"POST /api/v1/publish HTTP/1.1\r\nHost: localhost\r\n" + framing)
+                self.assertEqual(connection.makefile("rb").read()[:12], b"HTTP/1.1 413")
+        self.assertNotIn("Traceback", self.node.log)

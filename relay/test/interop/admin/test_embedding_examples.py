@@ -1,0 +1,122 @@
+"""The examples of the guides on embedding and on custom protocols, run as a user would."""
+
+import asyncio
+import queue
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+from paho.mqtt.client import CallbackAPIVersion, Client
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.ports import free_port
+from relay.client.aio import connect
+from relay.test.support.paths import DOCS, EXAMPLES
+from relay.test.support.requirements import require
+from relay.test.support.servers import browsers
+from relay.test.support.servers.node_process import START_S, WAIT_S, NodeProcess, inherited
+
+
+class ExampleCase(SynchronousTestCase):
+    def setUp(self):
+        require("docs")
+        self.directory = Path(tempfile.mkdtemp(prefix="relay-example-"))
+        self.addCleanup(shutil.rmtree, self.directory)
+
+
+class EmbeddedTests(ExampleCase):
+    def setUp(self):
+        super().setUp()
+        web, self.clients = free_port(), free_port()
+        self.url = f"http://127.0.0.1:{web}/"
+        command = [str(Path(sys.executable).with_name("twistd")), "-ny", str(EXAMPLES / "embedded.tac")]
+        environment = inherited() | {"WEB_PORT": str(web), "CLIENT_PORT": str(self.clients)}
+        self.process = subprocess.Popen(command, cwd=self.directory, env=environment, stdout=subprocess.PIPE)
+        self.addCleanup(self.process.stdout.close)
+        self.addCleanup(self.process.wait, WAIT_S)
+        self.addCleanup(self.process.terminate)
+        self.key = self.process.stdout.readline().split()[-1].decode()
+        deadline = time.monotonic() + START_S
+        while True:
+            try:
+                self.get("relay/readyz")
+                break
+            except OSError:
+                if time.monotonic() > deadline or self.process.poll() is not None:
+                    raise
+                time.sleep(0.1)
+
+    def get(self, path):
+        with urllib.request.urlopen(self.url + path, timeout=WAIT_S) as response:
+            return response.read().decode()
+
+    def publish(self):
+        async def run():
+            async with await connect(f"tcp://127.0.0.1:{self.clients}", user="ann") as client:
+                await client.publish("orders", "one tea")
+
+        asyncio.run(run())
+
+    def test_application_keeps_its_page_and_its_log(self):
+        self.assertIn("<h1>Shop</h1>", self.get(""))
+        self.publish()
+        self.assertIn("relay_sessions", self.get("relay/metrics"))
+        self.process.terminate()
+        self.process.wait(WAIT_S)
+        log = (self.directory / "shop.log").read_text()
+        self.assertIn("listening on tcp:", log)
+        self.assertIn('"GET / HTTP/1.1" 200', log)
+        self.assertNotIn("Traceback", log)
+
+    def test_console_traces_a_message_under_the_prefix(self):
+        require("chromium")
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        tab.driver.get(self.url + "relay/")
+        tab.wait(lambda: tab.texts("#key"))
+        tab.one("#key").send_keys(self.key + "\n")
+        tab.wait(lambda: any("Overview" in each for each in tab.texts("h1")))
+        self.assertTrue(tab.driver.current_url.startswith(self.url + "relay/console"))
+        tab.driver.get(self.url + "relay/console#/trace?channel=orders")
+        tab.wait(lambda: self.publish() or any("orders" in each for each in tab.texts(".ways")))
+
+
+class LineProtocolTests(ExampleCase):
+    def test_guide_shows_the_example(self):
+        source = (EXAMPLES / "line-protocol" / "relay_line.py").read_text("utf-8")
+        self.assertIn(source, (DOCS / "guides" / "custom-protocols.md").read_text("utf-8"))
+
+    def test_installed_plugin_exchanges_messages_with_mqtt(self):
+        source = shutil.copytree(EXAMPLES / "line-protocol", self.directory / "source")
+        installed = self.directory / "installed"
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--no-build-isolation"]
+        subprocess.run([*pip, f"--target={installed}", source], check=True, capture_output=True, timeout=300)
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        node.environment["PYTHONPATH"] = str(installed)
+        stream = next(each for each in node.config["listeners"] if f":{node.stream}:" in each["address"])
+        stream["protocols"] = ["relay", "mqtt", "line"]
+        node.start()
+
+        received = queue.Queue()
+        mqtt = Client(CallbackAPIVersion.VERSION2)
+        mqtt.on_subscribe = lambda *_: received.put("subscribed")
+        mqtt.on_message = lambda client, data, message: received.put(message.payload)
+        mqtt.connect("127.0.0.1", node.stream)
+        mqtt.loop_start()
+        self.addCleanup(mqtt.loop_stop)
+        self.addCleanup(mqtt.disconnect)
+        mqtt.subscribe("orders")
+        self.assertEqual(received.get(timeout=WAIT_S), "subscribed")
+
+        with socket.create_connection(("127.0.0.1", node.stream), timeout=WAIT_S) as line, line.makefile() as replies:
+            line.sendall(b"HELLO\r\nSUB news\r\nPUB orders one tea\r\nSUB $no\r\n")
+            self.assertEqual([replies.readline()[:3] for _ in range(4)], ["OK\n", "OK\n", "OK\n", "ERR"])
+            self.assertEqual(received.get(timeout=WAIT_S), b"one tea")
+            mqtt.publish("news", "tea is\nready")
+            self.assertEqual(replies.readline(), "MSG news tea is ready\n")

@@ -1,0 +1,131 @@
+"""The API's tests again, served by ``AdminResource`` under a prefix in an application's own ``Site``."""
+
+import re
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+from twisted.web.resource import Resource
+from twisted.web.server import Site as WebSite
+
+from relay.admin import AdminResource
+from relay.http.message import Response, RouteLimits
+from relay.http.site import Route, Site
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures import api
+from relay.test.support.fixtures.http import CLIENT, Later, Talk, mirror
+from relay.test.unit.admin import (
+    test_api,
+    test_api_channels,
+    test_api_config,
+    test_api_keys,
+    test_api_lists,
+    test_api_node,
+    test_api_queues,
+    test_traces,
+)
+
+
+class PrefixingTransport(WireTransport):
+    """Moves every request below ``/tools/relay``."""
+
+    def feed(self, data, step=0):
+        super().feed(re.sub(rb"\A([A-Z]+) /", rb"\1 /tools/relay/", data), step)
+
+    def pauseProducing(self):
+        pass
+
+    def resumeProducing(self):
+        pass
+
+
+class ResourceTalk(Talk):
+    """A ``Talk`` whose connection is served by ``twisted.web``."""
+
+    def __init__(self, *routes, client=None, wheel=None):
+        self.clock = self.reactor = Clock() if wheel is None else wheel.clock
+        self.wheel = wheel
+        self.admin_route = Site(routes).find
+        root, tools = Resource(), Resource()
+        root.putChild(b"tools", tools)
+        tools.putChild(b"relay", AdminResource(self, client and (lambda request: client)))
+        self.transport = PrefixingTransport(CLIENT)
+        self.transport.protocol = WebSite(root, reactor=self.clock, timeout=None).buildProtocol(CLIENT)
+        self.transport.protocol.makeConnection(self.transport)
+
+
+class OverResource:
+    def setUp(self):
+        for module in (api, test_api_keys):
+            self.patch(module, "Talk", ResourceTalk)
+        super().setUp()
+        self.assertIsInstance(self.talk, ResourceTalk)
+
+
+for _module in (
+    test_api, test_api_channels, test_api_config, test_api_keys, test_api_lists, test_api_node, test_api_queues,
+    test_traces,
+):  # fmt: skip
+    for _name, _case in vars(_module).items():
+        if isinstance(_case, type) and issubclass(_case, api.ApiCase) and _case.__module__ == _module.__name__:
+            _name = f"{_module.__name__.rpartition('.test_')[2]}_{_name}"
+            globals()[_name] = type(_name, (OverResource, _case), {"__module__": __name__})
+del _case
+
+
+def get(path, method="GET"):
+    return f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
+
+
+class ResourceTests(SynchronousTestCase):
+    """What the adapter itself does."""
+
+    def test_routes_see_the_path_below_the_prefix_undecoded(self):
+        (answer,) = ResourceTalk(Route("GET", "/a/*", mirror)).ask(get("/a/b%2Fc?d=1"))
+        self.assertEqual(answer.body, b"GET /a/b%2Fc d=1 localhost ")
+
+    def test_root_redirects_to_the_console(self):
+        talk = ResourceTalk()
+        (with_slash,) = talk.ask(get("/"))
+        WireTransport.feed(talk.transport, get("/tools/relay"))
+        (without_slash,) = talk.ask(b"")
+        self.assertEqual(
+            [each.headers[b"location"] for each in (with_slash, without_slash)], [b"./console", b"./relay/console"]
+        )
+
+    def test_body_over_the_limit_is_rejected(self):
+        talk = ResourceTalk(Route("POST", "/a", mirror, RouteLimits(body_bytes_max=3)))
+        self.assertEqual(talk.status(b"POST /a HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nabcd"), 413)
+
+    def test_slow_handler_times_out(self):
+        talk = ResourceTalk(Route("GET", "/a", Later(), RouteLimits(answer_s=5)))
+        self.assertEqual(talk.ask(get("/a")), [])
+        talk.clock.advance(5)
+        self.assertEqual(talk.status(b""), 503)
+
+    def test_exception_is_logged_and_answered_with_500(self):
+        async def broken(request):
+            raise ZeroDivisionError
+
+        self.assertEqual(ResourceTalk(Route("GET", "/a", broken)).status(get("/a")), 500)
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_stream_is_closed_when_the_client_disconnects(self):
+        closed = []
+
+        async def pieces():
+            try:
+                yield b"first"
+                await Later()(None)
+            finally:
+                closed.append(True)
+
+        async def stream(request):
+            return Response(pieces(), beat=(15, b"beat"))
+
+        talk = ResourceTalk(Route("GET", "/a", stream))
+        talk.transport.feed(get("/a"))
+        talk.clock.advance(15)
+        self.assertRegex(talk.transport.take(), rb"(?s)first.*beat")
+        talk.transport.loseConnection()
+        talk.transport.settle()
+        self.assertEqual((closed, talk.clock.getDelayedCalls()), ([True], []))
