@@ -1,10 +1,13 @@
-"""Parts of ``docs/internals/benchmarks.md``: each script writes its own between two marks and leaves the rest alone."""
+"""Updates ``docs/internals/benchmarks.md``. Each script replaces its own part, between two HTML comments.
+
+The page holds only figures and the conditions under which they were measured. Targets are printed to the terminal.
+"""
 
 from __future__ import annotations
 
 import os
 import platform
-import re
+import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -12,14 +15,7 @@ import interpreter
 
 DOCS = Path(__file__).parent.parent / "docs"
 PAGE = DOCS / "internals/benchmarks.md"
-TITLE = """# Benchmarks
-
-What relay does on one core, beside others in the same run. The parts below are written by `bench/compare` and
-`bench/scale`; where and when they ran stands at the top of each. One reading applies to all: a machine is noisy and
-its absolute rates mean little, so figures are ratios against a peer that ran in the same round, and processor time of
-the server (user and system, of its whole process tree) for one delivery. `relay bench --help` measures a node of
-yours, `bench/compare --beside REVISION` this checkout beside another revision.
-"""
+WIDTH = 120
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -28,14 +24,19 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([*lines, *("| " + " | ".join(row) + " |" for row in rows)])
 
 
-def write(part: str, text: str) -> None:
-    """Replace ``part`` of the page, or put it at the end."""
+def paragraph(text: str) -> str:
+    """Wrap text to the page's width."""
+    return textwrap.fill(text, WIDTH, break_long_words=False, break_on_hyphens=False)
+
+
+def write(part: str, *blocks: str) -> None:
+    """Replace the text between the two comments that mark ``part``."""
     begin, end = f"<!-- {part} -->", f"<!-- end of {part} -->"
-    page = PAGE.read_text("utf-8") if PAGE.exists() else TITLE
-    new = f"{begin}\n{text.strip()}\n{end}"
-    old = re.compile(re.escape(begin) + ".*?" + re.escape(end), re.DOTALL)
-    page = old.sub(lambda _: new, page) if old.search(page) else f"{page.rstrip()}\n\n{new}\n"
-    PAGE.write_text(page, "utf-8")
+    before, _, rest = PAGE.read_text("utf-8").partition(begin)
+    _, found, after = rest.partition(end)
+    if not found:
+        raise SystemExit(f"{PAGE} has no place for these figures; add the lines {begin} and {end}")
+    PAGE.write_text("\n".join([before + begin, "\n\n".join(blocks), end + after]), "utf-8")
 
 
 def machine() -> str:
