@@ -5,7 +5,7 @@ Each connection has its own ``DialectProtocol``, a state machine that performs n
     bytes ─▶ DialectProtocol.receive ─▶ Messages ─▶ the core
     the core ─▶ SharedEncoding (once for all recipients) ─▶ DialectProtocol.send (per client) ─▶ DialectOutput
 
-The contract is described in ``docs/architecture.md``, "Dialects". ``relay.dialects.registry`` lists the protocols.
+The contract is described in ``docs/internals/dialects.md``. ``relay.dialects.registry`` lists the protocols.
 """
 
 from __future__ import annotations

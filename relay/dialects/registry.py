@@ -7,7 +7,7 @@
     core             ``stream`` and ``messages`` create the protocol object (``relay.wire.contracts.Dialect``)
 
 To add a protocol, add an entry to ``ROWS``. Its module is imported by the first connection that uses it. See
-``relay.dialects.base`` and ``docs/architecture.md``, "Dialects", for the interface to implement.
+``relay.dialects.base`` and ``docs/internals/dialects.md`` for the interface to implement.
 """
 
 from __future__ import annotations
