@@ -5,6 +5,7 @@ site_dir: build/site
 dev_addr: 127.0.0.1:8001
 use_directory_urls: false
 hooks: [docs/.site/hooks.py]
+extra_css: [site.css]
 not_in_nav: |
   /examples/
   /repository/
