@@ -11,6 +11,7 @@ from h2.connection import H2Connection
 from h2.exceptions import FrameTooLargeError
 from h2.settings import SettingCodes, Settings
 from hpack import Decoder, Encoder
+from hyperframe.frame import FRAMES
 
 from relay.http2.call import HEAD, WELL
 
@@ -123,6 +124,9 @@ def machine(options: Http2Options) -> H2Connection:
             SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
         },
     )
+    # hyperframe may parse frame types that h2 has no handler for, such as ORIGIN. RFC 9113 says to ignore those.
+    for frame_type in FRAMES.values():
+        made._frame_dispatch_table.setdefault(frame_type, made._receive_unknown_frame)
     made.encoder = StaticHeaderEncoder()
     # The setting only advertises the header size limit; the decoder enforces it.
     made.decoder = CachingHeaderDecoder(config, options.headers_bytes_max)

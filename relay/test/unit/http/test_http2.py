@@ -108,6 +108,10 @@ class Http2Tests(SynchronousTestCase):
         """Wait for the test's decision."""
         await self.admission
 
+    def test_origin_frame_is_ignored(self):
+        self.transport.feed(b"\0\0\0\x0c\0\0\0\0\0")
+        self.assertEqual(self.ask("/echo").messages, [b"hi"])
+
     def test_large_request_waits_for_admission(self):
         self.admission = Deferred()
         self.assertEqual(self.ask("/guarded").messages, [b"hi"])
