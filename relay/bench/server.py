@@ -23,6 +23,8 @@ START_S: Final = 30.0
 STOP_S: Final = 10.0
 TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 JWT_SECRET: Final = "bench-secret-of-thirty-two-bytes!!"
+ECHO_PLUGIN: Final = "relay.bench.serving:plugin"
+"""The plugin of ``relay.bench.echo_server``, under its former path so that older checkouts can load it too."""
 
 
 def cores() -> tuple[set[int], set[int]]:
@@ -151,7 +153,7 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
             {"pattern": "durable.**", "history": {"kind": "durable", "messages_max": 10_000}},
             {"pattern": "memory.**", "history": {"kind": "memory", "messages_max": 0}},
         ],
-        "handlers": {"plugins": ["relay.bench.echo_server:plugin"], "discover": False},
+        "handlers": {"plugins": [ECHO_PLUGIN], "discover": False},
         "limits": {"accepts_per_s_max": 1_000_000, "subscriptions_max": 1_000_000, "frame_bytes_max": 4_194_304},
         "slow": {"queue_bytes_max": 67_108_864},
         "timing": {"drain_s": 0.0, "close_timeout_s": 0.2},

@@ -21,15 +21,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench import dialects, durable, history, python_load, recovery
+from relay.bench import dialects, durable, echo_server, history, python_load, recovery
 from relay.bench import load as generator
 from relay.bench.load import Load, LoadFailed, percentile_us, run, run_all
 from relay.bench.measurement import Measurement
 from relay.bench.plot import chart, short
-from relay.bench.server import Server, bare_echo, cores, node
+from relay.bench.server import Server, bare_echo, cores, node, node_config
 from relay.bench.workloads import NAMES, loads
 from relay.cli.bench import bench
 from relay.errors import ConfigError
+from relay.node.plugins import attribute_of
+from relay.test.support.paths import DATA
 from relay.test.support.requirements import require
 
 EPOLL_RATIO = 1.3
@@ -203,6 +205,17 @@ class Reached(SynchronousTestCase):
         self.assertEqual([Measurement("", 2, "", most).met for most in (1, 2, None)], [False, True, None])
         self.assertEqual([Measurement("", 2, "", None, {}, least).met for least in (3, 2)], [False, True])
         self.assertIn("at least 3: missed", Measurement("", 2, "", None, {}, 3).line())
+
+
+class OlderCheckouts(SynchronousTestCase):
+    """``bench/compare --beside`` starts an older checkout with this checkout's configuration."""
+
+    def test_plugin_path(self):
+        """The configured plugin is in a module that f7e17f4 had, and is still the echo plugin here."""
+        config, _ = node_config(Path(self.mktemp()), "uv")
+        (reference,) = config["handlers"]["plugins"]
+        self.assertIn(reference.partition(":")[0], json.loads((DATA / "public2.json").read_text())["programs"])
+        self.assertIs(attribute_of(reference, "handlers.plugins"), echo_server.plugin)
 
 
 class Figures(SynchronousTestCase):
