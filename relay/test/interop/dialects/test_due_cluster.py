@@ -424,7 +424,7 @@ class NodeTests(LinkedCase):
         """What would be unsafe or have no effect is a mistake."""
         section = DueCluster(role="node", address="10.0.0.5:4000", locator=DueLocator(address="redis"))
         found = "\n".join(problems(Config(due_cluster=section, workers=2)))
-        for words in (".allow: who", ".peers: name", ".locator: has", ".locator.address", ".role: the", ": a gate or"):
+        for words in (".allow: any", ".peers: list", ".locator: has", ".locator.address", ".role: the", ": a gate or"):
             self.assertIn(f"due_cluster{words}", found)
 
 
