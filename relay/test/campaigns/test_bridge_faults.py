@@ -10,7 +10,7 @@ from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, r
 class BridgeCampaigns(SynchronousTestCase):
     """With the real servers."""
 
-    def test_redis(self):
+    def test_redis_faults_lose_nothing(self):
         """What was acknowledged is there once, and nobody is disconnected."""
         rows = redis_campaign(len(FAULTS), list(FAULTS), seed=2, pace=0.3)
         self.assertEqual([row["fault"] for row in rows], list(FAULTS))
@@ -19,7 +19,7 @@ class BridgeCampaigns(SynchronousTestCase):
             self.assertGreaterEqual(row["acknowledged"], 200)
             self.assertGreaterEqual(row["delivered"], 2 * row["acknowledged"])  # a subscriber on each node
 
-    def test_nats(self):
+    def test_nats_faults_lose_nothing(self):
         """The same of bridges and the bus, across a broker that is killed."""
         rows = broker_campaign("nats", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])

@@ -22,7 +22,7 @@ from relay.test.support.servers.node_process import NodeProcess, running
 class Campaigns(SynchronousTestCase):
     """What the long runs check, for a few seconds."""
 
-    def test_soak(self):
+    def test_soak_loses_and_duplicates_nothing(self):
         """Sessions whose connections break all the time lose nothing, do nothing twice, and keep the order."""
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)
@@ -52,7 +52,7 @@ class Campaigns(SynchronousTestCase):
 class Overload(SynchronousTestCase):
     """More than the node can do."""
 
-    def test_overload(self):
+    def test_overload_closes_no_connection(self):
         """Nobody is closed, over datagrams neither, and every answer comes and is right."""
         node = NodeProcess(overload.CONFIG)
         self.addCleanup(node.close)
@@ -77,11 +77,11 @@ class Clocks(SynchronousTestCase):
         self.assertEqual((figures["wrong"], figures["node_errors"]), ([], 0), run.node.log)
         self.assertGreater(figures["done"]["published"], 20)
 
-    def test_uv(self):
+    def test_clock_jumps_are_harmless_on_uv(self):
         """Nothing is closed, early or late on the uvloop reactor."""
         self.check("uv")
 
-    def test_epoll(self):
+    def test_clock_jumps_are_harmless_on_epoll(self):
         """Nor on Twisted's own."""
         self.check("epoll")
 
@@ -89,7 +89,7 @@ class Clocks(SynchronousTestCase):
 class Running(SynchronousTestCase):
     """The node as twistd runs it."""
 
-    def test_stop(self):
+    def test_signals_stop_node_cleanly(self):
         """SIGTERM and SIGINT end it with status 0; the node keeps its id over a restart."""
         node = NodeProcess()
         self.addCleanup(node.close)
@@ -102,7 +102,7 @@ class Running(SynchronousTestCase):
             self.assertEqual(node.process.wait(20), 0, node.log)
         self.assertEqual(len(names), 1)
 
-    def test_epoll(self):
+    def test_node_runs_on_epoll_reactor(self):
         """With ``reactor: epoll`` it runs on Twisted's own reactor."""
         with running(reactor="epoll") as node:
             self.assertGreater(node.metrics()["process_resident_memory_bytes"], 1e6)
@@ -140,7 +140,7 @@ class Running(SynchronousTestCase):
             size = answer.read(2)[1] & 0x7F
             return answer.read(size if size < 126 else int.from_bytes(answer.read(2), "big")).decode()
 
-    def test_reload(self):
+    def test_sighup_reloads_configuration(self):
         """SIGHUP applies what can change live, names what cannot, and refuses a broken file without harm."""
         with running() as node:
             path = Path(node.folder / "more.sock")

@@ -40,12 +40,12 @@ class Checker(SynchronousTestCase):
         record.read(rows, epoch)
         return "; ".join(record.problems)
 
-    def test_allowed(self):
+    def test_unknown_outcome_may_be_present_or_absent(self):
         """What was unknown may be there or not."""
         self.assertEqual(self.found((1, b"p0"), (2, b"q0")), "")
         self.assertEqual(self.found((1, b"p0"), (2, b"q0"), (3, b"p1")), "")
 
-    def test_lost(self):
+    def test_lost_publication_is_detected(self):
         """An acknowledged publication that is not there, or is elsewhere."""
         self.assertIn("was acknowledged at 2 and is at None", self.found((1, b"p0")))
         self.assertIn("was acknowledged at 1 and is at 2", self.found((1, b"q0"), (2, b"p0")))
@@ -60,7 +60,7 @@ class Checker(SynchronousTestCase):
         twice = self.found((1, b"p0"), (2, b"q0"), (3, b"p1"), before=lambda record: record.tell(3, b"other", EPOCH))
         self.assertIn("offset 3 was given to", twice)
 
-    def test_others(self):
+    def test_gaps_duplicates_and_reordering_are_detected(self):
         """Gaps, repeats, refused ones, strangers, another order, another epoch."""
         self.assertIn("not consecutive", self.found((1, b"p0"), (3, b"q0")))
         self.assertIn("stored twice", self.found((1, b"p0"), (2, b"q0"), (3, b"q0")))
@@ -102,7 +102,7 @@ class Rounds(SynchronousTestCase):
         options = Namespace(how=how, rounds=rounds, planted=planted, window=1200, seconds=0, seed=7)
         return asyncio.run(Campaign(options).run())
 
-    def test_killed(self):
+    def test_sigkill_loses_nothing_acknowledged(self):
         """SIGKILL at any moment: nothing that was acknowledged is lost."""
         figures = self.run_rounds("kill", 2)
         self.assertTrue(figures["ok"], figures)

@@ -31,7 +31,7 @@ OPTIONS = LogOptions(
 class CampaignTests(SynchronousTestCase):
     """Three processes."""
 
-    def test_rounds(self):
+    def test_leader_faults_lose_nothing(self):
         """The leader is killed, cut off and silent: nothing is lost, and all nodes agree afterwards."""
         how = "--how=kill-leader,cut-leader,stop-leader"
         options = parser().parse_args(["--rounds=3", how, "--workers=1", "--rate=100"])
@@ -62,7 +62,7 @@ class RecordTests(SynchronousTestCase):
         call = self.record.begin("k", action, argument, 1.0)
         self.record.end(call, end, 2.0, result, revision)
 
-    def test_sound(self):
+    def test_correct_history_has_no_problems(self):
         """Nothing, where all is well; an unknown write may be there or not."""
         self.call("write", "a", "done", revision=2)
         self.call("read", None, "done", "a")
@@ -73,7 +73,7 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual((self.record.lost(history), self.record.problems(history)), ([], []))
         self.assertEqual(self.record.counts(), {"acknowledged": 1, "reads": 1, "unknown": 2, "refused": 1})
 
-    def test_lost(self):
+    def test_lost_write_is_detected(self):
         """An acknowledged write that is not there, or at another revision."""
         self.call("write", "a", "done", revision=2)
         self.assertEqual(len(self.record.lost([])), 1)
@@ -101,7 +101,7 @@ class RecordTests(SynchronousTestCase):
         history = [(2, "k", "a"), (3, "k", "b")]
         self.assertEqual(self.record.problems(history), ["the operations of a key are not linearizable"])
 
-    def test_recovered(self):
+    def test_recovery_counts_only_later_writes(self):
         """Only writes that began after the fault tell that it is over."""
         record = self.record
         before = record.begin("k", "write", "a", 1.0)
@@ -124,7 +124,7 @@ class LedgerTests(SynchronousTestCase):
         self.assertEqual(len(problems), sum(wrong.values()))
         return wrong
 
-    def test_histories(self):
+    def test_history_violations_are_detected(self):
         """What is unknown may be stored; what is acknowledged has to be, once, at its place."""
         self.ledger.published("a", 1, 10)
         self.ledger.failed(11, "unknown")
@@ -135,7 +135,7 @@ class LedgerTests(SynchronousTestCase):
         self.ledger.history("a", [(3, 11), (4, 12), (5, 13)])
         self.assertEqual(self.found(), {"lost": 1, "doubled": 1, "done_after_all": 1})
 
-    def test_subscribers(self):
+    def test_subscriber_gaps_and_duplicates_are_detected(self):
         """One may have begun earlier than it had to, and have got further; a gap, a double or a late start is seen."""
         stored = [(offset, offset * 10) for offset in range(2, 6)]
         for offsets, gaps in (((1, 2, 3, 4, 5, 6), 0), ((3, 4, 5), 0), ((3, 5), 1), ((3, 4, 4, 5), 1), ((4, 5), 1)):

@@ -11,7 +11,7 @@ from relay.test.support.models.linearizability import Operation, linearizable
 class HistoryTests(SynchronousTestCase):
     """Several seeds, and what the check would notice."""
 
-    def test_linearizable(self) -> None:
+    def test_histories_are_linearizable(self) -> None:
         """Every history is that of one register, and all nodes have the same state in the end."""
         figures = campaign(1, 4)
         self.assertTrue(figures["ok"], figures)
@@ -19,7 +19,7 @@ class HistoryTests(SynchronousTestCase):
         self.assertTrue(all(figures[name] for name in ("not_done", "unknown", "kills", "cuts")), figures)
         self.assertGreater(figures["done"], 1000)
 
-    def test_notices(self) -> None:
+    def test_stale_lost_and_duplicate_writes_are_detected(self) -> None:
         """A stale read, a lost write and a write done twice are noticed."""
         write = Operation("write", "a", True, 1, 2)
         self.assertFalse(linearizable([write, Operation("read", None, "", 3, 4)], "", register))

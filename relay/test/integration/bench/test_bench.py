@@ -56,7 +56,7 @@ class QuickBench(SynchronousTestCase):
     def setUp(self):
         require("uvloop", "procfs", "go")
 
-    def test_ratios(self):
+    def test_cpu_cost_ratios_meet_targets(self):
         """A push costs the node on epoll at least 1.3 times what it costs it on relay's reactor, and a call to a
         handler at most 1 / 0.35 of what it costs a server that only echoes."""
         by_reactor, by_bare = [], []
@@ -76,7 +76,7 @@ class QuickBench(SynchronousTestCase):
 class Generators(SynchronousTestCase):
     """Both generators drive a node through the workloads that they know."""
 
-    def test_workloads(self):
+    def test_every_workload_runs_without_errors(self):
         """Every workload delivers something, in both forms and on every transport, without an error."""
         require("go")
         cases = [(name, "tcp", "relay") for name in NAMES]
@@ -96,14 +96,14 @@ class Generators(SynchronousTestCase):
                         break
                 self.assertTrue(delivered and not found.errors, (name, transport, dialect, found))
 
-    def test_which(self):
+    def test_compiled_generator_is_chosen_when_possible(self):
         """The compiled generator takes what it speaks, also at URLs with a query, and no secure channel."""
         compiled = ("tcp://h:1", "unix:///s", "ws://h/ws", "ws://h/socket.io/?EIO=4&transport=websocket")
         python = ("kcp://h:1", "quic://h:1", "tcp://h:1?key=abc", "unix:///s?prefer=1&key=abc")
         self.assertEqual([generator.compiled_for(each) for each in compiled], [True] * 4)
         self.assertEqual([generator.compiled_for(each) for each in python], [False] * 4)
 
-    def test_python(self):
+    def test_python_generator_gives_same_result_format(self):
         """The generator in Python gives results of the same form."""
         self.patch(generator, "generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
         with node() as server:
@@ -114,7 +114,7 @@ class Generators(SynchronousTestCase):
             with self.assertRaises(LoadFailed):
                 run(Load("spread", server.addresses["tcp"]))
 
-    def test_command(self):
+    def test_bench_command_measures_running_node(self):
         """``relay bench`` measures a node that runs already, and writes an object and a plot."""
         with contextlib.ExitStack() as stack:
             server = stack.enter_context(node())
@@ -127,7 +127,7 @@ class Generators(SynchronousTestCase):
         self.assertEqual((found["errors"], found["load"]["connections"]), (0, 4))
         ElementTree.fromstring(Path(plot).read_text("utf-8"))
 
-    def test_transports(self):
+    def test_other_transports_use_client_library(self):
         """Over a transport that the compiled generator does not speak the one in Python uses the client library."""
         for transport in ("secure", "udps"):
             options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "3", "--json"]
@@ -139,7 +139,7 @@ class Generators(SynchronousTestCase):
         refused = CliRunner().invoke(bench, ["echo", "--url", "gopher://127.0.0.1:1"])
         self.assertIsInstance(refused.exception, ConfigError)
 
-    def test_divided(self):
+    def test_load_is_divided_among_processes(self):
         """Several processes share the connections and the rate, and have names of their own."""
         found = loads("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
         self.assertEqual([each.connections for each in found], [25] * 4)
@@ -178,7 +178,7 @@ class Reached(SynchronousTestCase):
             self.assertTrue(1 <= batch <= 40, batch)
         self.assertGreater(found["durable publish, one publisher, p50 to a bare commit"]["value"], 0)
 
-    def test_stored(self):
+    def test_stored_data_is_recovered(self):
         """All publications are recovered, and a message of the last queue comes out of a node that was just started."""
         self.patch(recovery, "PUBLICATIONS", 700)
         self.patch(recovery, "QUEUES", 1500)
@@ -200,7 +200,7 @@ class Reached(SynchronousTestCase):
                 for each in sides:
                     self.assertGreater(dialects.cost_us(server, each, size, 2, 2, 0), 0)
 
-    def test_target(self):
+    def test_targets_are_compared_in_right_direction(self):
         """A bound is met on its own side."""
         self.assertEqual([Measurement("", 2, "", most).met for most in (1, 2, None)], [False, True, None])
         self.assertEqual([Measurement("", 2, "", None, {}, least).met for least in (3, 2)], [False, True])
@@ -222,7 +222,7 @@ class Figures(SynchronousTestCase):
     """Percentiles and plots."""
 
     @given(st.lists(st.integers(0, 10**12), min_size=1, max_size=50), st.floats(0.01, 1.0))
-    def test_percentiles(self, values: list[int], part: float):
+    def test_percentiles_are_within_one_bucket(self, values: list[int], part: float):
         """Each percentile of the log histogram is the exact one, or at most 1.6 % (one bucket) above."""
         histogram = Counter(python_load.bucket_ns(value) for value in values)
         rank = next(i for i in range(1, len(values) + 1) if i >= part * len(values))
@@ -230,7 +230,7 @@ class Figures(SynchronousTestCase):
         found = percentile_us(histogram, part) * 1000
         self.assertTrue(exact - 1 <= found <= exact * 65 / 64 + 2, (exact, found))
 
-    def test_chart(self):
+    def test_chart_is_well_formed(self):
         """A chart is well-formed whatever the names are, and every point is inside of it."""
         for log in (False, True):
             svg = chart("a < b & c", "x", "y", {"<one>": [(1, 5), (1000, 70)], "two": [(3, 0.5)]}, log, log)
@@ -243,7 +243,7 @@ class Figures(SynchronousTestCase):
         with self.assertRaises(ValueError):
             chart("", "", "", {})
 
-    def test_cores(self):
+    def test_server_and_load_get_separate_cores(self):
         """Server and load have a core of their own where there are two."""
         usable = os.sched_getaffinity(0)
         server, load = cores()

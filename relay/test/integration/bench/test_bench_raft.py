@@ -16,7 +16,7 @@ from relay.cli.bench import bench
 class RaftBenchTests(SynchronousTestCase):
     """The command."""
 
-    def test_runs(self):
+    def test_each_installed_cluster_is_measured(self):
         """Writes are acknowledged by each cluster; what is not installed is named as missing."""
         words = ["raft", "--window=20", "--seconds=0.5", "--warmup=0.1", "--rounds=1", "--json"]
         found = shutil.which
@@ -34,7 +34,7 @@ class RaftBenchTests(SynchronousTestCase):
         self.assertIn("etcd: missing: not installed: etcd, etcdctl", lines[-1])
         self.assertEqual(len(lines), 4)
 
-    def test_medians(self):
+    def test_rounds_are_summarized_by_median(self):
         """Of several rounds the medians count, and the spread of the rates is kept."""
         cell = {"p50_ms": 1.0, "p99_ms": 2.0, "cpu_us": 3.0, "generator_cpu_us": None, "errors": 0, "first_error": ""}
         found = raft._median([{**cell, "rate": rate} for rate in (5.0, 1.0, 3.0)])

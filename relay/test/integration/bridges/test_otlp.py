@@ -37,7 +37,7 @@ class CollectorTests(TestCase):
         for _ in range(count):
             way.tracer.start_span("one").end()
 
-    async def test_taken(self) -> None:
+    async def test_spans_are_flushed_before_stop(self) -> None:
         """What was made arrives before the end, by one thread, which ends too."""
         self.patch(exporter, "END_S", WAIT_S)  # however slow the machine is
         before = set(threading.enumerate())
@@ -65,7 +65,7 @@ class CollectorTests(TestCase):
         await way.close()
         self.assertEqual((len(self.server.spans), way.counts), (20, (20, 15)))
 
-    async def test_rest(self) -> None:
+    async def test_refusal_causes_pause_without_blocking_stop(self) -> None:
         """After a refusal there is a pause; a collector that says nothing does not keep anybody from stopping."""
         self.server.status = 400
         way = self.begin(pause_s=3.0, timeout_s=30, spans_max=1)

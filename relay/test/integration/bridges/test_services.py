@@ -39,13 +39,13 @@ class Choice(SynchronousTestCase):
             each.well = each.instance.address != "ill"
         return "".join(found.instance.address for _ in range(count) if (found := known.choose()))
 
-    def test_weights(self):
+    def test_choices_follow_weights(self):
         """As often as they say, and spread."""
         found = self.chosen(12, Instance("x", 3), Instance("y", 2), Instance("z"), Instance("0", 0))
         self.assertEqual(Counter(found), {"x": 6, "y": 4, "z": 2})
         self.assertNotIn("xxx", found)
 
-    def test_near(self):
+    def test_nearest_healthy_instance_is_preferred(self):
         """The zone, else the region, else any; not who drains or is ill; a zone of another region is not this one."""
         far, region = Instance("f", zone="a", region="south"), Instance("r", zone="b", region="north")
         ill, drains = Instance("ill", zone="a"), Instance("d", zone="a", draining=True)
@@ -206,7 +206,7 @@ class Calling(WithServers):
         self.addCleanup(lambda: self.server.stop(0).wait())
         return f"127.0.0.1:{port}"
 
-    def test_grpc(self):
+    def test_grpc_service_calls_work_end_to_end(self):
         """Messages beyond the windows of HTTP/2, more calls than streams, errors, cancel, health; a server that stops
         with grace answers what it has."""
         address = self.grpc_server()

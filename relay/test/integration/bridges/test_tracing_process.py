@@ -133,7 +133,7 @@ class ProcessTests(SynchronousTestCase):
         (line,) = [each for each in lines if "publish" in each["message"]]
         self.assertEqual((line["trace_id"], line["span_id"]), (TRACE, CALLER))
 
-    def test_reload(self):
+    def test_reload_turns_tracing_on_and_off(self):
         """Traces begin and end with a changed configuration."""
         self.begin(one_in=1)
         tracing = self.node.config.pop("tracing")
@@ -147,7 +147,7 @@ class ProcessTests(SynchronousTestCase):
         self.collector.wait(lambda: bool(self.names()))
         self.assertEqual(self.names(), {"loud"})
 
-    def test_down(self):
+    def test_failing_collector_is_retried_quietly(self):
         """A collector that takes nothing gets a request now and then, and the log one line; when it is well again it
         gets spans. One that does not answer does not keep the node from stopping."""
         self.begin(one_in=1, pause_s=0.5, timeout_s=20)

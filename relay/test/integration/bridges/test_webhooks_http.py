@@ -129,7 +129,7 @@ class HttpTests(TestCase):
             first.setdefault(each["id"], each)
         self.receiver.events = list(first.values())
 
-    async def test_failures(self) -> None:
+    async def test_events_arrive_in_order_despite_failures(self) -> None:
         """Errors, no answers and broken connections in between: all arrive, in order."""
         statuses = [500, 200, 503, 404, 200, 429, 301, 200, 200, 500]
 
@@ -169,7 +169,7 @@ class HttpTests(TestCase):
         await self.receiver.when(lambda: len(self.receiver.events) >= 100)
         self.assert_in_order(100)
 
-    async def test_restarts(self) -> None:
+    async def test_restarts_lose_no_events(self) -> None:
         """The node stops in the middle, again and again: nothing is lost, the order kept; repeated only what was under
         way when it stopped."""
         first = 0
@@ -188,7 +188,7 @@ class HttpTests(TestCase):
         self.assertLessEqual(told - len(self.receiver.events), 4 * 2 * 3)
         self.assert_in_order(160)
 
-    async def test_example(self) -> None:
+    async def test_documented_receiver_verifies_and_prints_events(self) -> None:
         """The receiver of the documentation prints the events, once; a request with another secret is refused."""
         receiver = Receiver({**os.environ, "RELAY_WEBHOOK_SECRET": SECRET})
         self.reactor.spawnProcess(

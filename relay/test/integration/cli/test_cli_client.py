@@ -157,7 +157,7 @@ class CommandTests(unittest.TestCase):
         )
         self.assertIn("keeps no history", await self.output("history", "other", status=1))
 
-    async def test_last(self) -> None:
+    async def test_last_values_are_read_and_cleared(self) -> None:
         """The last value of each channel, read once or before what is live; an empty one takes it away."""
         for number in range(3):
             await self.output("pub", f"pos.{number}", str(number), "--retain", user="ann")
@@ -222,7 +222,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(await serve.ended, 0)
         self.assertIn("upper  <", serve.out.decode())
 
-    async def test_trace(self) -> None:
+    async def test_trace_passes_between_commands(self) -> None:
         """The trace in a command's environment goes to the command that answers."""
         serve = self.command("serve", "where", "echo $TRACEPARENT $TRACESTATE")
         await serve.said(b"answering")
@@ -246,7 +246,7 @@ class CommandTests(unittest.TestCase):
         serve.process.signalProcess("INT")
         self.assertEqual(await serve.ended, 0)
 
-    async def test_push(self) -> None:
+    async def test_push_reports_recipients_or_fails(self) -> None:
         """push says how many were reached, and fails when nobody was."""
         sub = self.command("sub", "--pushes", "note.*", "--count", "1", user="bob")
         await sub.said(b"listening as bob")
@@ -429,7 +429,7 @@ class StatusTests(unittest.TestCase):
             self.assertEqual(page_of(url), page)
         self.assertRaises(ConfigError, page_of, "unix:/x")
 
-    def test_samples(self) -> None:
+    def test_metrics_are_summed_over_labels(self) -> None:
         """Metrics are summed over their labels; comments and nonsense are left out."""
         text = '# HELP a b\na{x="1"} 2\na{x="2"} 3.5\nb 1e3\nc nonsense\n'
         self.assertEqual(samples(text), {"a": 5.5, "b": 1000.0})

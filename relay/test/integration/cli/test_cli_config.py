@@ -34,7 +34,7 @@ class CommandCase(ConfigCase):
 class ConfigCommandTests(CommandCase):
     """``relay config``."""
 
-    def test_check(self):
+    def test_check_accepts_valid_file(self):
         """A valid file is said to be, with status 0."""
         path = self.file("data: x")
         result = self.run_command("check", path)
@@ -78,7 +78,7 @@ class ConfigCommandTests(CommandCase):
         result = self.run_command("check", self.file(""), RELAY_REACTOR="epol")
         self.assertIn("there is no reactor 'epol'", result.stderr)
 
-    def test_show(self):
+    def test_show_prints_loadable_configuration(self):
         """What is shown is the effective configuration: it can be loaded again and is the same."""
         text = "limits: {channels_max: 5}\nauth: {static: [{name: änn, password_scrypt: {env: KEY}}]}\n"
         path = self.file(text)
@@ -106,13 +106,13 @@ class ConfigCommandTests(CommandCase):
         """A mistake is raised as what the frame turns into one line."""
         self.assertIsInstance(self.run_command("show", self.file("limts: 3")).exception, ConfigError)
 
-    def test_schema(self):
+    def test_schema_describes_settings(self):
         """The schema is JSON that knows the settings."""
         schema = json.loads(self.run_command("schema").stdout)
         self.assertIn("2020-12", schema["$schema"])
         self.assertIn("frame_bytes_max", schema["$defs"]["Limits"]["properties"])
 
-    def test_password(self):
+    def test_password_prints_usable_hash(self):
         """The hash is one that the node takes, of the password that was given."""
         for options, text in (([], "hunter2\nhunter2\n"), (["--stdin"], "hunter2\r\n")):
             result = self.run_command("password", *options, input=text)
@@ -145,7 +145,7 @@ class DocumentationTests(CommandCase):
         self.assertEqual(links - anchors, set())
         self.assertGreater(len(links), 10)
 
-    def test_units(self):
+    def test_unit_is_derived_from_setting_name(self):
         """The unit of a number is told by its name."""
         self.assertEqual(
             [unit(name) for name in ("drain_s", "deadline_s_max", "slow_operation_ms", "queue_bytes_max",
@@ -173,7 +173,7 @@ class FrameTests(CommandCase):
             status = main.run(["made-up"])
             return status, outputs[1].getvalue().decode()
 
-    def test_statuses(self):
+    def test_failures_map_to_exit_statuses(self):
         """A failure is one line on standard error, and its kind is the exit status; Ctrl-C ends the line it is on."""
         for error, status, line in (
             (ConfigError("a: b"), 2, "relay: a: b\n"),
@@ -215,14 +215,14 @@ class FrameTests(CommandCase):
             assert command is not None
             self.assertEqual((command.name, bool(command.help)), (name, True))
 
-    def test_completion(self):
+    def test_completion_scripts_name_their_variable(self):
         """The scripts for completion name the variable that makes the command complete."""
         for shell in ("bash", "zsh", "fish"):
             with CliRunner().isolation() as outputs:
                 self.assertEqual(main.run(["completion", shell]), 0)
                 self.assertIn(f"{main.COMPLETION_VARIABLE}={shell}_complete", outputs[0].getvalue().decode())
 
-    def test_completes(self):
+    def test_commands_complete_with_help(self):
         """Commands are completed with their help."""
         found = main.cli.shell_complete(click.Context(main.cli), "co")
         self.assertEqual(

@@ -38,7 +38,7 @@ RELAY = "import sys; from relay.cli.main import run; sys.exit(run(sys.argv[1:]))
 class OptionTests(SynchronousTestCase):
     """What the commands are made of."""
 
-    def test_help(self):
+    def test_fields_become_options_with_help(self):
         """Fields are options with their words; what would say who the caller is has another name."""
         text = " ".join(CliRunner().invoke(cli, ["session", "end", "--help"]).output.split())
         self.assertIn("session end [OPTIONS] [SESSION]", text)
@@ -59,7 +59,7 @@ class OptionTests(SynchronousTestCase):
             done = CliRunner().invoke(cli, ["admin", *words])
             self.assertIn(said, done.output.replace("\n", " "))
 
-    def test_table(self):
+    def test_table_omits_empty_columns_and_escapes_names(self):
         """Columns below their names; empty ones are left out, and no name reaches the terminal as a command."""
         rows = [
             {"user": "ann", "device": "", "started_at_ms": 0},
@@ -112,7 +112,7 @@ class MakeTests(SynchronousTestCase):
         file.write_text(json.dumps({"auth": {"jwt": [entry | issuer, {**entry, "name": "other", "secret": OTHER}]}}))
         return CliRunner().invoke(cli, ["token", "make", "ann", "--config", str(file), *options])
 
-    def test_claims(self):
+    def test_token_has_all_required_claims(self):
         """All that the entry checks is in it, under the names that it has there."""
         may = ("--may", "call=$admin.**", "--may", "call=a", "--realm", "r")
         done = self.make("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
@@ -129,7 +129,7 @@ class MakeTests(SynchronousTestCase):
             },
         )
 
-    def test_mistakes(self):
+    def test_errors_suggest_a_fix(self):
         """Each is told with what would be right."""
         for options, words in (
             ((), "one of shop, other is needed"),
@@ -143,7 +143,7 @@ class MakeTests(SynchronousTestCase):
 class ThiefTests(NodeCase):
     """A stolen token: found, thrown out, and of no use from then on."""
 
-    def test_thief(self):
+    def test_stolen_token_stays_revoked_after_restart(self):
         """Also after the node was started again."""
         stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
         thief = self.listener(stolen)

@@ -114,7 +114,7 @@ class Queues(TestCase):
             self.assertNotIn("Traceback", err.decode())
             self.assertIn(f"waiting    {waiting}\n", await self.output("info", "jobs"))
 
-    def test_help(self) -> None:
+    def test_every_command_has_help(self) -> None:
         """All commands have a line of help."""
         shown = CliRunner().invoke(cli, ["queue", "--help"])
         self.assertEqual(shown.exit_code, 0)

@@ -40,7 +40,7 @@ def run(*words: str, stdin: bytes = b"", **more: Any) -> Result:
 class InitTests(SynchronousTestCase):
     """Files of a new cluster."""
 
-    def test_files(self) -> None:
+    def test_generated_files_are_valid_and_match_examples(self) -> None:
         """They are valid, name one another, and are those of docs/examples."""
         folder = Path(self.mktemp())
         result = run("init", str(folder))
@@ -65,7 +65,7 @@ class InitTests(SynchronousTestCase):
         self.assertEqual(json.loads(result.stdout)["files"], [str(folder / f"n{node}.yaml") for node in (1, 2, 3)])
         self.assertNotEqual((folder / "n1.yaml").read_text(), "mine")
 
-    def test_machines(self) -> None:
+    def test_multi_host_cluster_gets_private_secret(self) -> None:
         """Over several machines nodes prove themselves by a secret, which is made and only the owner reads."""
         folder = Path(self.mktemp())
         result = run("init", str(folder), "--host", "10.0.0.1", "--host", "10.0.0.2", "--host", "fd00::3")
@@ -299,7 +299,7 @@ class ClusterTests(SynchronousTestCase):
 class ExampleTests(SynchronousTestCase):
     """docs/examples/cluster."""
 
-    def test_start(self) -> None:
+    def test_one_command_runs_three_nodes(self) -> None:
         """One command starts three nodes that elect a leader, and stops them."""
         folder = Path(self.mktemp()).resolve()
         shutil.copytree(CLUSTER_EXAMPLES, folder)

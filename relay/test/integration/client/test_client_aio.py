@@ -151,7 +151,7 @@ class AsyncioClientTests(unittest.TestCase):
 
         return self.run_scenario(scenario)
 
-    def test_uvloop(self) -> Deferred[None]:
+    def test_client_runs_on_uvloop(self) -> Deferred[None]:
         """It runs on uvloop as it does on asyncio's own event loop."""
         require("uvloop")
         import uvloop

@@ -32,7 +32,7 @@ LOOK_S = 0.02
 class WordsTests(SynchronousTestCase):
     """What is read and written."""
 
-    def test_announcement(self):
+    def test_announcement_needs_secret_and_name(self):
         """A port for who has the secret and the name; nothing else is believed."""
         sent = announcement(b"secret", "mesh", 7400)
         self.assertEqual(announced(b"secret", "mesh", sent), 7400)
@@ -43,7 +43,7 @@ class WordsTests(SynchronousTestCase):
         ):  # fmt: skip
             self.assertEqual(announced(secret, name, datagram), 0)
 
-    def test_addresses(self):
+    def test_addresses_are_parsed_with_clear_errors(self):
         """As people write them; what is wrong says what was expected."""
         for text, pair in (("a.b:1", ("a.b", 1)), ("[::1]:7400", ("::1", 7400)), (" h:65535\n", ("h", 65_535))):
             self.assertEqual(host_and_port(text), pair)
@@ -162,7 +162,7 @@ class Finding(ReactorTestCase):
         dialers = node.links.dialers
         return {each for each, dialer in dialers.items() if dialer.link and dialer.link.stands} == set(others)
 
-    def test_found(self):
+    def test_discovered_nodes_link_and_are_forgotten(self):
         """Both have a link when one has found the other, itself and nobody; who is gone is forgotten, and found again
         under another number."""
 
@@ -180,7 +180,7 @@ class Finding(ReactorTestCase):
 
         self.drive(body)
 
-    def test_vanished(self):
+    def test_vanished_node_is_forgotten(self):
         """A node whose own link is gone is forgotten, though the link to it still stands."""
 
         async def body() -> None:
@@ -192,7 +192,7 @@ class Finding(ReactorTestCase):
 
         self.drive(body)
 
-    def test_hubs(self):
+    def test_late_node_links_to_hub_and_few_others(self):
         """Who comes when there are ``direct_max`` links to the hub and few others, and has a way to everybody."""
 
         async def body() -> None:

@@ -62,7 +62,7 @@ class Tokens(SynchronousTestCase):
             return False
         return member.done and voter.done
 
-    def test_proves(self):
+    def test_token_is_bound_to_expiry_and_cluster(self):
         """A token is good with its own end, for its own cluster."""
         ticket, key = read_token(TOKEN + "\n")
         self.assertTrue(self.shake(key, ticket))
@@ -119,7 +119,7 @@ class Door(SynchronousTestCase):
         self.clock.advance(1)
         self.assertEqual(self.ended, [ENDED])
 
-    def test_dials(self):
+    def test_hubs_are_always_dialled(self):
         """Hubs always, for both purposes; other members while there are few, and neither has a token."""
         roles = {1: HUB, 2: HUB, MEMBERS[1]: 0, MEMBERS[2]: LEAF}
         known = {node: PathAdvertisement(node, 0, 1, role, f"tcp:n{node}:1") for node, role in roles.items()}
@@ -130,7 +130,7 @@ class Door(SynchronousTestCase):
             self.comers(node=MEMBER, **settings).learn(known)
             self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
 
-    def test_mistakes(self):
+    def test_invalid_settings_are_reported(self):
         """Of the section."""
         secret = SECRET.decode()
         for settings, part in (
@@ -222,7 +222,7 @@ class Nodes(SynchronousTestCase):
         words = [sys.executable, "-c", "from relay.cli.main import main; main()", "cluster", "status"]
         return subprocess.run([*words, "--url", self.first.tcp, *more], capture_output=True, text=True, check=False)
 
-    def test_nodes(self):
+    def test_nodes_join_and_leave_without_trace(self):
         """Two join, with the secret and with a token, and have everything; they go, and nothing is left of them."""
         self.well(3)
         asyncio.run(self.before())

@@ -26,7 +26,7 @@ class ProcessTests(SynchronousTestCase):
                         return answer["result"]
         raise TimeoutError(text)
 
-    def test_cluster(self):
+    def test_cluster_survives_failover_and_replacement(self):
         """Everything that only processes show."""
         cluster = Processes()
         self.addCleanup(cluster.close)

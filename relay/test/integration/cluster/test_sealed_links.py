@@ -130,7 +130,7 @@ class Sealing(SynchronousTestCase):
         self.assertIsNone(msgspec.msgpack.decode(hello)[10])
 
     @given(st.lists(st.binary(min_size=1, max_size=60), max_size=8), st.lists(st.integers(1, 90), max_size=20))
-    def test_pieces(self, frames: list[bytes], cuts: list[int]) -> None:
+    def test_frames_are_independent_of_chunking(self, frames: list[bytes], cuts: list[int]) -> None:
         """However the sealed stream is cut, the frames are the same."""
         pair = Pair()
         stream = b"".join(pair.records(*frames))
@@ -139,7 +139,7 @@ class Sealing(SynchronousTestCase):
             stream = stream[size:]
         self.assertEqual(pair.got, frames)
 
-    def test_large(self):
+    def test_large_frame_is_split_into_records(self):
         """The largest frame goes in records that are small enough to be held before any of it is believed."""
         pair = Pair()
         frames = [bytes([size % 251]) * size for size in (RECORD_BYTES_MAX - 4, RECORD_BYTES_MAX, FRAME_BYTES_MAX, 1)]
@@ -152,7 +152,7 @@ class Sealing(SynchronousTestCase):
             self.assertLessEqual(size, LENGTH_BYTES + RECORD_BYTES_MAX + 16)
             stream = stream[size:]
 
-    def test_lanes(self):
+    def test_frames_are_encrypted_in_send_order(self):
         """What waits is sealed when it is written: a heartbeat that passes entries opens before them."""
         pair = Pair()
         pair.outgoing.pauseProducing()
@@ -177,7 +177,7 @@ class Sealing(SynchronousTestCase):
         self.assertEqual(pair.got, frames)
         self.assertEqual([secrets.count(each) for each in dict.fromkeys(secrets)], [3, 3, 3, 3, 3, 3, 1])
 
-    def test_bound(self):
+    def test_record_limit_is_below_aes_gcm_limits(self):
         """The bound of a link's records is far below those of AES-GCM (2^32 records; RFC 8446: 2^24.5 of 16 KiB)."""
         pair = Pair()
         assert pair.outgoing._sealer is not None
@@ -191,7 +191,7 @@ class Sealing(SynchronousTestCase):
             self.assertIsNone(end.handshake.take_keys())
             self.assertEqual(end.handshake._ephemeral, b"")
 
-    def test_vector(self):
+    def test_keys_and_record_match_vector(self):
         """The keys and a record, composed from the page with the library's primitives, and as they were once."""
         ours, theirs = (X25519PrivateKey.from_private_bytes(bytes([each]) * 32) for each in (66, 64))
         hellos = []
@@ -243,7 +243,7 @@ class Tampering(SynchronousTestCase):
             more = pair.records(*(b"x" * 8192 for _ in range(4)))
             self.ends(pair, changed, *more, got=[], why="secure channel: a record")
 
-    def test_truncated(self):
+    def test_truncated_record_is_rejected(self):
         """A record that lacks its end does not open with what follows, nor when the connection ends."""
         (record,) = Pair().records(b"frame")
         for size in range(1, len(record)):
@@ -265,7 +265,7 @@ class Tampering(SynchronousTestCase):
         ):
             self.ends(Pair(), *sent, got=good)
 
-    def test_reflected(self):
+    def test_reflected_record_is_rejected(self):
         """A node's own records do not come back to it: nothing comes behind the acceptor's proof."""
         for frames in ((b"frame",), (b"x",), (b"x" * 300,)):
             pair = Pair()

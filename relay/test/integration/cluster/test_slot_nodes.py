@@ -105,7 +105,7 @@ class Work:
 class Nodes(SynchronousTestCase):
     """Real processes; one start for all, as it takes most of the time."""
 
-    def test_nodes(self):
+    def test_clients_see_acknowledged_data_after_node_death(self):
         """Everything that clients see."""
         channels = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
         with cluster(before=self.fill, channels=channels) as self.nodes:

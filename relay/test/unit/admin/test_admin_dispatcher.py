@@ -52,7 +52,7 @@ class TableTests(SynchronousTestCase):
             if dot:
                 self.assertIn(noun, COMMANDS)
 
-    def test_fields(self):
+    def test_fields_have_descriptions_and_unique_numbers(self):
         """Each has a sentence, and a number that no other one has."""
         seen = set()
         structs = [each for operation in OPERATIONS.values() for each in (operation.request, operation.reply)]
@@ -127,7 +127,7 @@ class SessionTests(OperationsCase):
         page: SessionPage = self.ask(operations.LIST_SESSIONS, msgspec.convert(wanted, ListSessions), caller)
         return [each.user for each in page.sessions]
 
-    def test_list(self):
+    def test_sessions_are_listed_newest_first_within_realm(self):
         """The newest first, by whatever is known of them; those of other realms are not there."""
         self.guest("ann", "203.0.113.7", token="t1", device="phone")
         self.guest("bob", "203.0.113.200", token="t2")
@@ -153,7 +153,7 @@ class SessionTests(OperationsCase):
             "nonsense", self.refused(errors.BadBody, operations.LIST_SESSIONS, ListSessions(address="nonsense"))
         )
 
-    def test_client(self):
+    def test_sessions_are_filtered_by_client_protocol_and_idle_time(self):
         """By what the client calls itself, what it speaks, and how long it has said nothing."""
         guest = self.guest("ann", client="relay-js/2.1")
         self.guest("bob", client="other/1")
@@ -207,7 +207,7 @@ class SessionTests(OperationsCase):
         self.assertEqual(self.ask(operations.END_SESSIONS, EndSessions(everybody=True)).sessions, 51)
         self.assertEqual(self.core.hub.sessions, {})
 
-    def test_refresh(self):
+    def test_refresh_closes_clients_without_new_token(self):
         """Clients are asked for a new token; who has none when the time is up is closed as expired."""
         ann, bob = self.guest("ann", token="t1"), self.guest("bob", token="t2")
         request = RefreshSessions(method="jwt", within_s=20)
@@ -237,7 +237,7 @@ class RevocationTests(OperationsCase):
             self.guest("ann", token="own")
             self.revocations = self.opened()
 
-    def test_user(self):
+    def test_revoking_user_spares_later_tokens(self):
         """All tokens that a user has; one that is issued afterwards is good."""
         thief = self.guest("ann", token="t1")
         old = self.checked(msgspec.defstruct("H", [("user", str, "ann"), ("realm", str, ""), ("token", str, "t0")])())
@@ -253,7 +253,7 @@ class RevocationTests(OperationsCase):
         self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken())
         self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token="a", user="b"))
 
-    def test_limit(self):
+    def test_revocations_are_limited_and_expire(self):
         """So many are remembered; those that have run out make room."""
         now = int(self.core.hub.wall())
         for name in "abc":
@@ -291,7 +291,7 @@ class DeskTests(OperationsCase):
         said = self.refused(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader)
         self.assertIn("relay key api NAME --role operate", said)
 
-    def test_log(self):
+    def test_only_changes_are_logged(self):
         """Who changes something leaves a line, refused or not; who looks does not."""
         with capturedLogs() as events:
             self.ask(operations.LIST_SESSIONS, ListSessions())

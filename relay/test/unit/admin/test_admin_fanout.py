@@ -38,7 +38,7 @@ from relay.wire.handshake import SubscribeOptions
 class TableTests(SynchronousTestCase):
     """What the table says of nodes."""
 
-    def test_nodes(self):
+    def test_cluster_replies_can_name_missing_nodes(self):
         """What all nodes answer has room to say who did not, and a field to name one; rows have the order's columns."""
         for name, operation in OPERATIONS.items():
             with self.subTest(name):
@@ -52,7 +52,7 @@ class TableTests(SynchronousTestCase):
                     columns = rows.item_type.cls.__struct_fields__
                     self.assertLessEqual(set(operation.pages.ranks.values()), set(columns))
 
-    def test_merged(self):
+    def test_replies_are_merged_across_nodes(self):
         """Sums, the largest, series by their ends, and rows about the same thing."""
         rows = ChannelShown(channel="a", members=2, nodes=("1",)), ChannelShown(channel="b", members=1)
         one = ChannelPage(channels=rows)
@@ -98,7 +98,7 @@ class ClusterCase(SynchronousTestCase):
 class ListTests(ClusterCase):
     """The same list from every node."""
 
-    def test_sessions(self):
+    def test_session_list_pages_across_nodes(self):
         """The newest first, wherever they are; a page goes on at any other node."""
         for number in range(10):
             self.guest(number % 3 + 1, f"u{number}")
@@ -236,7 +236,7 @@ class OneTests(ClusterCase):
         with self.assertRaisesRegex(errors.NotFound, "has ended"):
             self.desks.ask(1, "session.show", session=id_)
 
-    def test_revoked(self):
+    def test_revocation_reaches_all_nodes(self):
         """All tokens of a user, on all nodes."""
         guests = [self.guest(node, "eve") for node in (1, 2, 3)]
         self.assertEqual(self.desks.ask(2, "token.revoke", user="eve").sessions, 3)
@@ -263,7 +263,7 @@ class MissingTests(ClusterCase):
         self.assertEqual(reply.answered + len(reply.missing), 3)
         return reply, {each.node: each.why for each in reply.missing}
 
-    def test_lost(self):
+    def test_unlinked_node_is_reported_immediately(self):
         """A node without links is named at once; a session that may be there is not said to have ended."""
         self.cluster.part(3)
         page, missing = self.missing(1, "session.list")
@@ -303,7 +303,7 @@ class OlderTests(ClusterCase):
         self.cluster.join(3)
         self.cluster.settle(1)
 
-    def test_older(self):
+    def test_older_node_is_reported_but_still_ends_sessions(self):
         """It is left out of lists, and named; it still ends its sessions for the others, and they theirs for it."""
         users = [self.guest(node, "eve") for node in (1, 2, 3)]
         page = self.desks.ask(1, "session.list")
@@ -334,7 +334,7 @@ class TraceTests(ClusterCase):
         """Node, name and count of each."""
         return [(each.node, each.step, each.count) for each in shown.steps]
 
-    def test_publish(self):
+    def test_publish_trace_spans_all_nodes(self):
         """Whoever looks sees the steps on all nodes that a message reaches, in one trace."""
         ann, *_ = self.guest(1, "ann"), self.guest(2, "bob", "room"), self.guest(3, "eve", "room")
         for node in (1, 2, 3):
@@ -348,7 +348,7 @@ class TraceTests(ClusterCase):
             following.cancel()
             self.cluster.settle()
 
-    def test_call(self):
+    def test_trace_shows_remote_call_and_push(self):
         """A provider elsewhere was asked; a push was sent to where the user is."""
         ann, bob = self.guest(1, "ann"), self.guest(2, "bob")
         bob.send(kinds.REGISTER, "price")
@@ -365,7 +365,7 @@ class TraceTests(ClusterCase):
         self.assertEqual([each[:2] for each in self.steps(call)], steps)
         self.assertIn(("2", "delivered", 1), self.steps(push))
 
-    def test_receiver(self):
+    def test_following_user_shows_messages_from_other_nodes(self):
         """Who follows a user sees what reaches them from a node that does not know it; others do not."""
         ann, _ = self.guest(1, "ann"), self.guest(2, "bob", "room")
         seen, others = self.follow(3, user="bob"), self.follow(1, user="eve")
@@ -385,7 +385,7 @@ class TraceTests(ClusterCase):
         for core in self.cluster.cores.values():
             self.assertEqual((core.hub.on_accepted, core.hub.on_delivered, core.hub.on_sent), (None, None, ()))
 
-    def test_lost(self):
+    def test_unreachable_node_is_reported_and_followed_later(self):
         """A node that is not reached is named, and followed when it is back."""
         self.cluster.part(2)
         seen = self.follow(1)
@@ -399,7 +399,7 @@ class TraceTests(ClusterCase):
         self.cluster.settle(1)
         self.assertEqual((seen[-1].node, seen[-1].name, seen[-1].missing), ("2", "b", ()))
 
-    def test_gone(self):
+    def test_followed_node_is_followed_again_after_return(self):
         """The one that is followed by its number leaves, and is followed again when it comes back."""
         seen, bob = self.follow(1, node="2"), self.guest(2, "bob")
         self.cluster.part(2)

@@ -20,7 +20,7 @@ from relay.wire import kinds
 class MessageTests(ApiCase):
     """Publish, push and call."""
 
-    def test_publish(self):
+    def test_publish_reaches_members_and_returns_count(self):
         """The whole request as an object: members get the message, from nobody; the answer counts them."""
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "room.1")
@@ -76,7 +76,7 @@ class MessageTests(ApiCase):
                 found = msgspec.json.decode(answer.body)
                 self.assertEqual((found["offset"], found.get("repeated", False)), (number, repeated), answer)
 
-    def test_push(self):
+    def test_push_reaches_each_kind_of_target(self):
         """To a user, a device, everybody and a queue; to nobody is 404."""
         guest = self.core.guest("ann", device="phone")
         other = self.core.guest("bob")
@@ -91,7 +91,7 @@ class MessageTests(ApiCase):
         for target in (b'"user":"ann","queue":"a"', b'"everybody":true,"user":"ann"', b'"device":"phone"'):
             self.problem(422, "push", b'{"name":"x",%s}' % target)
 
-    def test_call(self):
+    def test_call_returns_provider_result(self):
         """Whoever provides the procedure is asked; the answer is a value, text or bytes."""
         guest = self.core.guest("ann")
         guest.send(kinds.REGISTER, "price.of")
@@ -124,7 +124,7 @@ class MessageTests(ApiCase):
         self.assertEqual(cancelled.seq, asked.seq)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_msgpack(self):
+    def test_msgpack_request_gets_msgpack_response(self):
         """MessagePack in, MessagePack out; a value in it reaches members as JSON."""
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "room.1")
@@ -140,7 +140,7 @@ class MessageTests(ApiCase):
 class ManyTests(ApiCase):
     """Many messages with one request."""
 
-    def test_broadcast(self):
+    def test_broadcast_continues_past_refusing_channel(self):
         """One message to many channels; what one refuses the others get all the same."""
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "**")
@@ -151,7 +151,7 @@ class ManyTests(ApiCase):
         self.assertEqual([each.name for each in guest.take(kinds.EVENT)], ["a", "kept.1", "b"])
         self.problem(422, "broadcast", b'{"channels":[],"text":"hi"}')
 
-    def test_batch(self):
+    def test_batch_replies_are_ordered_and_independent(self):
         """One answer each, in order, whenever they come; a mistake in one is its own."""
         guest = self.core.guest("ann")
         guest.send(kinds.REGISTER, "price")
@@ -194,7 +194,7 @@ class ManyTests(ApiCase):
 class MistakeTests(ApiCase):
     """Bad input is answered with what was expected, and where."""
 
-    def test_requests(self):
+    def test_invalid_arguments_are_rejected(self):
         """Missing, unknown, wrong, contradicting and endless arguments."""
         for body, status, at, words in (
             (b"", 422, "$", "channel"),
@@ -222,7 +222,7 @@ class MistakeTests(ApiCase):
         inside = self.problem(422, "batch", b'{"steps":[{"push":{"name":"a","codec":"yaml"}}]}')
         self.assertEqual((inside["at"], "one of cbor" in inside["detail"]), ("$.steps[0].push.codec", True))
 
-    def test_paths(self):
+    def test_unknown_operation_suggests_nearest(self):
         """An unknown operation names the nearest; another method says which there are."""
         self.assertIn("/api/v1/publish", self.problem(404, "publsh")["detail"])
         self.assertIn("openapi.json", self.problem(404, "zzz")["detail"])
@@ -262,14 +262,14 @@ class DocumentTests(ApiCase):
             self.assertIsNone(re.search(PLACE, after))
             self.assertRaises(BadBody, NewestSessionsPage, after, 1)
 
-    def test_page(self):
+    def test_reference_lists_every_operation(self):
         """The HTTP API reference lists each operation with its role and summary."""
         page = (DOCS / "reference/http-api.md").read_text("utf-8")
         for name, operation in OPERATIONS.items():
             link = f"[`{name}`](#{name.replace('.', '')})"
             self.assertIn(f"| {link} | `{operation.permission}` | {operation.about} |\n", page)
 
-    def test_examples(self):
+    def test_document_examples_are_accepted(self):
         """The document's own examples are taken."""
         guest = self.core.guest("ann")
         guest.send(kinds.REGISTER, "price.of")

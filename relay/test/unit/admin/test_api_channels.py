@@ -16,7 +16,7 @@ class ChannelTests(ApiCase):
         super().setUp()
         self.use(ApiConfig(this_machine="operate"))
 
-    def test_list(self):
+    def test_channels_are_paged_by_name(self):
         """By name, with the number of members, a page at a time, also when channels go meanwhile."""
         guest, other = self.core.guest("ann"), self.core.guest("bob")
         for name in ("c", "room.2", "room.1", "a", "room.*"):
@@ -81,7 +81,7 @@ class ChannelTests(ApiCase):
         self.assertEqual(self.json("publish/kept.1", b"two")["offset"], 1)
         self.assertIn("no history", self.problem(409, "channel.purge", b'{"channel":"a"}')["detail"])
 
-    def test_members(self):
+    def test_user_can_be_added_and_removed_as_member(self):
         """A user can be made a member, with all sessions, and no longer."""
         guest = self.core.guest("ann")
         wanted = b'{"channel":"room.1","user":"ann"}'

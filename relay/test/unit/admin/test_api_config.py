@@ -75,7 +75,7 @@ class ConfigTests(ApiCase):
         self.assertTrue(all(path.startswith(("auth.jwt[0]", "channels[0]")) for path in changed), changed)
         self.assertTrue(all(each["about"] for each in found["settings"]))
 
-    def test_reload(self):
+    def test_reload_reports_applied_pending_and_invalid_changes(self):
         """What a reload takes over, and what waits for a restart; a mistake is told, and changes nothing."""
         wanted = {"live": ["limits.channels_max"], "restart": ["store.kind"]}
         self.assertEqual((self.json("node.check", method="GET"), self.file.reloads), (wanted, 0))

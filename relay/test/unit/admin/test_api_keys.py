@@ -45,7 +45,7 @@ class WhoTests(ApiCase):
         self.json("publish/a", b"x")
         self.problem(403, "session.list", method="GET")
 
-    def test_roles(self):
+    def test_key_is_limited_by_role_realm_and_names(self):
         """A key may do what its role says, in its realm, with the names that it is for."""
         keys = (key("p", names=("room.*",)), key("r", role="read"), key("t", realm="tenant"))
         self.use(ApiConfig(keys=keys), AWAY)
@@ -80,7 +80,7 @@ class WhoTests(ApiCase):
         self.send("publish/a", b"x", Authorization="Bearer bad")
         self.assertEqual(self.talk.transport.value(), b"")
 
-    def test_login(self):
+    def test_login_issues_expiring_key(self):
         """A key gives another one that runs out, with the same permissions; a link's key is good for one request."""
         self.use(ApiConfig(keys=(key("k", role="read", realm="tenant"),), login_s=60.0, logins_max=2), AWAY)
         found = self.json("login", Authorization="Bearer k")
@@ -148,7 +148,7 @@ class WhoTests(ApiCase):
         self.core.pass_time(2 * WRONG_KEY_S)
         self.assertEqual(self.answer().status, 401)
 
-    def test_audit(self):
+    def test_audit_log_is_throttled_and_omits_bodies(self):
         """The log says who sent what where, a line a second for many alike, and never what was said."""
         with capturedLogs() as logs:
             for _ in range(5):
@@ -164,7 +164,7 @@ class WhoTests(ApiCase):
         self.assertIn("4 more like it", lines[2])
         self.assertNotIn("secret", "".join(lines))
 
-    def test_ticket(self):
+    def test_ticket_in_url_works_once(self):
         """For who sends no headers: in the address, for one request, within a short time; no other key stands there."""
         self.use(ApiConfig(keys=(key("k", role="read"),)), AWAY)
         found = self.json("ticket", Authorization="Bearer k")
@@ -197,7 +197,7 @@ class WhoTests(ApiCase):
         self.core.pass_time(2 * WRONG_KEY_S)
         self.assertEqual(self.answer().status, 401)
 
-    def test_certificate(self):
+    def test_client_certificate_authenticates_except_cross_site(self):
         """The common name of a client certificate; a page of another site that has the browser send it gets nothing."""
         config = ApiConfig(certificates=(ApiCertificate(name="ops", role="publish"),))
         self.use(config, HttpPeer(host="192.0.2.7", secure=True, certificate="ops"))

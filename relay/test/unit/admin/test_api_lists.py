@@ -57,7 +57,7 @@ class ListTests(ApiCase):
         ProcedureOperations(self.desk, core.hub)
         self.use(ApiConfig(this_machine="read"))
 
-    def test_users(self):
+    def test_users_are_sorted_and_searched(self):
         """By name, or who has most sessions first; searched whatever the capitals."""
         for user in ("Ann", "bob", "ann.2", "bob", "eve"):
             self.core.guest(user)
@@ -70,7 +70,7 @@ class ListTests(ApiCase):
         found = self.json("user.list", msgspec.json.encode({"order": "sessions", "after": found["next"]}))
         self.assertEqual([each["user"] for each in found["users"]], ["Ann", "ann.2", "eve"])
 
-    def test_user(self):
+    def test_user_details_online_and_offline(self):
         """One who is here, and one who is not; what they are always a member of."""
         self.core.guest("ann")
         self.core.sessions.memberships.join("default", "ann", "news", "editor")
@@ -79,7 +79,7 @@ class ListTests(ApiCase):
         self.assertEqual(found["memberships"], [{"channel": "news", "role": "editor"}])
         self.assertEqual(self.json("user.show?user=nobody", method="GET")["online"], False)
 
-    def test_sessions(self):
+    def test_sessions_are_searched_and_shown(self):
         """Searched in all that is known of them; one in detail, until it ends."""
         guest = self.core.guest("ann", device="Phone")
         self.core.guest("bob")
@@ -104,7 +104,7 @@ class ListTests(ApiCase):
         found = self.json("session.list?order=waiting&limit=2", method="GET")["sessions"]
         self.assertEqual([(each["user"], each["queued_bytes"]) for each in found], [("u2", 50), ("u4", 7)])
 
-    def test_channels(self):
+    def test_channels_are_sorted_and_searched(self):
         """The largest first, and those that contain a word."""
         guests = [self.core.guest(f"u{number}") for number in range(3)]
         for number, guest in enumerate(guests):
@@ -116,7 +116,7 @@ class ListTests(ApiCase):
         found = self.json("channel.list?search=one", method="GET")["channels"]
         self.assertEqual([each["channel"] for each in found], ["a.One", "c.one"])
 
-    def test_procedures(self):
+    def test_procedures_show_providers_and_pending_calls(self):
         """Who provides them, and who waits for an answer."""
         guest, other = self.core.guest("ann"), self.core.guest("bob")
         for name in ("price.b", "price.a", "other"):
@@ -135,7 +135,7 @@ class ListTests(ApiCase):
         self.assertEqual([each["user"] for each in found["calls"]], ["bob"])
         self.assertEqual(self.json("procedure.show?procedure=nobody", method="GET")["providers"], [])
 
-    def test_many(self):
+    def test_large_lists_are_scanned_in_short_steps(self):
         """A hundred thousand names are looked at in short steps, whatever is asked of them."""
         names = {f"room.{number * 7919 % MANY}": number for number in range(MANY)}
         clock = Steps()

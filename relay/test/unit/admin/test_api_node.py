@@ -41,7 +41,7 @@ class NodeTests(ApiCase):
         )
         self.use(ApiConfig(this_machine="read"))
 
-    def test_show(self):
+    def test_show_reports_totals(self):
         """How much there is of everything."""
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "a")
@@ -53,7 +53,7 @@ class NodeTests(ApiCase):
         self.assertEqual((listener["name"], listener["protocols"], listener["connections"]), ("web", ["http"], 3))
         self.assertGreater(found["resident_bytes"], 1_000_000)
 
-    def test_figures(self):
+    def test_statistics_are_reported_per_second(self):
         """What happened in each second, and the state at its end; the answer is there when somebody asks first."""
         guest = self.core.guest("ann")
         self.node.figures.take()
@@ -66,7 +66,7 @@ class NodeTests(ApiCase):
         found = self.json("node.figures?span=day", method="GET")
         self.assertEqual((found["received"], found["step_s"]), ([], 60))
 
-    def test_refusals(self):
+    def test_refusals_are_grouped_and_bounded(self):
         """Reason and cure; those alike are one row, and there are never more rows than configured."""
         self.core.permit = Permit(publish=("a",))
         guest = self.core.guest("ann")
@@ -87,7 +87,7 @@ class NodeTests(ApiCase):
         """A limit that the reason names is what to change."""
         self.assertIn("`limits.channels_max`", cure("request", "limit", "at most 5 channels (limits.channels_max)"))
 
-    def test_log(self):
+    def test_log_is_filtered_and_paged(self):
         """The last lines, by level and text, each once for who reads on; not for other realms."""
         log = Logger("relay.x", observer=self.lines)
         for number in range(7):
@@ -104,7 +104,7 @@ class NodeTests(ApiCase):
         self.use(ApiConfig(keys=(key("t", role="read", realm="tenant"),)))
         self.problem(403, "node.log", method="GET", Authorization="Bearer t")
 
-    def test_bounded(self):
+    def test_statistics_history_is_bounded(self):
         """Ten minutes by second and a day by minute are kept, no more; a minute has its average and its highest."""
         now = [0.0]
         figures = TimeSeries(lambda: Sample(now[0], 0, 0, 0, now[0] % 100, 0, 0, 0))

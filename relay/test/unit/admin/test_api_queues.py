@@ -37,7 +37,7 @@ class QueueTests(ApiCase):
         self.assertEqual(answer.status, 200, answer.body)
         return msgspec.json.decode(answer.body)
 
-    def test_waiting(self):
+    def test_waiting_messages_are_listed_shown_and_removed(self):
         """What waits is listed, looked at, and removed."""
         for text in ("one", "two", "three"):
             self.assertGreater(self.done("push", name="letter", queue="mail", text=text)["offset"], 0)
@@ -49,7 +49,7 @@ class QueueTests(ApiCase):
         self.assertEqual(self.done("queue.purge", queue="mail"), {"messages": 3})
         self.assertEqual(self.done("queue.peek", queue="mail"), {"messages": [], "more": False})
 
-    def test_paused(self):
+    def test_paused_queue_delivers_nothing(self):
         """A paused queue delivers nothing until it is resumed."""
         self.assertEqual(self.done("queue.pause", queue="mail"), {"paused": True})
         self.done("push", name="letter", queue="mail", text="one")
@@ -58,7 +58,7 @@ class QueueTests(ApiCase):
         self.assertEqual(self.done("queue.resume", queue="mail"), {"paused": False})
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
 
-    def test_dead(self):
+    def test_dead_letters_are_shown_requeued_and_removed(self):
         """What was given up is shown with its reason, waits again, or goes."""
         worker = self.core.worker("mail")
         for text in ("one", "two"):

@@ -45,12 +45,12 @@ class SchemaTests(SynchronousTestCase):
         ])  # fmt: skip
         self.assertEqual(broken({"Publish 2": "string text = 2"}, now), [])
 
-    def test_docs(self):
+    def test_proto_file_matches_operation_table(self):
         """docs/relay.proto is what the table says."""
         if PROTO.parent.exists():
             self.assertEqual(PROTO.read_text("utf-8"), text(schema.file()), AGAIN)
 
-    def test_protoc(self):
+    def test_protoc_agrees_with_reflection(self):
         """protoc reads from the text what the node tells by reflection."""
         with tempfile.TemporaryDirectory() as folder:
             (Path(folder) / "relay.proto").write_text(text(schema.file()))
@@ -71,7 +71,7 @@ class ValuesTests(SynchronousTestCase):
         """A request, by way of its message."""
         return self.values.reader(struct)(self.classes[struct.__name__](**fields).SerializeToString())
 
-    def test_requests(self):
+    def test_requests_convert_with_defaults(self):
         """What is not given has its default; JSON stays as it was written; nested messages are requests, too."""
         self.assertEqual(self.read(channels.ListChannels), channels.ListChannels())
         found = self.read(messages.Publish, channel="a", body='{"n": 12345678901234567890}', metadata={"k": "v"})
@@ -94,7 +94,7 @@ class ValuesTests(SynchronousTestCase):
         for fields in ({}, {"channel": "a.**"}, {"channel": "a", "ttl_ms": -1}, {"channel": "a", "codec": "x"}):
             self.assertRaises(msgspec.ValidationError, self.read, messages.Publish, **fields)
 
-    def test_replies(self):
+    def test_replies_convert_with_nested_values(self):
         """What is known is there; lists in maps and JSON have forms of their own."""
         seen = tokens.TokenSeen(valid=True, permissions={"publish": ("a", "b")})
         found = self.classes["TokenSeen"].FromString(self.values.writer(tokens.TokenSeen)(seen))

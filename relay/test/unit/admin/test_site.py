@@ -33,7 +33,7 @@ class SiteTests(SynchronousTestCase):
         (answer,) = self.talk.ask(f"GET {path} HTTP/1.1\r\nHost: x\r\n{fields}\r\n".encode())
         return answer
 
-    def test_static(self):
+    def test_static_files_are_served_with_type_and_revalidation(self):
         """Every file is there, with its type, and asks browsers to look again."""
         for path, (_, content_type) in STATIC.items():
             answer = self.get(f"/{path}")
@@ -72,7 +72,7 @@ class SiteTests(SynchronousTestCase):
         answer = self.get("/readyz")
         self.assertEqual((answer.status, answer.headers[b"cache-control"]), (503, b"no-store"))
 
-    def test_metrics(self):
+    def test_metrics_format_and_compression_are_negotiated(self):
         """Prometheus' text by default, OpenMetrics for who asks; packed for who takes that."""
         name = "relay_sessions"
         text = self.get("/metrics")

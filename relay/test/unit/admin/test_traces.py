@@ -56,7 +56,7 @@ class TraceTests(ApiCase):
         """Names and counts."""
         return [(each.step, each.count) for each in shown.steps]
 
-    def test_publish(self):
+    def test_publish_trace_shows_each_step(self):
         """Accepted, delivered, answered; the receiver gets what it would get otherwise."""
         following = self.follow(channel="room.*")
         self.bob.send(kinds.SUBSCRIBE, "room.1")
@@ -99,7 +99,7 @@ class TraceTests(ApiCase):
         self.core.pass_time(0.1)
         self.assertEqual([each.trace_id for each in following.seen], ["1" * 32, ""])
 
-    def test_stored(self):
+    def test_durable_publication_trace_shows_offset(self):
         """A publication that waits for the disk has its number, when it is there."""
         following = self.follow(user="ann")
         self.bob.send(kinds.SUBSCRIBE, "durable.1")
@@ -112,7 +112,7 @@ class TraceTests(ApiCase):
         (shown,) = following.seen
         self.assertEqual(self.steps(shown), [("accepted", 0), ("stored", 1), ("delivered", 1), ("answered", 1)])
 
-    def test_call(self):
+    def test_call_trace_shows_provider_and_result(self):
         """Who was asked, and the answer; a refusal with its reason; a call that nobody answers is shown as it is."""
         self.bob.send(kinds.REGISTER, "price")
         following, provider = self.follow(procedure="price"), self.follow(user="bob")
@@ -132,7 +132,7 @@ class TraceTests(ApiCase):
         self.assertEqual(refused.outcome, "refused")
         self.assertIn("no provider", refused.steps[-1].about)
 
-    def test_receiver(self):
+    def test_following_user_shows_incoming_messages(self):
         """Who follows a user sees what comes to them, too: from others, from the API and from the node."""
         following = self.follow(user="bob")
         self.bob.send(kinds.SUBSCRIBE, "a", seq=0)
@@ -163,7 +163,7 @@ class TraceTests(ApiCase):
         second.stop()
         self.assertFalse(any(getattr(hub, name) for name in SEAMS))
 
-    def test_bounded(self):
+    def test_traces_are_rate_limited(self):
         """So many a second; the others are counted, and said with the next one that is shown."""
         following = self.follow()
         for _ in range(50):
@@ -182,7 +182,7 @@ class TraceTests(ApiCase):
         self.core.pass_time(0.1)
         self.assertEqual(following.seen, [])
 
-    def test_patience(self):
+    def test_unanswered_call_is_shown_after_timeout(self):
         """A call without an answer is shown after a while."""
         self.bob.send(kinds.REGISTER, "slow")
         following = self.follow(procedure="slow")

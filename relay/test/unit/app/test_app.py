@@ -110,7 +110,7 @@ class ErrorTests(AppTestCase):
             self.assertIn("secret detail", failures[0].getTraceback())
             self.assertEqual(self.app.errors[f"fails.{name}"], 1)
 
-    def test_exits(self):
+    def test_handler_exit_fails_only_its_call(self):
         """A handler that would leave the program fails its own call, and nothing else."""
         for which, kind in enumerate(EXITS):
             for name in ("exits", "exits_async", "exits_later", "exits_streaming"):
@@ -144,7 +144,7 @@ class ErrorTests(AppTestCase):
         self.assertIsInstance(self.error("cancelled_inside"), InternalError)
         self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
 
-    def test_pushes(self):
+    def test_only_immediate_error_refuses_push(self):
         """A push is refused by what its handler raises at once; what it raises later is only logged and counted."""
         self.assertRaises(Denied, self.told, "fails.denied")
         self.assertRaises(InternalError, self.told, "fails.broken")
@@ -217,7 +217,7 @@ class WaitingTests(AppTestCase):
         self.assertEqual(self.result("waits.at_once"), "at once")
         self.assertEqual(self.app.running, 0)
 
-    def test_later(self):
+    def test_async_handler_replies_when_done(self):
         """One that waits, or gives a Deferred, answers when it is done."""
         for name in ("later", "deferred"):
             self.handlers.gate = Deferred()
@@ -239,7 +239,7 @@ class WaitingTests(AppTestCase):
         self.assertEqual((answer.replies, answer.error, self.app.running), ([], None, 0))
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_stop(self):
+    def test_stop_cancels_handlers_and_refuses_calls(self):
         """When the node stops, handlers are cancelled, and their callers told so; new calls are refused."""
         answer = self.call("waits.later")
         self.app.stop()
@@ -293,7 +293,7 @@ class WaitingTests(AppTestCase):
         answer.cancel()
         self.assertEqual(self.node.taken_back, [self.node.pulled[0][3]])
 
-    def test_sleeps(self):
+    def test_sleeping_handler_blocks_nothing(self):
         """A handler that sleeps holds nobody up."""
         answer = self.call("waits.sleeps", b"1.5")
         self.assertEqual(self.result("waits.at_once"), "at once")
@@ -312,7 +312,7 @@ class WaitingTests(AppTestCase):
         warning = "slow: waits.blocks_then_waits took 250 ms, and blocked the node for 250 ms"
         self.assertEqual(len(self.texts(warning)), 1)
 
-    def test_counted(self):
+    def test_calls_and_time_are_counted_by_route(self):
         """Calls and time are counted by route."""
         for _ in range(3):
             self.call("waits.blocks")
@@ -361,7 +361,7 @@ class StreamTests(AppTestCase):
         self.handlers = Streams()
         self.app.add(self.handlers)
 
-    def test_replies(self):
+    def test_yielded_values_are_streamed_as_replies(self):
         """What is yielded are replies that others follow; the end is a final, empty one."""
         answer = self.call("streams.count", b"2")
         self.assertEqual(answer.replies, [(b"0", kinds.JSON, True), (b"1", kinds.JSON, True), (b"", kinds.RAW, False)])
@@ -372,7 +372,7 @@ class StreamTests(AppTestCase):
         """Nobody would get the replies to a push."""
         self.assertRaises(NoProvider, self.told, "streams.count", b"2")
 
-    def test_paced(self):
+    def test_cancel_closes_the_generator(self):
         """Replies go out as they are made; cancelling closes the generator."""
         answer = self.call("streams.paced")
         self.clock.pump([1, 1])
@@ -381,7 +381,7 @@ class StreamTests(AppTestCase):
         self.assertEqual((self.handlers.closed, self.app.running), (["paced"], 0))
         self.assertEqual(self.texts("slow: streams.paced took"), [], "a stream may last")
 
-    def test_endless(self):
+    def test_endless_generator_yields_to_reactor(self):
         """A generator that never waits gives way after some replies, and is closed when its caller leaves."""
         answer = self.call("streams.endless")
         self.assertEqual(len(answer.replies), REPLIES_PER_TURN_MAX)
@@ -435,7 +435,7 @@ class ContextTests(AppTestCase):
         super().setUp()
         self.app.add(Speaks())
 
-    def test_all(self):
+    def test_context_methods_reach_the_node(self):
         """push, publish, push_user and bind go to the node, in the caller's codec, from nobody unless told so."""
         answer = self.call("speaks.everything", b"{}", fields={kinds.METADATA: {"k": "v"}})
         self.assertEqual(json.loads(answer.replies[0][0]), [3, 3, 2, 1, "carl", {"k": "v"}])
@@ -462,7 +462,7 @@ class ContextTests(AppTestCase):
         answer = self.call("speaks.everything")
         self.assertEqual(json.loads(answer.replies[0][0])[:2], [3, 3])
 
-    def test_msgpack(self):
+    def test_handler_sends_in_callers_codec(self):
         """What a handler sends is in its caller's codec."""
         self.call("speaks.everything", b"\x80", kinds.MSGPACK)
         self.assertEqual(self.node.pushed[0][1].codec, kinds.MSGPACK)

@@ -91,7 +91,7 @@ class BodyTests(AppTestCase):
         self.assertEqual(self.result("context", 5), ["ann", "context", {}, 5])
         self.assertEqual(self.result("untyped", 5), ["ann", 5])
 
-    def test_msgpack(self):
+    def test_msgpack_caller_gets_msgpack(self):
         """A caller that speaks MessagePack gets MessagePack."""
         body = msgspec.msgpack.encode({"x": 1, "y": 2})
         for name, expected in [("point", {"x": 2, "y": 1}), ("several", [1, 2, []])]:
@@ -153,7 +153,7 @@ class BodyTests(AppTestCase):
             self.assertEqual(answer.replies, [])
         self.assertEqual(sum(self.app.errors.values()), 0)
 
-    def test_reply(self):
+    def test_reply_sets_codec_and_metadata(self):
         """A ``Reply`` says codec and metadata itself."""
         answer = self.call("reply")
         self.assertEqual(answer.replies, [(b"\x01", kinds.CBOR, False)])

@@ -135,7 +135,7 @@ class RouteTests(AppTestCase):
         self.app.add(Bare(), "b")
         self.assertLessEqual({"a.page.here", "a.page.there", "b.here"}, set(self.app.providers()))
 
-    def test_plugins(self):
+    def test_plugin_routes_use_their_prefix(self):
         """``routes()`` of plugins gives the objects; their attribute ``prefix`` begins the names."""
 
         class Plugin:
@@ -147,7 +147,7 @@ class RouteTests(AppTestCase):
         self.app.use([object(), Plugin()])
         self.assertIn("group.http_page.here", self.app.providers())
 
-    def test_mistakes(self):
+    def test_invalid_route_aborts_startup(self):
         """What cannot work stops the start, with the method's name."""
 
         class Generator:
@@ -218,7 +218,7 @@ class Everything:
 class UnknownTests(AppTestCase):
     """Names without a route."""
 
-    def test_none(self):
+    def test_no_fallback_without_unknown_handlers(self):
         """Without such handlers there is nothing to ask."""
         self.assertIsNone(self.app.unknown())
 
@@ -245,7 +245,7 @@ class UnknownTests(AppTestCase):
         assert provider is not None
         verifyObject(ILocalProvider, provider)
 
-    def test_target(self):
+    def test_requested_procedure_name_counts(self):
         """The procedure that was asked for counts, not the name that it sees."""
         self.app.add(Unknowns())
         answer = FakeAnswer()

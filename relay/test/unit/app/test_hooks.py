@@ -117,7 +117,7 @@ class CompositionTests(HooksTestCase):
         gate.callback(None)
         self.assertEqual(self.successResultOf(result).body, b"abcd")
 
-    def test_checks(self):
+    def test_check_hooks_run_in_sequence(self):
         """``accept`` and ``before_subscribe`` are asked one after the other, plain or not."""
         asked: list[Any] = []
         gate: Deferred[None] = Deferred()
@@ -325,7 +325,7 @@ class BackgroundTests(HooksTestCase):
         hooks.tick(3.0)
         self.assertEqual(len(waiting), 2)
 
-    def test_start(self):
+    def test_failed_plugin_start_stops_earlier_plugins(self):
         """Plugins are started in order, with the node; one that cannot start names itself and stops those before it."""
         seen: list[Any] = []
         node = FakeNode()
@@ -350,7 +350,7 @@ class SlowTests(HooksTestCase):
         super().setUp()
         self.observe()
 
-    def test_plain(self):
+    def test_blocking_hook_is_reported(self):
         """A plain hook that blocks is reported, now and then."""
 
         def hook(session: Any, given: Message) -> None:
@@ -362,13 +362,13 @@ class SlowTests(HooksTestCase):
         self.assertEqual(len(self.texts("slow: mod.before_message took 250 ms, and blocked the node for 250 ms")), 1)
         self.assertEqual(hooks.seconds["mod.before_message"], 0.75)
 
-    def test_fast(self):
+    def test_fast_hook_is_not_reported(self):
         """A hook within the limit is not reported."""
         hooks = self.hooks(Plugin("mod", before_message=lambda s, m: self.clock.advance(0.05)))
         hooks.before_message(self.session, message())
         self.assertEqual(self.texts("slow"), [])
 
-    def test_waiting(self):
+    def test_slow_async_hook_is_reported_twice(self):
         """One that waits is reported while it waits, and again when it is over."""
         gate: Deferred[None] = Deferred()
         hooks = self.hooks(Plugin("mod", before_message=adding_later("x", gate)))

@@ -157,7 +157,7 @@ class SourceTests(SynchronousTestCase):
         world.core.store()
         self.assertEqual(world.broker.committed, ["t/0/0"])
 
-    def test_once(self):
+    def test_redelivered_record_is_queued_once(self):
         """A record that comes again, also to another life of the source, is in the queue once; another one under the
         same id is not taken for it."""
         core = QueueCore()
@@ -193,7 +193,7 @@ class SourceTests(SynchronousTestCase):
         world.comes(BrokerRecord("a/b.c", b"", "x.*"), BrokerRecord("$SYS/x", b"", "k"))
         self.assertEqual([each.name for each in world.guest.take(kinds.EVENT)], ["a.b%2Ec.x%2E%2A", "%24SYS.x.k"])
 
-    def test_poison(self):
+    def test_poison_record_is_counted_and_committed(self):
         """What can never be passed on is counted and committed: a name of the server's, no key, no JSON, too much."""
         world = World().source(queue="{key}", codec="json")
         large = b'"' + b"x" * (1 << 20) + b'"'
@@ -216,7 +216,7 @@ class SourceTests(SynchronousTestCase):
         world.core.pass_time(1)
         self.assertEqual((world.broker.committed, [each.topic for each in world.broker.written]), (["1"], ["dead"]))
 
-    def test_flood(self):
+    def test_unacknowledged_flood_is_bounded(self):
         """What a broker sends without waiting for acknowledgements is bounded."""
         arrivals = ReceiveBuffer(QueueCore().clock, 2)
         for _ in range(2 * ReceiveBuffer.WAITING_BATCHES_MAX + 1):
@@ -253,7 +253,7 @@ class SinkTests(SynchronousTestCase):
             world.core.pass_time(1)
             self.assertEqual([each.strip() for each in world.broker.values()], [*[b"ann"] * 9, b"bob", b"ann"])
 
-    def test_silence(self):
+    def test_silent_broker_gets_reconnect_and_resend(self):
         """A broker that does not answer gets another connection, and the same records under the same ids."""
         world = World().sink(channel="a")
         world.broker.silent = True
@@ -274,7 +274,7 @@ class SinkTests(SynchronousTestCase):
         world.core.pass_time(6)
         self.assertEqual(world.broker.values(), [b"b", b"2", b"c", b"1", b"2"])
 
-    def test_attempts(self):
+    def test_record_is_dropped_after_attempt_limit(self):
         """With a limit, a record that is refused again and again is dropped."""
         world = World().sink(channel="a", attempts_max=3)
         world.broker.refuse = lambda record: RecordRejection("no such topic")
@@ -328,7 +328,7 @@ class SinkTests(SynchronousTestCase):
 class CheckTests(SynchronousTestCase):
     """Mistakes in the configuration are found before the start."""
 
-    def test_documentation(self):
+    def test_documented_samples_are_valid(self):
         """Its samples have none but the files that are not on this machine."""
         page = (DOCS / "integrations/brokers.md").read_text("utf-8")
         samples = re.findall(r"^```yaml\n((?:bridges|bus):.*?)^```", page, re.MULTILINE | re.DOTALL)
@@ -337,7 +337,7 @@ class CheckTests(SynchronousTestCase):
             found = problems(msgspec.convert(yaml.safe_load(each), Config))
             self.assertEqual([line for line in found if "cannot be read" not in line], [])
 
-    def test_mistakes(self):
+    def test_errors_name_their_path(self):
         """Each is told with its path."""
         kafka = {"kind": "kafka", "servers": ["127.0.0.1:1"]}
         source, sink = {"name": "a", "topic": "t", "queue": "q"}, {"name": "a", "queue": "q"}

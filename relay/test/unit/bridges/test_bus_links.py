@@ -151,7 +151,7 @@ class LinkTests(SynchronousTestCase):
             world.deliver(0)
         self.assertEqual(sum(each.endswith(b"once") for each in said), 1)
 
-    def test_room(self):
+    def test_buffer_per_node_is_bounded(self):
         """No more is kept for a node than its limit."""
         world = World()
         one = world.ends[1]

@@ -80,7 +80,7 @@ class Shop:
 class ClusterTests(SynchronousTestCase):
     """Over a link between two nodes."""
 
-    def test_link(self):
+    def test_remote_delivery_is_child_span(self):
         """The node that has accepted a message says how many others get it; there it is delivered as a part of it."""
         cluster = MessageCluster(2)
         memories: list[Any] = [Memory(), Memory()]
@@ -103,7 +103,7 @@ class ClusterTests(SynchronousTestCase):
 class QueueTests(SynchronousTestCase):
     """Through a queue."""
 
-    def test_queue(self):
+    def test_queued_message_stays_in_its_trace(self):
         """What waits keeps its place in the trace, whoever takes it whenever."""
         core = QueueCore()
         memory: Any = Memory()
@@ -137,7 +137,7 @@ class SpanTests(ApiCase):
         self.addCleanup(spans.end)
         return spans
 
-    def test_publish(self):
+    def test_publish_span_links_sender_and_receiver(self):
         """The receiver's ``traceparent`` is the node's span, and that is a part of the sender's."""
         self.begin()
         self.bob.send(kinds.SUBSCRIBE, "kept.1")
@@ -152,7 +152,7 @@ class SpanTests(ApiCase):
         self.assertEqual(event.get(kinds.TRACEPARENT), f"00-{TRACE}-{accepted}-01")
         self.assertEqual(event.get(kinds.TRACESTATE), "a=1")
 
-    def test_call(self):
+    def test_call_span_lasts_until_reply(self):
         """A call lasts until it is answered; a refusal is the error of its span."""
         self.begin()
         self.bob.send(kinds.REGISTER, "price")
@@ -169,7 +169,7 @@ class SpanTests(ApiCase):
         self.assertIn("no provider", refused.status.description or "")
         self.assertEqual((refused.attributes or {})["error.type"], "no_provider")
 
-    def test_handler(self):
+    def test_handler_messages_are_child_spans(self):
         """What a handler in the node sends is a part of its span, which is one of the call's."""
         application = Application(self.core.node, Handlers(), self.core.clock, self.core.hub.metrics)
         application.add(Shop())
@@ -202,7 +202,7 @@ class SpanTests(ApiCase):
         self.assertEqual(second.get(kinds.TRACEPARENT), None)
         self.assertEqual(second.get(kinds.TRACESTATE), None)
 
-    def test_sampling(self):
+    def test_sampling_follows_parent_or_ratio(self):
         """Who began a trace decides; of the others one in so many begins one."""
         self.begin(one_in=10)
         self.bob.send(kinds.SUBSCRIBE, "a")
@@ -217,7 +217,7 @@ class SpanTests(ApiCase):
         self.assertEqual(sum(each.fields is not None and kinds.TRACEPARENT in each.fields
                              for each in self.bob.take(kinds.EVENT)), begun)  # fmt: skip
 
-    def test_malformed(self):
+    def test_malformed_traceparent_is_ignored(self):
         """A client's ``traceparent`` that is none begins nothing, goes nowhere, and refuses nothing."""
         self.begin(one_in=0)
         self.bob.send(kinds.SUBSCRIBE, "a")
@@ -227,7 +227,7 @@ class SpanTests(ApiCase):
         self.assertEqual({each for each in event.fields or () if each in kinds.FIELDS} & {32, 33, 19}, {kinds.TTL_MS})
         self.assertEqual(self.memory.names(), [])
 
-    def test_hook(self):
+    def test_hooks_have_spans(self):
         """Hooks have spans; a message that one has made anew stays in its trace."""
 
         def louder(session: object, message: Message) -> Message:
@@ -267,7 +267,7 @@ class SpanTests(ApiCase):
         self.core.hub.deliver(Message(kinds.EVENT, "a", fields={kinds.TRACEPARENT: NOT_SAMPLED}), [session])
         self.assertEqual([each[1] for each in self.memory.take().values()], [CALLER])
 
-    def test_bounded(self):
+    def test_spans_are_rate_limited(self):
         """So many a second; while the collector takes none there are none. The others go on as they came."""
         spans = self.begin(traced_per_s_max=3)
         self.bob.send(kinds.SUBSCRIBE, "a")
@@ -299,7 +299,7 @@ class SpanTests(ApiCase):
         self.assertEqual(self.memory.names(), ["accept call"])
         self.assertEqual((spans._open, spans._asked), ({}, {}))
 
-    def test_off(self):
+    def test_traceparent_passes_through_when_off(self):
         """Without tracing nothing is set, and a ``traceparent`` goes on as any other field."""
         spans = self.begin()
         spans.end()

@@ -193,7 +193,7 @@ class LimitTests(SynchronousTestCase):
             world.take("a4")
             self.assertEqual((told(world.next()), world.counts.dropped), (["a4"], {"full": 2}))
 
-    def test_attempts(self):
+    def test_event_is_dropped_after_attempt_limit(self):
         """An event is dropped after ``attempts_max``; the next of its lane goes on."""
         world = World(attempts_max=2, batch_max=1)
         world.take("a1", "a2")
@@ -265,7 +265,7 @@ class RestartTests(SynchronousTestCase):
         world.clock.advance(1)
         self.assertEqual(world.kept(), ["a1"])
 
-    def test_many(self):
+    def test_large_backlog_is_loaded_in_parts(self):
         """More than is read at once is read in parts; nothing goes before all is known."""
         world = World()
         count = LOAD_MAX + 7
@@ -317,7 +317,7 @@ class RestartTests(SynchronousTestCase):
         queues.open(world.store)
         self.assertEqual(queues.desk.queues, {})
 
-    def test_damaged(self):
+    def test_corrupt_event_is_dropped_and_counted(self):
         """What the store gives back damaged is dropped and counted; the others go on."""
         world = World()
         world.store.put(

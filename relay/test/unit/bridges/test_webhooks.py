@@ -65,7 +65,7 @@ class TellingTests(SynchronousTestCase):
             found.append([(each["event"], each.get("channel") or each.get("user", "")) for each in events])
         return found
 
-    def test_request(self):
+    def test_events_are_posted_with_identifying_headers(self):
         """A POST with the events of a turn, and headers by which the receiver knows it."""
         self.hooks(webhook(events=("user_online", "joined", "left")))
         ann = self.core.guest("ann", device="phone")
@@ -93,7 +93,7 @@ class TellingTests(SynchronousTestCase):
             self.assertEqual(headers.getRawHeaders(name), [value])
         self.assertEqual((found["webhook"], len(found["id"])), ("w", 32))
 
-    def test_wanted(self):
+    def test_only_configured_events_are_sent(self):
         """Only the events and channels of the configuration, only of its realm."""
         self.hooks(
             webhook(events=("joined", "left", "session_ended"), channels=("room.*", "hall")),
@@ -150,7 +150,7 @@ class TellingTests(SynchronousTestCase):
         first, last = (each[2].getRawHeaders("Relay-Signature") for each in (self.agent.seen[0], self.agent.seen[-1]))
         self.assertNotEqual(first, last)
 
-    def test_down(self):
+    def test_unreachable_receiver_is_retried_with_backoff(self):
         """While nobody is there: one request after each pause, which grows; then all that waited goes."""
         self.hooks(webhook(batch_max=2, parallel_max=3, retry_s_min=1.0, retry_s_max=4.0))
         for number in range(8):
@@ -177,7 +177,7 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(set(told), {f"c{number}" for number in range(8)})
         self.assertEqual(self.core.hub.metrics.webhooks["w"].delivered, 8)
 
-    def test_hurry(self):
+    def test_operator_can_retry_immediately(self):
         """An operator need not wait for the end of a pause; what went wrong last can be seen."""
         self.hooks(webhook(retry_s_min=100.0))
         for number in range(2):
@@ -279,7 +279,7 @@ class TellingTests(SynchronousTestCase):
         self.agent.answer(200)
         self.assertEqual(self.told()[-1], [("joined", "bad")])
 
-    def test_stopped(self):
+    def test_undelivered_events_are_sent_after_restart(self):
         """Requests under way are given up; after the next start all that was not taken is told."""
         self.hooks(webhook())
         self.core.guest("ann")
@@ -291,7 +291,7 @@ class TellingTests(SynchronousTestCase):
         self.hooks(webhook())
         self.assertEqual(self.told()[1], self.told()[0])
 
-    def test_reconfigured(self):
+    def test_configuration_changes_apply_to_next_request(self):
         """Another URL and secret count from the next request; one that is gone is told nothing; a new one begins."""
         hooks = self.hooks(webhook(events=("user_online",)), webhook(name="gone"))
         hooks.reconfigure((webhook(events=("user_online",), url="http://127.0.0.1:2/", secret="t" * 16),
@@ -306,7 +306,7 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(headers.getRawHeaders("Relay-Signature"), [expected])
         self.assertEqual(sorted(self.core.hub.metrics.webhooks), ["new", "w"])
 
-    def test_metrics(self):
+    def test_metrics_count_deliveries_and_failures(self):
         """Delivered, failed, waiting and dropped are shown; and what the stores count."""
         self.hooks(webhook(pending_max=2, events=("joined",)))
         for number in range(3):
@@ -341,7 +341,7 @@ class ConfigurationTests(SynchronousTestCase):
         self.assertEqual(len(found), 1, found)
         self.assertEqual(problems(Config(webhooks=(webhook(), webhook(name="x")))), [])
 
-    def test_documented(self):
+    def test_documented_configurations_are_valid(self):
         """The configurations in the presence and webhook guides are valid."""
         text = "".join((DOCS / "guides" / page).read_text("utf-8") for page in ("presence.md", "webhooks.md"))
         examples = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)

@@ -29,7 +29,7 @@ def listed(*group):
 class HelpTests(SynchronousTestCase):
     """The help lists each command once, under its preferred name."""
 
-    def test_sections(self):
+    def test_commands_are_listed_by_section(self):
         """Commands are listed under their section's title."""
         output = relay("--help").output
         self.assertEqual(re.findall(r"^(\w[\w ]+):$", output, re.MULTILINE), ["Options", *SECTIONS])
@@ -107,11 +107,11 @@ class TokenTests(SynchronousTestCase):
         del claims["jti"]
         return claims.pop("exp") - claims.pop("iat"), claims
 
-    def test_defaults(self):
+    def test_token_lasts_a_day_by_default(self):
         """A token lasts a day and has no permissions of its own."""
         self.assertEqual(self.claims("create ann"), (86_400, {"sub": "ann"}))
 
-    def test_options(self):
+    def test_options_set_lifetime_realm_and_permissions(self):
         """The options set the lifetime, realm and permissions."""
         self.assertEqual(
             self.claims("create ann --for 60 --issuer shop --realm r --publish a.* --publish b --call **"),

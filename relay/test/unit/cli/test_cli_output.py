@@ -48,20 +48,20 @@ class OutputTests(SynchronousTestCase):
         _print_event(Event(message), as_json)
         return screen.text
 
-    def test_terminal(self) -> None:
+    def test_control_characters_are_escaped_on_terminal(self) -> None:
         """Nothing moves the cursor, begins another line or ends the command."""
         line = "room.1  <eve>  \\x1b[2Jgrüße\\x9b31m\\nroom.1  <bob>  forged\n"
         self.assertEqual(self.shown("utf-8", True), line)
         self.assertEqual(self.shown("ascii", True), line.replace("ü", "\\xfc").replace("ß", "\\xdf"))
 
-    def test_json(self) -> None:
+    def test_json_output_keeps_its_value(self) -> None:
         """An object stays the same object."""
         for encoding in ("utf-8", "latin-1"):
             said = self.shown(encoding, True, True)
             self.assertTrue(said.strip().isprintable())
             self.assertEqual(json.loads(said)["value"], NASTY)
 
-    def test_pipe(self) -> None:
+    def test_piped_text_is_unchanged(self) -> None:
         """A program gets the text as it was sent."""
         self.assertEqual(self.shown("utf-8", False), f"room.1  <eve>  {NASTY}\n")
 

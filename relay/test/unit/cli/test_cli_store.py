@@ -67,7 +67,7 @@ class StoreCommandTests(TestCase):
         store.run_once()
         return pages[0]
 
-    def test_check(self) -> None:
+    def test_check_reports_contents_without_changes(self) -> None:
         """A sound store: what it holds; nothing is changed."""
         before = Path(self.path).read_bytes()
         for where in (self.path, self.directory):
@@ -128,7 +128,7 @@ class StoreCommandTests(TestCase):
         store.run_once()
         self.assertEqual(puts[0].number, 4)
 
-    def test_damaged(self) -> None:
+    def test_damaged_file_is_salvaged_with_new_epochs(self) -> None:
         """From a damaged file everything is saved that stands on other pages; every channel has another epoch."""
         store = self.opened()
         sound = {f"c{n}": self.pages_of(store, f"c{n}") for n in range(CHANNELS)}
@@ -171,7 +171,7 @@ class StoreCommandTests(TestCase):
             self.assertEqual(self.run_command("check", self.path).return_value, 0, page)
             self.opened().stop()
 
-    def test_dump(self) -> None:
+    def test_dump_prints_one_object_per_line(self) -> None:
         """Publications and messages, an object a line, all or those of one name."""
         lines = [json.loads(line) for line in self.run_command("dump", self.path).output.splitlines()]
         self.assertEqual(len(lines), CHANNELS * EACH + 3)
@@ -210,7 +210,7 @@ class StoreCommandTests(TestCase):
         error = self.run_command("check", self.path).exception
         self.assertRegex(str(error), "relay.db-wal has grown to more than .* run this on a copy made by `relay store")
 
-    def test_compact(self) -> None:
+    def test_compact_frees_pages_and_keeps_data(self) -> None:
         """A compacted file has no free pages, and everything that it had."""
         store = self.opened()
         for n in range(CHANNELS - 1):

@@ -55,7 +55,7 @@ class WalCommandTests(unittest.TestCase):
             file.seek(offset)
             file.write(data)
 
-    def test_check(self):
+    def test_check_reports_size_and_groups(self):
         """A sound log: how much of it there is, and each group."""
         result = self.run_command("check", self.directory)
         self.assertEqual(result.return_value, 0)
@@ -83,7 +83,7 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(result.return_value, 0)
         self.assertIn("a torn tail of", result.output)
 
-    def test_damage(self):
+    def test_damage_is_reported_with_file_and_offset(self):
         """Exit status 1, and file, offset and reason in one line or one object."""
         self.damage(4300, b"!")
         offset = self.log.group(7).places()[2] & 0xFFFFFFFF
@@ -95,7 +95,7 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(result.return_value, 1)
         self.assertEqual(json.loads(result.output)["damage"]["offset"], offset)
 
-    def test_dump(self):
+    def test_dump_prints_each_record_in_order(self):
         """A line for each record in order."""
         result = self.run_command("dump", self.directory)
         self.assertEqual(result.return_value, 0)

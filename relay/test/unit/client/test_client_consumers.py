@@ -34,7 +34,7 @@ class ConsumerTests(SynchronousTestCase):
         self.bench.clear()
         return entry
 
-    def test_deliveries(self):
+    def test_delivery_goes_to_consumer_or_is_returned(self):
         """A push with a queue goes to its consumer, not to routes; one that nobody wants goes back unseen."""
         self.consume()
         self.bench.say(delivery(1), delivery(2, "other"))
@@ -43,7 +43,7 @@ class ConsumerTests(SynchronousTestCase):
         self.assertEqual((back.name, back.fields, msgspec.json.decode(back.body)),
                          ("other", {kinds.OFFSET: 2}, {"released": True}))  # fmt: skip
 
-    def test_once(self):
+    def test_queue_is_consumed_once_per_client(self):
         """A queue is consumed once by a client; a refusal is the end of it."""
         self.consume()
         self.assertRaises(errors.ConfigError, self.consumers.join, "jobs", "again", {}, self.bench.now)
@@ -102,7 +102,7 @@ class ConsumerTests(SynchronousTestCase):
         (ended,) = self.bench.of(effects.Ended)
         self.assertIsInstance(ended.error, errors.Denied)
 
-    def test_closing(self):
+    def test_close_waits_for_handlers(self):
         """A close tells the server, waits for handlers, lets them settle, and ends the consumer."""
         entry = self.consume()
         self.bench.say(delivery(1))

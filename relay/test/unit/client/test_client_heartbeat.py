@@ -81,7 +81,7 @@ class HeartbeatTests(unittest.TestCase):
         bench.wait(0.2)
         self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
 
-    def test_doubt(self) -> None:
+    def test_network_error_triggers_server_probe(self) -> None:
         """What the network says of the server is asked of the server, who has a second to answer."""
         bench = Bench("kcp://one:1").start(heartbeat_ms=15_000)
         for answers in (True, False):

@@ -248,7 +248,7 @@ class RaceTests(unittest.TestCase):
 class AddressTests(unittest.TestCase):
     """What the URLs say."""
 
-    def test_auto(self) -> None:
+    def test_auto_tries_udp_then_tcp(self) -> None:
         """auto is UDP, else TCP, at one port; with a key both are in the secure channel."""
         self.assertEqual([str(way) for way in parse("auto://host").ways], ["udp://host:8000", "tcp://host:8000"])
         ways = parse(f"auto://host:9?key={KEY}").ways

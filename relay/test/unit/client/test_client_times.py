@@ -21,7 +21,7 @@ class DueTests(SynchronousTestCase):
         self.assertNotIn("delay_s", fields)
         return fields.get("deliver_at")
 
-    def test_times(self) -> None:
+    def test_number_datetime_and_delay_become_milliseconds(self) -> None:
         """A number stays, a datetime of any zone becomes ms, a delay counts from now."""
         self.patch(time, "time", lambda: 1_790_000_000.5)
         self.assertEqual(self.due(deliver_at=1_790_000_000_123), 1_790_000_000_123)

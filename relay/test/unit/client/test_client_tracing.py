@@ -51,7 +51,7 @@ class HandlerTests(SynchronousTestCase):
         self.assertEqual((sent, parent_of(span)), (f"00-{TRACE}-{id_of(span)}-01", CALLER))
         self.assertEqual(self.inside(), "", "it is over")
 
-    def test_plain(self):
+    def test_function_handler_is_traced(self):
         """A function, also one that raises."""
         self.check(self.tracing.handler(lambda event: self.inside())(event()))
 
@@ -61,7 +61,7 @@ class HandlerTests(SynchronousTestCase):
         self.assertRaises(ValueError, self.tracing.handler(broken), event())
         self.assertIn("no tea", self.only().status.description or "")
 
-    def test_coroutine(self):
+    def test_coroutine_handler_stays_a_coroutine(self):
         """A coroutine function stays one, so that its messages are handled one after the other."""
 
         async def handle(event: Event) -> str:
@@ -72,7 +72,7 @@ class HandlerTests(SynchronousTestCase):
         self.assertTrue(asyncio.iscoroutinefunction(traced))
         self.check(asyncio.run(traced(event())))
 
-    def test_deferred(self):
+    def test_span_does_not_leak_while_deferred_waits(self):
         """On Twisted: what others do while it waits is no part of it."""
         waiting: Deferred[None] = Deferred()
 
@@ -100,7 +100,7 @@ class HandlerTests(SynchronousTestCase):
         self.assertEqual(self.successResultOf(done), "tea!")
         self.check(sent[0])
 
-    def test_generator(self):
+    def test_generator_handler_is_traced(self):
         """Several answers."""
 
         async def handle(event: Event) -> AsyncIterator[str]:
@@ -125,7 +125,7 @@ class HandlerTests(SynchronousTestCase):
 class SendTests(SynchronousTestCase):
     """What the client's core sends."""
 
-    def test_sent(self):
+    def test_requests_carry_current_trace(self):
         """Requests within a span have its trace, unless they name one; nothing is added outside."""
         memory = Memory()
         server = Core()
@@ -142,7 +142,7 @@ class SendTests(SynchronousTestCase):
         self.assertEqual([found[0], found[2]], ["", SAMPLED])
         self.assertIn(f"{span.get_span_context().span_id:016x}", found[1])
 
-    def test_off(self):
+    def test_handler_is_unwrapped_when_off(self):
         """Without the option a handler is itself."""
         self.assertIs(ClientOptions().traced(print), print)
         self.assertIsNone(ClientOptions(tracing=Tracing()).traced(None))

@@ -64,7 +64,7 @@ class CountedTests(SynchronousTestCase):
             self.assertEqual([int(each) for each in other.got], list(range(own.counted.sent)))
             self.assertEqual((own.counted.confirmed, own.counted.kept_bytes), (own.counted.sent, 0))
 
-    def test_impossible(self):
+    def test_impossible_sequence_numbers_are_rejected(self):
         """A report of what was not sent, a number beyond the window, more bytes ahead than are held."""
         for line in ((0, 1, b""), (FRAMES_MAX + 1, 0, b"x"), (1, 0, b""), (2, 0, bytes(11))):
             self.assertRaises(RemoteProtocolError, End(10).counted.take, line)
@@ -94,7 +94,7 @@ class LinkTests(SynchronousTestCase):
             back,
         )
 
-    def test_loss(self):
+    def test_lines_survive_packet_loss(self):
         """A fifth of the datagrams is lost; lines arrive whole, unreadable on the way, and no datagram opens twice."""
         one, other, there, back = self.ends(10**6)
         draw, got = random.Random(1), []
@@ -203,7 +203,7 @@ class PuncherTests(SynchronousTestCase):
                 puncher.tick()
             self.assertEqual({(socket, place) for socket, _, place, _ in outlet.sent}, {(0, (THERE, 5000))})
 
-    def test_places(self):
+    def test_unsafe_addresses_are_not_probed(self):
         """Private addresses only behind the same NAT; never loopback, link-local, multicast or low ports."""
         bad = [("127.0.0.1", 5000), ("169.254.169.254", 5000), ("224.0.0.1", 5000), ("10.0.0.1", 53), ("a.b", 5000)]
         for place in bad:
@@ -213,7 +213,7 @@ class PuncherTests(SynchronousTestCase):
         self.assertEqual(named_places(side(HERE), side(HERE, "easy", near)), [near, (HERE, 5000)])
         self.assertEqual(named_places(side(HERE), side(THERE, "easy", near)), [(THERE, 5000)])
 
-    def test_strangers(self):
+    def test_probes_without_key_are_ignored(self):
         """Neither a probe nor an answer counts without the key; with it, the real source is taken."""
         puncher, outlet = self.begun("dial", side(THERE))
         transaction = stun.decode(outlet.sent.pop()[1]).transaction
@@ -225,7 +225,7 @@ class PuncherTests(SynchronousTestCase):
         )
         self.assertEqual(puncher.found, hole_punch.PunchResult(0, (THERE, 7), "dial"))
 
-    def test_profiles(self):
+    def test_nat_type_follows_observed_ports(self):
         """By the ports that servers saw."""
         seen = {(): "silent", (5,): "unknown", (5, 5): "easy", (5, 7, 8): "stepping", (8, 7): "stepping",
                 (5, 900): "random", (5, 7, 6): "random"}  # fmt: skip

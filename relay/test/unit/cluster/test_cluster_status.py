@@ -42,7 +42,7 @@ class Verdicts(SynchronousTestCase):
         for part, trouble in zip(parts, found.troubles, strict=True):
             self.assertIn(part, trouble)
 
-    def test_well(self):
+    def test_healthy_cluster_is_reported_well(self):
         """Also with entries on their way, and with leaves, which have no address of each other."""
         for first in (view("1"), view("1", applied=5000 - BEHIND_MAX), view("1", {"via": ("2",), "address": ""})):
             self.assertTrue(status(first).well)

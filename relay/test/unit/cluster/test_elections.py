@@ -40,7 +40,7 @@ class RaftElectionTests(SynchronousTestCase):
 
         return self.elections[node].campaign(election, changed)
 
-    def test_shapes(self) -> None:
+    def test_classes_provide_their_interfaces(self) -> None:
         """The classes keep what their interfaces promise; so does the fake group."""
         verifyObject(IElections, self.elections[1])
         verifyObject(ICandidacy, self.campaign(1))
@@ -92,7 +92,7 @@ class RaftElectionTests(SynchronousTestCase):
         tokens.append(third.token)
         self.assertEqual(tokens, sorted({*tokens}))
 
-    def test_again(self) -> None:
+    def test_resigned_candidate_rejoins_at_the_end(self) -> None:
         """Who gave up may campaign again at once, and begins at the end."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
@@ -101,7 +101,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.3)
         self.assertEqual((second.state, again.state, first.state), (ON_DUTY, STANDBY, OUT))
 
-    def test_crash(self) -> None:
+    def test_crashed_leader_is_replaced_after_lease(self) -> None:
         """The lease of a node that is gone ends by the leader's time, not before it is over; then the next follows."""
         first = self.campaign(3)
         self.cluster.run(0.1)
@@ -118,7 +118,7 @@ class RaftElectionTests(SynchronousTestCase):
             self.assertFalse(first.state == second.state == ON_DUTY)
         self.assertEqual(first.state, BUSY)
 
-    def test_return(self) -> None:
+    def test_returning_node_rejoins_at_the_end(self) -> None:
         """A node that comes back after its lease ended is a candidate again, behind the others."""
         first = self.campaign(3)
         self.cluster.run(0.1)
@@ -156,7 +156,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(10.0)
         self.assertEqual((first.state, first.token), (ON_DUTY, token))
 
-    def test_suspended(self) -> None:
+    def test_suspended_leader_does_not_assume_leadership(self) -> None:
         """Who slept does not believe to be on duty any more when it wakes up, until the state has said so again."""
         slept_s = [0.0]
         keys = self.cluster.keys[1]
@@ -194,7 +194,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.5)
         self.assertEqual(second.state, ON_DUTY)
 
-    def test_snapshot(self) -> None:
+    def test_snapshot_refreshes_election_state(self) -> None:
         """A state that came as a snapshot is looked at anew."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
@@ -208,7 +208,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.1)
         self.assertEqual(second.state, ON_DUTY)
 
-    def test_stop(self) -> None:
+    def test_stopping_node_hands_over_leadership(self) -> None:
         """A node that stops hands everything over and ends its lease."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
@@ -218,7 +218,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((first.state, second.state, stopped), (OUT, ON_DUTY, [None]))
         self.assertEqual(len(self.cluster.members[2].machine.state.leases), 1)
 
-    def test_refusals(self) -> None:
+    def test_invalid_candidacies_are_refused(self) -> None:
         """A candidate once in each election, names by the grammar, no more candidacies than allowed."""
         elections = RaftElections(self.cluster.keys[1], "n1", candidacies_max=1)
         self.assertRaises(BadName, elections.campaign, "a/b", print)
@@ -272,7 +272,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         """Of several candidacies."""
         return [each.state for each in some]
 
-    def test_shapes(self) -> None:
+    def test_classes_provide_their_interfaces(self) -> None:
         """The same interface as the other kind."""
         verifyObject(IElections, self.elections["a"])
         verifyObject(ICandidacy, self.elections["a"].campaign("job", print))
@@ -301,7 +301,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.run_for(3)
         self.assertEqual(self.states(some), [OUT, ON_DUTY, STANDBY])
 
-    def test_silence(self) -> None:
+    def test_silent_leader_is_replaced(self) -> None:
         """One who is not heard any more is succeeded."""
         some = [self.elections[name].campaign("job", id) for name in "abc"]
         self.run_for(3)
@@ -309,7 +309,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.run_for(3)
         self.assertEqual(self.states(some[1:]), [ON_DUTY, STANDBY])
 
-    def test_partition(self) -> None:
+    def test_partition_has_two_leaders_until_healed(self) -> None:
         """As documented: under a partition two are on duty. When it ends, one steps back and tokens have grown."""
         some = [self.elections[name].campaign("job", id) for name in "abc"]
         self.run_for(3)
@@ -328,7 +328,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
             self.assertRaises(RemoteProtocolError, self.elections["a"].receive, data)
         self.elections["a"].receive(b"\x95\x01\xa1a\xa1b\x00\xa4busy")
 
-    def test_refusals(self) -> None:
+    def test_invalid_candidacies_are_refused(self) -> None:
         """As the other kind."""
         elections = HeartbeatElections("a", self.clock, id, candidacies_max=1)
         self.assertRaises(BadName, elections.campaign, "", print)
@@ -346,7 +346,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertEqual(len(self.elections["a"]._elections["job"].others), 2)
         self.assertEqual(candidacy.state, BUSY)
 
-    def test_stop(self) -> None:
+    def test_stop_leaves_nothing_pending(self) -> None:
         """Nothing is under way afterwards."""
         candidacy = self.elections["a"].campaign("job", id)
         self.successResultOf(self.elections["a"].stop())

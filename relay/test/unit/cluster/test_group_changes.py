@@ -79,7 +79,7 @@ class MemberTests(SynchronousTestCase):
         self.assertEqual(leader.fatal, [])
         self.assertNotIn(leader.node, removed[0][0].voters)
 
-    def test_remove(self):
+    def test_any_member_can_be_removed_including_leader(self):
         """A removed node is a member no more, and the leader may remove itself."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -123,7 +123,7 @@ class SnapshotTests(SynchronousTestCase):
         outcomes = [cluster.propose(member, b"%05d" % number + b"x" * 500) for number in range(count)]
         cluster.until(lambda: all(outcomes))
 
-    def test_compacts(self):
+    def test_log_is_compacted_by_size(self):
         """By size: the log is cut behind the older of two snapshots, and a restart begins at the newer one."""
         cluster = GroupCluster(snapshot_log_bytes=20_000)
         leader = cluster.elect()
@@ -323,7 +323,7 @@ class DiskTests(SynchronousTestCase):
         full.log.maintain()
         cluster.until(lambda: cluster.commands(full.node) == cluster.commands(other.node))
 
-    def test_failed(self):
+    def test_failed_log_stops_the_node(self):
         """A log that failed is the end of the node: nothing is acknowledged."""
         cluster = GroupCluster(1)
         leader = cluster.elect()

@@ -91,7 +91,7 @@ class PrepareTests(SynchronousTestCase):
         for word in words:
             self.assertIn(word, error)
 
-    def test_founded(self):
+    def test_empty_log_gets_founding_voters(self):
         """An empty log gets the founding voters, once, the same on all nodes; they are there after a crash."""
         self.assertEqual(self.prepare(), 1)
         self.disk.reopen()
@@ -100,13 +100,13 @@ class PrepareTests(SynchronousTestCase):
         self.assertEqual((start.applied, start.conf_state.voters), (FOUNDING_INDEX, VOTERS))
         self.assertEqual(self.disk.log.group(1).term(FOUNDING_INDEX), 1)
 
-    def test_joins(self):
+    def test_non_founder_starts_empty(self):
         """A node that is no founder begins with nothing, and waits."""
         self.assertEqual(self.prepare(()), 0)
         start = begin(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state), (0, ConfState()))
 
-    def test_snapshot(self):
+    def test_state_is_restored_from_newest_snapshot(self):
         """The machine is restored from the newest snapshot, with the configuration that holds there."""
         self.prepare()
         self.disk.entries(2, 10)
@@ -207,14 +207,14 @@ class MarkTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.disk = Disk()
 
-    def test_marked(self):
+    def test_new_log_is_marked_durably(self):
         """A new log is marked once; the mark is there after a crash."""
         self.disk.write(*mark_log(self.disk.stores, 1, 1 << 100, used=False))
         self.disk.reopen()
         self.assertEqual(mark_log(self.disk.stores, 1, 1 << 100, used=True), [])
         self.assertEqual(self.disk.log.group(MARKER).last_index(), 0)
 
-    def test_changed(self):
+    def test_foreign_log_is_refused(self):
         """Another node's log, or that of another directory, is refused."""
         self.disk.write(*mark_log(self.disk.stores, 1, 5, used=False))
         for node, incarnation in ((2, 5), (1, 6)):
@@ -237,7 +237,7 @@ class AuditTests(SynchronousTestCase):
         start = begin(self.disk.stores, 1, ListMachine())
         audit(1, self.disk.log.group(1), start.conf_state, start.applied, file=file)
 
-    def test_agrees(self):
+    def test_matching_voter_list_is_accepted(self):
         """The founders, or what changes in the log made of them, or may have."""
         self.audit(1, 2, 3)
         self.audit(3, 2, 1)
@@ -249,7 +249,7 @@ class AuditTests(SynchronousTestCase):
         self.disk.change(4, REMOVE_NODE, 1)
         self.audit(2, 3, 4)
 
-    def test_differs(self):
+    def test_different_voter_list_is_refused(self):
         """Any other list is refused in one line that says both."""
         for file in ((1, 2), (1, 2, 4), (1, 2, 3, 4)):
             error = str(self.assertRaises(ConfigError, self.audit, *file))
@@ -268,7 +268,7 @@ class IdentityTests(SynchronousTestCase):
     def load(self, cluster: str = "c", node: int = 1) -> Any:
         return load_identity(self.directory, cluster, node, self.dice.randbytes)
 
-    def test_kept(self):
+    def test_identity_persists(self):
         """It is made once, and comes back with all it knows."""
         first = self.load()
         first.meet(2, b"2" * 16)
@@ -297,13 +297,13 @@ class IdentityTests(SynchronousTestCase):
         self.load()
         self.assertEqual(synced, [])
 
-    def test_another(self):
+    def test_emptied_directory_gets_new_identity(self):
         """An emptied directory is another one."""
         first = self.load()
         (self.directory / FILE).unlink()
         self.assertNotEqual(self.load().incarnation, first.incarnation)
 
-    def test_mismatch(self):
+    def test_foreign_directory_is_refused(self):
         """A directory of another cluster or node is refused in one line, and so is a file that is none."""
         self.load()
         self.assertIn("'c'", str(self.assertRaises(ConfigError, self.load, "d")))
@@ -321,7 +321,7 @@ class IdentityTests(SynchronousTestCase):
         self.assertEqual(identity.refusal(3, b"3" * 16), "")
         self.assertEqual(identity.refusal(4, b"4" * 16), "")
 
-    def test_limit(self):
+    def test_known_nodes_are_limited(self):
         """So many nodes are remembered, and no more are let in."""
         identity = self.load()
         identity.known = dict.fromkeys(range(2, KNOWN_MAX + 2), b"x" * 16)
@@ -394,7 +394,7 @@ class ProposalTests(SynchronousTestCase):
         self.apply(7, 2)
         self.assertEqual(self.told, [(1, None, "unknown"), (2, None, "unknown"), (3, "r7", "")])
 
-    def test_sizes(self):
+    def test_proposals_are_batched_by_size(self):
         """They are taken up to a size, but at least one."""
         for size in (5, 6, 100, 1):
             self.proposals.add(b"x" * size, lambda result, error: None, 0)
@@ -439,7 +439,7 @@ class ReadTests(SynchronousTestCase):
         self.reads.applied(5)
         self.assertEqual(self.outcomes, [])
 
-    def test_expire(self):
+    def test_retry_does_not_extend_deadline(self):
         """Asking again does not prolong the wait."""
         self.reads.add(object(), 0)  # type: ignore[arg-type]  # as above
         for tick in (0, 6, 12):
@@ -451,7 +451,7 @@ class ReadTests(SynchronousTestCase):
 class ForwarderTests(SynchronousTestCase):
     """Forwarded proposals are appended once, changes told once."""
 
-    def test_once(self):
+    def test_forwarded_proposals_are_deduplicated(self):
         """By node, life of it and number."""
         seen = ForwardedProposalFilter()
         self.assertTrue(seen.is_new(2, 100, 1, 5))

@@ -17,7 +17,7 @@ from relay.test.support.clusters.group_cluster import GroupCluster, ListMachine,
 class InterfaceTests(SynchronousTestCase):
     """The promises of ``relay.interfaces``."""
 
-    def test_provided(self):
+    def test_classes_provide_their_interfaces(self):
         """Groups, group, transport and machine have all that their interfaces name."""
         member = GroupCluster(1)[1]
         verifyObject(IRaftReceiver, member.groups)
@@ -29,7 +29,7 @@ class InterfaceTests(SynchronousTestCase):
 class CommitTests(SynchronousTestCase):
     """Proposals and reads."""
 
-    def test_leader(self):
+    def test_proposal_is_applied_everywhere(self):
         """The leader's proposal is applied everywhere, and its result told once."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -62,7 +62,7 @@ class CommitTests(SynchronousTestCase):
         with_entries = [each for each in cluster.frames if each[2] == BULK][sent:]
         self.assertEqual(len([each for each in with_entries if len(each[3]) > 5000]), 2)
 
-    def test_read(self):
+    def test_read_sees_acknowledged_writes(self):
         """A read on any node shows what was acknowledged before it."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -88,7 +88,7 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(failed.outcome, "not_done")
         self.assertFalse(leader.group().leading)
 
-    def test_sizes(self):
+    def test_empty_and_oversized_proposals_are_refused(self):
         """An empty proposal and one over ``proposal_bytes_max`` are refused for certain."""
         cluster = GroupCluster(proposal_bytes_max=1000)
         leader = cluster.elect()
@@ -109,7 +109,7 @@ class CommitTests(SynchronousTestCase):
         self.assertIsInstance(outcomes[3][1], Full)
         self.assertEqual(sorted(type(error).__name__ for error in reads), ["Full", "NoneType", "NoneType"])
 
-    def test_uncommitted(self):
+    def test_uncommitted_bytes_are_limited(self):
         """A leader takes no more than ``uncommitted_bytes_max`` that no majority has."""
         cluster = GroupCluster(uncommitted_bytes_max=1000)
         leader = cluster.elect()
@@ -211,7 +211,7 @@ class CommitTests(SynchronousTestCase):
         cluster.propose(leader, b"x")
         cluster.until(lambda: leader.fatal)
 
-    def test_stopped(self):
+    def test_stop_fails_pending_and_later_requests(self):
         """Who waits when a node stops is told; what comes later is refused."""
         cluster = GroupCluster()
         member = cluster[1]
@@ -250,7 +250,7 @@ class QuietTests(SynchronousTestCase):
         cluster.run(seconds)
         return [decode_beats(frame) for *_, frame in cluster.frames[before:] if frame[0] == frames.BEATS]
 
-    def test_coalesced(self):
+    def test_heartbeats_are_coalesced_per_node(self):
         """Heartbeats of all groups to a node are one frame a tick."""
         cluster = GroupCluster(numbers=range(1, 21), quiet_ticks=10_000, spread_ticks=10_000)
         for number in range(1, 21):
@@ -260,7 +260,7 @@ class QuietTests(SynchronousTestCase):
         self.assertLessEqual(len(found), 20 * 6 + 6, "one frame a tick for each pair")
         self.assertGreaterEqual(sum(len(each) for each in found), 20 * 2 * 18, "and every group's beat in them")
 
-    def test_quiet(self):
+    def test_idle_groups_stop_ticking(self):
         """Idle groups stop: only the nodes' own beats are left, and no ticks."""
         cluster = GroupCluster(numbers=range(1, 11), spread_ticks=10_000)
         cluster.run(3.0)
@@ -322,7 +322,7 @@ class QuietTests(SynchronousTestCase):
 class LeaderTests(SynchronousTestCase):
     """Leadership: handed over, spread, looked for."""
 
-    def test_transfer(self):
+    def test_transfer_keeps_concurrent_proposals(self):
         """Leadership goes to the node named, and the proposals made meanwhile are done."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -344,7 +344,7 @@ class LeaderTests(SynchronousTestCase):
         follower = others(cluster, leader)[0]
         self.assertRaises(Unavailable, cluster.call, follower.group().transfer, 0)
 
-    def test_retire(self):
+    def test_stopping_node_transfers_all_leadership(self):
         """A node that is about to stop hands over all it leads."""
         cluster = GroupCluster(numbers=range(1, 7), spread_ticks=10_000)
         for number in range(1, 7):

@@ -48,7 +48,7 @@ class MachineTests(SynchronousTestCase):
 class KeyTests(MachineTests):
     """Keys, transactions, ranges."""
 
-    def test_shape(self) -> None:
+    def test_machine_provides_its_interface(self) -> None:
         """It is a state machine."""
         self.assertIsNotNone(KeyValueClient)  # whose module says so
         verifyObject(IStateMachine, self.machine)
@@ -72,7 +72,7 @@ class KeyTests(MachineTests):
         self.assertFalse(self.do(c.Txn((c.Put("a", b"3"),), (c.Compare("a", "value", "=", b"1"),))).succeeded)
         self.assertEqual(self.do(c.Txn((), (c.Compare("a", "value", "=", 1),))).error, "invalid")
 
-    def test_transaction(self) -> None:
+    def test_transaction_is_atomic(self) -> None:
         """All steps or none, one revision, reads see the state before."""
         self.put("a", b"1")
         result = self.do(c.Txn((c.Put("a", b"2"), c.Put("b", b"3"), c.Get("a"), c.Delete("c"))))
@@ -87,7 +87,7 @@ class KeyTests(MachineTests):
         self.assertEqual(self.do(c.Txn((c.Put("x", b""), c.Put("y", b"", 99)))).error, "no_lease")
         self.assertEqual(self.keys(), ["a", "b"])
 
-    def test_range(self) -> None:
+    def test_range_is_ordered_bounded_and_paged(self) -> None:
         """In order, by prefix, from a key, before another, in pieces by number and by size."""
         for key in ("a", "a/2", "a/1", "b", "a/\U0010ffff"):
             self.put(key, b"12345")
@@ -147,7 +147,7 @@ class KeyTests(MachineTests):
         self.put("f", b"x" * 1000)
         self.assertEqual((history.events(), history.compacted), ([], 5))
 
-    def test_unreadable(self) -> None:
+    def test_unreadable_entry_stops_the_node(self) -> None:
         """An entry of another version, or none of ours, stops the node instead of being left out."""
         for data in (b"\x02\x90", b"x", b"\x01", b"\x01\xc1", b"\x01\x91\x92\xa3new\x01"):
             with self.assertRaises(c.UnreadableCommand):
@@ -157,7 +157,7 @@ class KeyTests(MachineTests):
 class LeaseTests(MachineTests):
     """Leases end by the time that is proposed."""
 
-    def test_life(self) -> None:
+    def test_lease_lasts_its_length_then_deletes_keys(self) -> None:
         """From the first time after the grant or renewal, for at least its length; its keys go at one revision."""
         lease = self.do(c.Grant(1000)).ids[0]
         self.put("a", lease=lease)
@@ -243,7 +243,7 @@ class SessionTests(MachineTests):
         super().setUp()
         self.client = self.do(c.OpenSession()).ids[0]
 
-    def test_once(self) -> None:
+    def test_repeated_request_returns_same_result(self) -> None:
         """The same number again has the same result, also when it failed, and does nothing."""
         first = self.put("a", b"1", client=self.client, seq=1)
         self.put("a", b"2")
@@ -309,7 +309,7 @@ class BallotTests(MachineTests):
         found = decode_duty(pair.value)
         return found.candidate, found.token
 
-    def test_order(self) -> None:
+    def test_candidates_lead_in_order(self) -> None:
         """The first is on duty until it leaves; then the next, by the same entry, whose place is the token."""
         for candidate, lease in zip("cab", self.leases, strict=True):
             self.do(c.Campaign("job", candidate, lease))
@@ -329,7 +329,7 @@ class BallotTests(MachineTests):
         self.do(c.AdvanceTime(2000))
         self.assertEqual(self.duty(), ("c", (1, self.index)))
 
-    def test_again(self) -> None:
+    def test_repeated_candidacy_is_idempotent(self) -> None:
         """The same candidate and lease again is no change; with another lease it begins at the end."""
         self.do(c.Campaign("job", "a", self.leases[0]))
         revision = self.do(c.Campaign("job", "b", self.leases[1])).revision
@@ -341,7 +341,7 @@ class BallotTests(MachineTests):
         self.assertEqual(self.duty(), ("a", (1, self.index)))
         self.assertEqual(self.do(c.Resign("job", "a", self.leases[2])).error, "not_found")
 
-    def test_refusals(self) -> None:
+    def test_invalid_candidacies_are_refused(self) -> None:
         """Names, leases and limits."""
         lease = self.leases[0]
         self.assertEqual(self.do(c.Campaign("a/b", "x", lease)).error, "invalid")
@@ -360,7 +360,7 @@ class BallotTests(MachineTests):
 class SnapshotTests(MachineTests):
     """What is damaged or strange is refused as a whole."""
 
-    def test_damage(self) -> None:
+    def test_corrupt_snapshot_is_rejected(self) -> None:
         """Each byte changed, and each length cut off, is noticed; the state stays as it was."""
         self.put("a", b"x" * 20)
         self.do(c.OpenSession())
@@ -389,7 +389,7 @@ class SnapshotTests(MachineTests):
         self.put("new")
         self.assertEqual([*found, *chunks], wanted)
 
-    def test_told(self) -> None:
+    def test_watchers_are_notified_of_restore(self) -> None:
         """Who watches is told of a replaced state."""
         told: list[Any] = []
         self.machine.changed = told.append
@@ -406,7 +406,7 @@ class SnapshotTests(MachineTests):
 class EncodingTests(SynchronousTestCase):
     """Commands on the log."""
 
-    def test_pinned(self) -> None:
+    def test_entry_encoding_is_stable(self) -> None:
         """The bytes of an entry stay what they are: logs outlive versions."""
         command = c.Command(c.Txn((c.Put("a", b"1"),), (c.Compare("a", "mod", "=", 0),)), 7, 2, 1)
         self.assertEqual(

@@ -137,7 +137,7 @@ class GroupTests(SynchronousTestCase):
         self.assertLess(self.cluster.clock.seconds() - began_s, GIVE_UP_S)
         self.assertGreater(second.token, token)
 
-    def test_heartbeats(self) -> None:
+    def test_heartbeat_elections_use_node_links(self) -> None:
         """The lighter elections go over the nodes' links."""
         candidacies = []
         for node in (1, 2, 3):
@@ -176,7 +176,7 @@ class GroupTests(SynchronousTestCase):
         wrong = [raft_part(1, encode_message(Message(MSG_VOTE, self.leader, asker, 9)))]
         self.assertRaises(RemoteProtocolError, third.received, between, encode_raft(wrong))
 
-    def test_minority(self) -> None:
+    def test_isolated_node_allows_only_stale_reads(self) -> None:
         """A node that is cut off writes nothing and reads nothing but what is stale."""
         node = self.others[0]
         self.wait(self.put(node, "k"))

@@ -47,7 +47,7 @@ class PresenceTestCase(MessageTestCase):
 class MemberTests(PresenceTestCase):
     """Members of channels."""
 
-    def test_list(self):
+    def test_member_list_covers_all_nodes(self):
         """The members of all nodes, from every node, and in the answer to a subscribe."""
         for node, user in ((1, "a"), (2, "b"), (3, "c")):
             self.ask(self.all.guest(node, user), kinds.SUBSCRIBE, "room")
@@ -157,14 +157,14 @@ class UserTests(PresenceTestCase):
         found = read(answer, UserPresence)
         return found.online, found.sessions
 
-    def test_asked(self):
+    def test_sessions_are_counted_across_nodes(self):
         """The sessions of all nodes are counted."""
         bobs = [self.all.guest(node, "bob") for node in (2, 2, 3)]
         self.assertEqual(self.seen(self.ask(self.ann, kinds.PRESENCE, "", user="bob")), (True, 3))
         self.assertEqual(self.seen(self.ask(self.ann, kinds.PRESENCE, "", user="eve")), (False, 0))
         self.assertEqual(self.seen(self.ask(bobs[0], kinds.PRESENCE, "", user="ann")), (True, 1))
 
-    def test_watched(self):
+    def test_user_is_online_while_any_node_has_a_session(self):
         """Online with the first session of all nodes, offline with the last."""
         self.assertEqual(self.seen(self.ask(self.ann, kinds.SUBSCRIBE, "$user.bob")), (False, 0))
         bobs = [self.all.guest(node, "bob") for node in (2, 3)]

@@ -60,7 +60,7 @@ class PullTestCase(MessageTestCase):
 class ProcedureTests(PullTestCase):
     """One provider, on another node."""
 
-    def test_answer(self):
+    def test_remote_provider_streams_replies_in_order(self):
         """The provider sees who asks; progressive replies come in order, then the last one."""
         provider = self.provider(2)
         seq = self.pull(metadata={"k": "v"}, deadline_ms=5000)
@@ -82,7 +82,7 @@ class ProcedureTests(PullTestCase):
         self.assertEqual(provider.take(kinds.PULL), [])
         self.nothing_is_left()
 
-    def test_error(self):
+    def test_provider_error_reaches_caller(self):
         """An error of the provider is the caller's."""
         provider = self.provider(2)
         seq = self.pull()
@@ -172,14 +172,14 @@ class ProcedureTests(PullTestCase):
         self.assertEqual(self.code(self.ann.answer(seq)), errors.ProviderLost.code)
         self.nothing_is_left()
 
-    def test_denied(self):
+    def test_call_permission_applies_to_remote_providers(self):
         """Who may not call may not call elsewhere."""
         self.provider(2)
         identity = self.ann.connection.session.identity
         object.__setattr__(identity, "permissions", permissions_for(Permit(), "ann"))
         self.assertEqual(self.code(self.ann.answer(self.pull())), errors.Denied.code)
 
-    def test_push(self):
+    def test_push_reaches_remote_provider(self):
         """A push to a procedure reaches its provider."""
         provider = self.provider(2)
         answer = self.ask(self.ann, kinds.PUSH, "add", b"x")
@@ -229,7 +229,7 @@ class PartsTests(PullTestCase):
         self.assertEqual(self.heard(self.caller), [[50, 7, {}, ["end"]]])
         self.nothing_is_left()
 
-    def test_ended(self) -> None:
+    def test_parts_after_reply_are_dropped(self) -> None:
         """What comes after the answer is dropped, also when the answer is on its way."""
         self.caller.say(48, 7, {"progress": True}, "p")
         self.callee.say(8, 68, self.heard(self.callee)[0][1], {}, "com.enough")
@@ -243,7 +243,7 @@ class PartsTests(PullTestCase):
         self.assertEqual([each[0] for each in self.heard(self.callee)], [68, 68, 69])
         self.nothing_is_left()
 
-    def test_unavailable(self) -> None:
+    def test_unavailable_provider_is_skipped(self) -> None:
         """Who cannot answer now leaves the call to the next one, wherever that is, and is not asked again."""
         callees = {}
         for name, node in (("a", 1), ("b", 1), ("c", 2), ("d", 3)):
@@ -300,12 +300,12 @@ class PolicyTests(PullTestCase):
         second = self.provider(3, user="second", policy="round_robin")
         self.assertEqual(self.share({**providers, 4: second}), [15, 15, 15, 15])
 
-    def test_weighted(self):
+    def test_weighted_policy_follows_weights(self):
         """As the weights say."""
         providers = {node: self.provider(node, policy="weighted", weight=node) for node in (1, 2, 3)}
         self.assertEqual(self.share(providers), [10, 20, 30])
 
-    def test_random(self):
+    def test_random_policy_reaches_all_providers(self):
         """All get some."""
         providers = {node: self.provider(node, policy="random") for node in (1, 2, 3)}
         self.assertGreater(min(self.share(providers)), 8)
@@ -326,7 +326,7 @@ class PolicyTests(PullTestCase):
         counts = [len(provider.take(kinds.PULL)) for provider in providers.values()]
         self.assertEqual(counts, [10, 10])
 
-    def test_sticky(self):
+    def test_sticky_key_agrees_across_nodes(self):
         """A key finds the same provider from every node."""
         providers = {node: self.provider(node, policy="sticky") for node in (1, 2, 3)}
         callers = [self.ann, self.all.guest(2, "bob"), self.all.guest(3, "eve")]
@@ -341,7 +341,7 @@ class PolicyTests(PullTestCase):
             found |= nodes
         self.assertGreater(len(found), 1)
 
-    def test_single(self):
+    def test_single_provider_is_unique_in_cluster(self):
         """There is one in all; other policies do not mix either."""
         self.provider(2)
         self.provider(2, "shared", policy="random")
@@ -350,7 +350,7 @@ class PolicyTests(PullTestCase):
             answer = self.ask(other, kinds.REGISTER, name, {"policy": policy})
             self.assertEqual(self.code(answer), errors.Conflict.code)
 
-    def test_patterns(self):
+    def test_narrowest_pattern_wins_across_nodes(self):
         """The narrowest counts, wherever it is."""
         wide, narrow = self.provider(1, "math.**"), self.provider(2, "math.add")
         middle = self.provider(3, "math.*")
@@ -358,7 +358,7 @@ class PolicyTests(PullTestCase):
             self.pull(name)
             self.assertEqual(len(provider.take(kinds.PULL)), 1, name)
 
-    def test_beginnings(self):
+    def test_longest_prefix_wins_across_nodes(self):
         """A registration may take of a pattern's names only those that begin so: the longest beginning counts."""
         providers = {}
         for node, (name, beginning) in enumerate((("math.*", ""), ("math.*", "math.a"), ("math.*", "math.ad")), 1):
@@ -383,7 +383,7 @@ class PolicyTests(PullTestCase):
                 self.assertEqual(len(providers[node].take(kinds.PULL)), 1, (policy, node))
                 self.ask(providers[node], kinds.UNREGISTER, policy)
 
-    def test_detached(self):
+    def test_disconnected_provider_is_skipped(self):
         """A node whose provider has lost its connection is passed over, also for the one here."""
         gone = self.provider(2, policy="round_robin", user="gone")
         gone.connection.session.unacked = None

@@ -45,7 +45,7 @@ class MessageTestCase(SynchronousTestCase):
 class PublishTests(MessageTestCase):
     """Channels without history."""
 
-    def test_interfaces(self):
+    def test_components_provide_their_interfaces(self):
         """Each part is what the other side of its border expects."""
         messages = self.cluster(2).messages[1]
         verifyObject(IRemoteNodes, messages.delivery)
@@ -123,7 +123,7 @@ class PublishTests(MessageTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"2").get(kinds.REACHED), 1)
         self.assertEqual(self.bodies(new, kinds.EVENT), [b"2"])
 
-    def test_gone(self):
+    def test_node_without_subscribers_gets_nothing(self):
         """Where the last member has left, nothing is sent any more."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -185,7 +185,7 @@ class PushTests(MessageTestCase):
         self.assertEqual(answer.kind, kinds.REPLY, answer.body)
         return answer.get(kinds.ADDRESSED), answer.get(kinds.REACHED)
 
-    def test_user(self):
+    def test_push_reaches_user_on_every_node(self):
         """All sessions of a user, wherever they are; nodes without any hear nothing."""
         self.all.transports[1].ops.clear()
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="bob")), (2, 2))
@@ -225,7 +225,7 @@ class PushTests(MessageTestCase):
             answer = self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session)
             self.assertEqual(answer.get(kinds.ERROR_CODE), None if allowed else errors.Denied.code)
 
-    def test_all(self):
+    def test_broadcast_reaches_whole_realm(self):
         """A broadcast reaches every session of the realm."""
         other = self.all.guest(3, "eve", realm="other")
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", all=True)), (3, 3))
@@ -369,7 +369,7 @@ class HistoryTests(MessageTestCase):
 class LinkTests(MessageTestCase):
     """Links that come and go."""
 
-    def test_partition(self):
+    def test_nodes_resynchronize_after_partition(self):
         """Each side goes on by itself; afterwards both know what changed meanwhile."""
         cluster = self.cluster()
         ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))

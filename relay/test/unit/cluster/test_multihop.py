@@ -140,7 +140,7 @@ def both(first: int, second: int) -> tuple[Pair, Pair]:
 class Ways(SynchronousTestCase):
     """Which way frames take."""
 
-    def test_direct(self):
+    def test_nothing_is_forwarded_while_links_are_up(self):
         """While links stand nothing is passed on, and each node knows the round trips."""
         world = World(3)
         self.assertTrue(verifyObject(IRaftTransport, world.nodes[1].routes))
@@ -210,7 +210,7 @@ class Ways(SynchronousTestCase):
         world.run(FORGET_POLLS + 5, 0.25)
         self.assertEqual((world.nodes[1].lost, world.nodes[1].routes.peers), ([2], {}))
 
-    def test_leaves(self):
+    def test_leaves_stay_connected_when_hub_dies(self):
         """Forty nodes with links to two hubs reach each other at once, and again when their hub dies."""
         leaves = range(3, 43)
         world = World(42, [(1, 2), *itertools.product((1, 2), leaves)], leaves)
@@ -245,7 +245,7 @@ class Ways(SynchronousTestCase):
         self.assertEqual((world.nodes[1].lost, world.nodes[2].routes.not_passed), ([3], 1))
         self.assertTrue(world.reaches(1, 3))
 
-    def test_promise(self):
+    def test_paths_deliver_in_order_under_random_faults(self):
         """Whatever happens: each way arrives in order from its beginning, ways in their order, and in the end all."""
         for seed in range(12):
             dice, world = random.Random(seed), World(4)

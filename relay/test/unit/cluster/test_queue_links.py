@@ -87,14 +87,14 @@ class Links(SynchronousTestCase):
         """The numbers of bob's messages."""
         return [each.get(kinds.OFFSET) for each in self.bob.take(kinds.PUSH)]
 
-    def test_puts(self):
+    def test_puts_survive_congested_link(self):
         """More than the link takes are all stored, in order."""
         self.cluster.transports[2].held.add(1)
         seqs = self.put(self.bob, 20)
         self.held(2, 0.2)
         self.assertEqual([self.bob.answer(seq).get(kinds.OFFSET) for seq in seqs], list(range(1, 21)))
 
-    def test_deliveries(self):
+    def test_deliveries_survive_congested_link(self):
         """The same the other way."""
         self.consume()
         self.cluster.transports[1].held.add(2)

@@ -46,7 +46,7 @@ class AccessTests(SynchronousTestCase):
         pair = self.cluster.keys[1].state.keys.get(key)
         return 0 if pair is None else pair.version
 
-    def test_once(self) -> None:
+    def test_retried_write_is_applied_once(self) -> None:
         """A write whose answer is lost is proposed again and done once; so is one that was lost itself."""
         for lost in ("lose_answers", "lose_proposals"):
             self.successResultOf(self.run_for(0.1, self.put("warm")))
@@ -158,7 +158,7 @@ class AccessTests(SynchronousTestCase):
             error = self.failureResultOf(self.run_for(0.5, waiting), errors.RelayError).value
             self.assertEqual((error.label, error.outcome), ("not_found" if what == "gone" else "full", "unknown"))
 
-    def test_acknowledged(self) -> None:
+    def test_acknowledged_results_are_discarded(self) -> None:
         """Results are not kept for ever: each write says what has arrived."""
         for _ in range(5):
             self.successResultOf(self.run_for(0.1, self.put()))
@@ -203,7 +203,7 @@ class AccessTests(SynchronousTestCase):
             self.successResultOf(each)
         self.assertEqual(len(self.keys.state.sessions), 1)
 
-    def test_cancelled(self) -> None:
+    def test_cancelled_write_leaves_no_state(self) -> None:
         """A write that nobody waits for leaves nothing behind."""
         self.successResultOf(self.run_for(0.1, self.put()))
         waiting = self.put()
@@ -213,7 +213,7 @@ class AccessTests(SynchronousTestCase):
         (session,) = self.cluster.keys[1].state.sessions.all()
         self.assertEqual(len(session.results), 1)
 
-    def test_watches(self) -> None:
+    def test_watch_resumes_without_gaps(self) -> None:
         """From a revision without a gap; what happens while nobody reads is not lost; too far back is gone."""
         self.successResultOf(self.run_for(0.1, self.put("a", b"1")))
         watch = self.keys.watch("a", 1)
@@ -326,7 +326,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("delete", key="a", revision=3), {"revision": 4, "deleted": 1})
         self.assertEqual(self.call("delete"), "bad_body")
 
-    def test_transaction(self) -> None:
+    def test_transaction_takes_conditions_and_steps(self) -> None:
         """As an object: conditions, steps, outputs."""
         answer = self.call(
             "txn", compare=[{"key": "a", "what": "create"}], then=[{"do": "put", "key": "a", "value": "1"}],
@@ -351,14 +351,14 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("range", end="b")["pairs"][0]["key"], "a")
         self.assertEqual(self.call("delete", prefix="b"), {"revision": 4, "deleted": 2})
 
-    def test_stale(self) -> None:
+    def test_only_stale_read_works_without_leader(self) -> None:
         """A linearizable read fails without a leader; a stale one shows what is here."""
         self.call("put", key="a", value="1")
         self.cluster.lead(0)
         self.assertEqual(self.call("get", key="a"), "unavailable")
         self.assertEqual(self.call("get", key="a", stale=True)["value"], "1")
 
-    def test_watch(self) -> None:
+    def test_watch_streams_changes_until_cancelled(self) -> None:
         """The beginning, then each change; over when the client cancels; too old a revision is gone."""
         self.call("put", key="a/1", value="1")
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "a/", "revision": 1})
@@ -411,7 +411,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("get", key="a")["data"], base64.b64encode(b"\x01\n").decode())
         self.assertEqual(self.call("get", key="b")["value"], "\t\n")
 
-    def test_leases(self) -> None:
+    def test_leases_are_granted_renewed_and_revoked(self) -> None:
         """Granted, kept, revoked."""
         lease = self.call("lease_grant", ttl_s=10)["lease"]
         self.call("put", key="a", value="1", lease=lease)
@@ -419,7 +419,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("lease_revoke", lease=lease), {"deleted": 1})
         self.assertEqual(self.call("lease_revoke", lease=lease), "not_found")
 
-    def test_sessions(self) -> None:
+    def test_client_numbered_write_is_applied_once(self) -> None:
         """A client's own numbers: done once, on any node."""
         client = self.call("session_open")["session"]
         for _ in range(2):
@@ -446,7 +446,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual((answer["state"], answer["candidate"], answer["candidates"]), ("out", "you", ["you"]))
         self.assertGreater(answer["token"], token)
 
-    def test_group(self) -> None:
+    def test_group_procedures_reach_the_group(self) -> None:
         """What concerns the group goes to it."""
         self.assertEqual(self.call("status"), {"node": 2})
         self.assertEqual(self.call("transfer", node=3), {"leader": 3})
@@ -468,7 +468,7 @@ class ProcedureTests(SynchronousTestCase):
         """A tenant's session on this machine stays outside."""
         self.assertEqual(self.call("status", self.member(realm="tenant")), "denied")
 
-    def test_restricted(self) -> None:
+    def test_restricted_local_session_is_denied(self) -> None:
         """A session that may not call everything may not call this, though it is on this machine."""
         self.core.permit = Permit(call=("math.**", "*.status"))
         self.assertEqual(self.call("status", self.member()), "denied")

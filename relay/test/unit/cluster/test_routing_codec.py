@@ -80,7 +80,7 @@ class BatchTests(SynchronousTestCase):
         self.assertIs(one, two)
         self.assertEqual(one, SENDER)
 
-    def test_others(self):
+    def test_other_records_decode_and_unknown_ops_are_skipped(self):
         """Counts, questions and what a node has; an op that nobody knows is passed over."""
         changes = [(CHANNEL, "r", "a", HERE), (USER, "r", "ann", 0)]
         unknown = b"\x05\x00\x00\x00\xfa\x00abc"
@@ -120,7 +120,7 @@ class InterestTests(SynchronousTestCase):
 
     @runs(300)
     @given(steps)
-    def test_converges(self, steps: list[object]) -> None:
+    def test_interest_converges_despite_loss(self, steps: list[object]) -> None:
         """Whatever is lost on the way, and however short the journal is: in the end the other node knows all, and was
         told of each channel that began or ceased to be occupied."""
         occupied: set[Key] = set()
@@ -173,7 +173,7 @@ class InterestTests(SynchronousTestCase):
         self.assertEqual(own.since(own.version - 1, 1), (own.version, [(CHANNEL, "r", str(9 * names - 1), 0)]))
 
     @given(st.lists(st.tuples(PATTERNS, st.integers(0, 2)), max_size=12), NAMES)
-    def test_found(self, held: list[tuple[str, int]], name: str) -> None:
+    def test_lookup_finds_nodes_by_name_and_pattern(self, held: list[tuple[str, int]], name: str) -> None:
         """The nodes found for a name are those that have it, or a pattern that it matches."""
         directory = InterestDirectory(lambda key, now: None)
         nodes = [PeerInterest(1 << number) for number in range(3)]

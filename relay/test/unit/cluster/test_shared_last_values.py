@@ -95,7 +95,7 @@ class Slots(SynchronousTestCase):
         back = Node(cluster, away).begin()
         cluster.until(lambda: back.known.get("c") == b"2")
 
-    def test_expired(self) -> None:
+    def test_expired_value_is_evicted_locally(self) -> None:
         """A node forgets what has expired by itself, unless there is a newer one."""
         node = Node(self.cluster, 1).begin()
         node.keep(value("old", b"1", NOW_MS + 5), value("new", b"1", NOW_MS + 5))
@@ -137,7 +137,7 @@ class Learning(SynchronousTestCase):
         """What a client gets."""
         return asked(self.core, self.core.guest("bob"), "*")[0]
 
-    def test_order(self) -> None:
+    def test_live_value_stands_until_log_is_quiet(self) -> None:
         """What has just come live stands until the log has been quiet for long enough; then the log is right."""
         self.learnt.learn([self.stored("a", b"1"), self.stored("b", b"1")])
         self.assertEqual(self.seen(), {"a": b"1", "b": b"1"})
@@ -148,7 +148,7 @@ class Learning(SynchronousTestCase):
         self.core.clock.pump([1.0] * 3)
         self.assertEqual(self.seen()["a"], b"older")
 
-    def test_found(self) -> None:
+    def test_stale_load_does_not_overwrite_newer_value(self) -> None:
         """What a store had a moment ago does not take the place of anything newer, nor of what is gone."""
         old = [self.stored(name, b"old", since_ms=10) for name in ("a", "b", "c")]
         self.learnt.learn([self.stored("a", b"new"), self.stored("b", b"")])

@@ -70,7 +70,7 @@ class SharedTests(SynchronousTestCase):
         """Until all nodes know these of ann's."""
         self.cluster.until(lambda: all(self.members(node) == wanted for node in self.cores))
 
-    def test_memberships(self) -> None:
+    def test_memberships_replicate_to_all_nodes(self) -> None:
         """Made on one node they are on all, also on one that starts later, and end on all."""
         verifyObject(ISharedTables, self.shared[1])
         self.cores[1].node.subscribe_user("default", "ann", "news", "editor")
@@ -98,7 +98,7 @@ class SharedTests(SynchronousTestCase):
             self.cluster.mend(other, self.leader)
         self.until_members({"news": ""})
 
-    def test_revoked(self) -> None:
+    def test_revocation_applies_on_all_nodes(self) -> None:
         """A token that is revoked on one node is let in nowhere; its sessions end everywhere, others stay."""
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1")
         stay = [core.guest("bob") for core in self.cores.values()]

@@ -133,7 +133,7 @@ class World:
 class ProcessTests(SynchronousTestCase):
     """Nodes with three, two and one process."""
 
-    def test_promise(self):
+    def test_paths_deliver_in_order_under_random_faults(self):
         """Whatever happens: each way arrives in order from its beginning, ways in their order, and in the end all."""
         for seed in range(20):
             dice, world = random.Random(seed), World()
@@ -156,7 +156,7 @@ class ProcessTests(SynchronousTestCase):
                     follows = now == (before[0], before[1] + 1) or (now[0] > before[0] and now[1] == 0)
                     self.assertTrue(follows, (seed, source, target, before, now))
 
-    def test_waiting(self):
+    def test_worker_sees_buffered_bytes_along_path(self):
         """A worker learns how much waits on the way, between the nodes and behind them."""
         source, target = process_of(1, 2), process_of(2, 1)
         for held in ((1, 2), (2, target)):

@@ -23,12 +23,12 @@ def cluster(**other: Any) -> Cluster:
 class CheckTests(SynchronousTestCase):
     """What is wrong is said in a sentence that names the setting."""
 
-    def test_fine(self):
+    def test_secret_is_optional_only_on_loopback(self):
         """Local without a secret, or anywhere with one."""
         self.assertEqual(problems(Config(cluster=cluster())), [])
         self.assertEqual(problems(Config(cluster=cluster(listen="tcp:7401", secret="s" * 16))), [])
 
-    def test_problems(self):
+    def test_invalid_settings_are_reported(self):
         """Everything else."""
         for other, words in (
             ({"listen": "tcp:7401"}, "cluster.secret: other machines can reach tcp:7401"),
@@ -66,7 +66,7 @@ class OptionTests(SynchronousTestCase):
         found = link_options(cluster(link_queue_bytes_max=5_000_000, links_max=3))
         self.assertEqual((found.lane_bytes_max[1], found.links_max), (5_000_000, 3))
 
-    def test_profiles(self):
+    def test_profiles_allow_several_heartbeats_per_election(self):
         """The default is ``lan``; both give an election several heartbeats."""
         self.assertEqual(options_for("lan"), GroupOptions())
         for profile in ("lan", "wan"):

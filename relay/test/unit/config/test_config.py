@@ -25,7 +25,7 @@ def settings() -> list[tuple[str, inspect.Field]]:
 class StructTests(SynchronousTestCase):
     """All sections."""
 
-    def test_described(self):
+    def test_every_setting_has_a_description(self):
         """Every setting that is no section says what it is for; every section does."""
         for name, field in settings():
             if not isinstance(config_shape.bare(field.type), inspect.StructType):
@@ -39,7 +39,7 @@ class StructTests(SynchronousTestCase):
             self.assertTrue(cls.__struct_config__.frozen, cls)  # type: ignore[attr-defined]  # they are structs
             self.assertTrue(shape.forbid_unknown_fields, cls)
 
-    def test_units(self):
+    def test_setting_names_state_their_units(self):
         """A number of seconds or bytes says so in its name, and only seconds are fractions."""
         for name, field in settings():
             for kind in config_shape.choices(field.type):
@@ -48,7 +48,7 @@ class StructTests(SynchronousTestCase):
                 elif isinstance(kind, inspect.IntType):
                     self.assertNotRegex(field.name, r"(?<!per)_s(_|$)", name)
 
-    def test_bounded(self):
+    def test_every_number_has_bounds(self):
         """Every number has a least and a greatest value, so that neither infinity nor -1 gets in."""
         for name, field in settings():
             for kind in config_shape.choices(field.type):
@@ -57,19 +57,19 @@ class StructTests(SynchronousTestCase):
                     self.assertIsNotNone(least, f"{name}.{field.name}")
                     self.assertIsNotNone(kind.le, f"{name}.{field.name}")
 
-    def test_infinity(self):
+    def test_infinity_and_nan_are_rejected(self):
         """Infinity and not-a-number, which YAML can write, are no times."""
         for value in (float("inf"), float("-inf"), float("nan")):
             self.assertRaises(msgspec.ValidationError, msgspec.convert, {"timing": {"drain_s": value}}, Config)
 
-    def test_used(self):
+    def test_every_setting_is_used(self):
         """Every setting is used by something: one that has no effect would be a lie."""
         others = [path for path in SOURCES.iterdir() if path.name not in ("test", "config", "py.typed")]
         sources = [each for path in others for each in (path.rglob("*.py") if path.is_dir() else [path])]
         words = set(re.findall(r"[.\"](\w+)", "\n".join(each.read_text("utf-8") for each in sources)))
         self.assertEqual([f"{name}.{field.name}" for name, field in settings() if field.name not in words], [])
 
-    def test_schema(self):
+    def test_schema_covers_every_section(self):
         """The JSON Schema has every section and its descriptions."""
         schema = msgspec.json.schema(Config)
         self.assertEqual({cls.__name__ for cls in sections()} - set(schema["$defs"]), set())
@@ -105,7 +105,7 @@ class ValueTests(SynchronousTestCase):
         allowed = {name for name in Permit.__struct_fields__ if getattr(EVERYTHING, name) == ("**",)}
         self.assertEqual(set(Permit.__struct_fields__) - allowed, {"bind"})
 
-    def test_heartbeat(self):
+    def test_requested_heartbeat_is_clamped(self):
         """A client's wish for a heartbeat counts between the least and the configured one."""
         timing = Timing(heartbeat_s=20.0, heartbeat_s_min=2.0)
         self.assertEqual([timing.heartbeat_for(wish) for wish in (0, 1, 5000, 60_000)], [20.0, 2.0, 5.0, 20.0])

@@ -24,7 +24,7 @@ class EnvironmentTests(ConfigCase):
         """Variables alone are enough."""
         self.assertEqual(config_load.load(None, {"RELAY_TIMING__DRAIN_S": "2.5"}), Config(timing=Timing(drain_s=2.5)))
 
-    def test_values(self):
+    def test_values_are_parsed_as_yaml_except_text(self):
         """Values are YAML, so also JSON; for what is text they are taken as they are."""
         environ = {
             "RELAY_AUTH__ALLOW_ANONYMOUS": "true",
@@ -45,7 +45,7 @@ class EnvironmentTests(ConfigCase):
             ),
         )
 
-    def test_null(self):
+    def test_null_clears_optional_setting(self):
         """Where null is allowed, ``null`` means it."""
         text = "listeners: [{address: a, tls: {certificate: c, key: k}}]\nchannels: [{pattern: a, slow: latest}]"
         loaded = self.load(text, RELAY_LISTENERS__0__TLS="null", RELAY_CHANNELS__0__SLOW="null")
@@ -86,7 +86,7 @@ class EnvironmentTests(ConfigCase):
         """A section that is empty in the file is one that the file does not give."""
         self.assertEqual(self.load("limits:\n", RELAY_LIMITS__CHANNELS_MAX="5").limits, Limits(channels_max=5))
 
-    def test_secrets(self):
+    def test_secret_from_variable_overrides_file(self):
         """A secret, or a reference to one, may come from a variable, and replaces what the file has."""
         text = "auth: {static: [{name: ann, password_scrypt: old}]}"
         for environ in (

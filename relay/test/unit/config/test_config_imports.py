@@ -110,7 +110,7 @@ class Imports(CommandCase):
         self.assertEqual((kcp.due.byte_order, kcp.due.seq_bytes, found.limits.connections_max), ("little", 0, 5010))
         self.assertEqual(("# mode: " in remarks, "# locate: " in remarks, "hidden" in remarks), (True, True, False))
 
-    def test_majula(self) -> None:
+    def test_majula_channels_become_listeners_and_peers(self) -> None:
         """Channels become listeners and peers; other machines need a key for the API."""
         found, remarks = self.imported("majula", "node.yaml", MAJULA)
         addresses = ["tcp:29090:interface=127.0.0.1", "udp:0.0.0.0:30090", r"tcp6:29091:interface=\:\:1", "tcp:18080"]
@@ -132,7 +132,7 @@ class Imports(CommandCase):
         self.assertEqual((web.majula_signaling.nodes_max, web.majula_signaling.offline_s), (50, 600))
         self.assertIn("# advanced.enable_debug: ", remarks)
 
-    def test_mistakes(self) -> None:
+    def test_errors_name_file_and_setting(self) -> None:
         """They are told with the file and the setting."""
         for server, name, text, words in (
             ("due", "a.yaml", CABLE, "is this the configuration of a gate of due"),

@@ -53,7 +53,7 @@ class FileTests(ConfigCase):
         """Editors that begin a file with a byte order mark do no harm."""
         self.assertEqual(self.load(b"\xef\xbb\xbfdata: x\n").data, "x")
 
-    def test_unreadable(self):
+    def test_unreadable_file_gives_clear_error(self):
         """A file that is not there, is a directory, or is no text is one clear sentence."""
         missing = str(Path(self.mktemp()) / "relay.yaml")
         error = self.assertRaises(ConfigError, config_load.load, missing, {})
@@ -66,7 +66,7 @@ class FileTests(ConfigCase):
         error = self.assertRaises(ConfigError, config_load.load, "a\0.yaml", {})
         self.assertIn("null byte", str(error))
 
-    def test_extension(self):
+    def test_extension_must_identify_format(self):
         """The extension has to tell the format."""
         self.assertEqual(
             self.sentence("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml is expected"
@@ -90,7 +90,7 @@ class FileTests(ConfigCase):
         )
         self.assertIn("special characters are not allowed", self.sentence("a: \0"))
 
-    def test_twice(self):
+    def test_duplicate_key_is_rejected(self):
         """A name given twice is refused in every format, on every level."""
         self.assertEqual(
             self.sentence("limits:\n  frame_bytes_max: 2048\n  frame_bytes_max: 4096\n"),
@@ -218,7 +218,7 @@ class SentenceTests(ConfigCase):
             "FILE:1: slow.policy: expected one of disconnect, drop_oldest, latest, got 5",
         )
 
-    def test_missing(self):
+    def test_missing_required_setting_is_reported(self):
         """What has no default has to be given."""
         self.assertEqual(self.sentence("listeners:\n- name: web\n"), "FILE:2: listeners[0]: address is missing")
         self.assertEqual(self.sentence('{"auth": {"jwt": [{}]}}', "a.json"), "FILE: auth.jwt[0]: algorithms is missing")
@@ -264,7 +264,7 @@ class SecretTests(ConfigCase):
     def secret(self, text, **environ):
         return self.load(self.config(text), **environ).auth.jwt[0].secret
 
-    def test_places(self):
+    def test_secret_comes_from_text_file_or_variable(self):
         """A secret stands in the file, in another file or in a variable; newlines at a file's end do not count."""
         path = self.file("from a file\r\n\n", "key")
         self.assertEqual(self.secret("in place"), "in place")
@@ -287,14 +287,14 @@ class SecretTests(ConfigCase):
         """Printing a configuration does not print its secrets."""
         self.assertNotIn("hunter2", repr(self.load(self.config("hunter2"))))
 
-    def test_masked(self):
+    def test_secrets_are_masked_for_display(self):
         """For showing, secrets are masked and references kept."""
         shown = config_load.mask_secrets(config_load.read(self.file(self.config("hunter2")), {}))
         self.assertEqual(shown.auth.jwt[0].secret, config_load.MASK)
         shown = config_load.mask_secrets(config_load.read(self.file(self.config("{env: KEY}")), {}))
         self.assertEqual(shown.auth.jwt[0].secret, SecretRef(env="KEY"))
 
-    def test_absent(self):
+    def test_optional_secret_may_be_absent(self):
         """A secret that is optional and not given stays away."""
         self.assertIsNone(self.load("auth: {jwt: [{algorithms: [RS256]}]}").auth.jwt[0].secret)
 
@@ -304,19 +304,19 @@ class PropertyTests(ConfigCase):
 
     @given(configs())
     @PROPERTY
-    def test_yaml(self, config):
+    def test_any_config_round_trips_through_yaml(self, config):
         """Any configuration, written as YAML, is read as the same."""
         self.assertEqual(config_load.read(self.file(dump_yaml(tree(config))), {}), config)
 
     @given(configs())
     @PROPERTY
-    def test_json(self, config):
+    def test_any_config_round_trips_through_json(self, config):
         """Any configuration, written as JSON, is read as the same."""
         self.assertEqual(config_load.read(self.file(json.dumps(tree(config)), "a.json"), {}), config)
 
     @given(configs())
     @PROPERTY
-    def test_environment(self, config):
+    def test_any_config_round_trips_through_environment(self, config):
         """Any configuration, given by one variable for each setting at the top, is read as the same."""
         environ = {
             f"RELAY_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
@@ -326,7 +326,7 @@ class PropertyTests(ConfigCase):
 
     @given(configs(), configs())
     @PROPERTY
-    def test_differences(self, old, new):
+    def test_differences_match_changed_settings(self, old, new):
         """There are differences exactly where configurations differ, and each is on one side."""
         live, restart = config_load.differences(old, new)
         names = [listener.name or listener.address for config in (old, new) for listener in config.listeners]
@@ -339,7 +339,7 @@ class PropertyTests(ConfigCase):
 class ExampleTests(ConfigCase):
     """The example of the documentation."""
 
-    def test_example(self):
+    def test_example_is_valid_and_mostly_non_default(self):
         """It is valid, and most of it is not at its default."""
         path = EXAMPLES / "relay.yaml"
         require("docs")
@@ -355,7 +355,7 @@ class DifferenceTests(ConfigCase):
     def changed(self, old, new):
         return config_load.differences(old, new)
 
-    def test_live(self):
+    def test_reloadable_settings_change_live(self):
         """Limits, authentication, timing, log levels, rules for channels and slow receivers change live."""
         new = Config(
             limits=Limits(channels_max=3, frame_bytes_max=2048),
@@ -380,7 +380,7 @@ class DifferenceTests(ConfigCase):
             (["log.level"], ["data", "reactor", "auth.scrypt_threads_max", "log.format"]),
         )
 
-    def test_listeners(self):
+    def test_listeners_are_compared_by_name(self):
         """Listeners are known by name: added, removed or changed, in whatever order they stand."""
         tls = Tls(certificate="c", key="k")
         old = Config(listeners=(Listener(name="a", address="unix:a"), Listener(address="unix:b", tls=tls)))

@@ -120,7 +120,7 @@ class Publishing(SynchronousTestCase):
         for bad in ("", "a\x00b", "x" * 256, "$sys.a"):
             self.assertIn(error_of(ann, ann.send(kinds.PUBLISH, bad, b"")), (13, 21), bad)
 
-    def test_metadata(self):
+    def test_metadata_is_forwarded_and_validated(self):
         """Metadata goes along; the server's own keys and too much of it are refused."""
         core = Core(Config(limits=Limits(metadata_bytes_max=30)))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -206,7 +206,7 @@ class Limiting(SynchronousTestCase):
             ann.send(kinds.UNSUBSCRIBE, name)
         self.assertEqual(session.subscribed_bytes, 0)
 
-    def test_patterns(self):
+    def test_new_pattern_is_refused_at_limit(self):
         """At ``patterns_max`` a new pattern is refused, not a plain name or a known pattern; one less is room."""
         core = Core(Config(limits=Limits(patterns_max=2)))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -266,7 +266,7 @@ class Presence(SynchronousTestCase):
         ann.send(kinds.SUBSCRIBE, "room.7")
         self.assertEqual([(m.kind, m.name) for m in bob.take()], [(kinds.OCCUPIED, "room.7"), (kinds.JOINED, "room.7")])
 
-    def test_users(self):
+    def test_user_presence_reports_session_count(self):
         """Whether a user is here, and with how many sessions."""
         core = Core()
         ann = core.guest("ann")

@@ -156,7 +156,7 @@ class InPassing(SynchronousTestCase):
         self.assertEqual(offsets(seen[0][2]), list(range(1, 17)))
 
 
-    def test_unwritable(self):
+    def test_unencodable_publication_is_refused_and_not_stored(self):
         """What cannot be written is refused to who publishes it, and nobody meets it in the history."""
         core = core_of()
         _takes_events(core)

@@ -17,7 +17,7 @@ from relay.wire.message import Message
 class Choosing(SynchronousTestCase):
     """Subscriptions that do not take every event."""
 
-    def test_tags(self):
+    def test_tags_filter_live_and_recovered_events(self):
         """Only events with all of the tags, live and recovered; through a pattern too."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -76,7 +76,7 @@ class Choosing(SynchronousTestCase):
             core.pass_time(5)
             self.assertEqual(len(ann.take()), 1)
 
-    def test_latest(self):
+    def test_latest_conflates_events_by_key(self):
         """With ``latest`` the newest of each conflation key waits for its turn; the last one always comes."""
         core = core_of(conflation_keys_max=2)
         ann, bob = core.guest("ann"), core.guest("bob")

@@ -193,7 +193,7 @@ class Registering(SynchronousTestCase):
                         guest.send(kinds.REPLY, "", b"", seq=pull.seq)
         return counts
 
-    def test_policies(self):
+    def test_each_policy_distributes_calls_as_documented(self):
         """Round robin is even, weighted follows the weights, random reaches all, least pending evens out."""
         for policy, weights, expected in (
             ("round_robin", [1, 1, 1], [20, 20, 20]),
@@ -205,7 +205,7 @@ class Registering(SynchronousTestCase):
         _, ann, providers = self.share("random")
         self.assertTrue(all(self.load(ann, providers, 60)))
 
-    def test_sticky(self):
+    def test_ordering_key_sticks_to_one_provider(self):
         """One ordering key goes to one provider; when another provider leaves, it stays there."""
         _, ann, providers = self.share("sticky")
         place = {}
@@ -230,7 +230,7 @@ class Registering(SynchronousTestCase):
         bob.vanish()
         self.assertEqual(self.load(ann, [eve], 10), [10])
 
-    def test_conflicts(self):
+    def test_conflicting_registrations_are_refused(self):
         """A second single provider, another policy, a name twice, a bad policy or weight are refused."""
         core = Core()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -245,7 +245,7 @@ class Registering(SynchronousTestCase):
         self.assertIsNone(code(bob.answer(bob.send(kinds.REGISTER, "one"))))
         self.assertEqual(code(ann.answer(ann.send(kinds.UNREGISTER, "one"))), 35)
 
-    def test_limit(self):
+    def test_registration_over_limit_is_refused(self):
         """At ``registrations_max`` the next is refused."""
         core = Core(Config(limits=Limits(registrations_max=1)))
         ann = core.guest("ann")
@@ -372,7 +372,7 @@ class Local(SynchronousTestCase):
 class Pushing(SynchronousTestCase):
     """Pushes tell users, devices, sessions, everybody, or a procedure; the reply counts."""
 
-    def test_targets(self):
+    def test_push_reaches_its_target_and_reports_count(self):
         """Each target reaches whom it names, and the reply says how many there were."""
         core = Core()
         ann, phone, laptop = core.guest("ann"), core.guest("bob", device="phone"), core.guest("bob", device="laptop")
@@ -441,11 +441,11 @@ class NodeAsks(SynchronousTestCase):
         self.ann = self.core.guest("ann")
         (self.session,) = self.core.hub.sessions.values()
 
-    def test_interface(self):
+    def test_node_provides_its_interface(self):
         """It provides ``INode``."""
         self.assertTrue(verifyObject(INode, self.core.node))
 
-    def test_pull(self):
+    def test_call_result_error_timeout_and_cancel(self):
         """The reply fires the Deferred, an error fails it, a deadline too, cancelling tells the client."""
         waiting = self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
         self.ann.send(kinds.REPLY, "", b"yes", seq=asked(self.ann).seq)
@@ -480,7 +480,7 @@ class NodeAsks(SynchronousTestCase):
         self.assertEqual(self.core.node.push_user("default", "ann", "", Message(kinds.PUSH, "n")), (0, 0))
         self.assertEqual(self.core.node.push_user("default", "eve", "", Message(kinds.PUSH, "n")), (1, 1))
 
-    def test_members(self):
+    def test_node_adds_sessions_and_users_as_members(self):
         """A session or a user becomes a member with a role; a user's later sessions too, until it is one no longer."""
         node = self.core.node
         node.subscribe(self.session, "a", "host")
@@ -556,7 +556,7 @@ class Deciding(SynchronousTestCase):
 class Disclosed(SynchronousTestCase):
     """Services written for WAMP go by the role of who asks: the node says it, not the client."""
 
-    def test_role(self):
+    def test_sender_role_is_disclosed(self):
         """In calls, pushes and publications; a client that says none has none."""
         core = Core()
         ann, bob = core.guest("ann"), core.guest("bob")

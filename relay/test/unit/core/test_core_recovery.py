@@ -89,7 +89,7 @@ class Recovering(SynchronousTestCase):
             again, _ = subscribe(core, core.guest("ann"), name, since={"offset": 0, "epoch": lost.epoch})
             self.assertEqual(again, Subscribed(True, 0, lost.epoch))
 
-    def test_last(self):
+    def test_last_replays_the_newest_publications(self):
         """The newest so many, or as many as there are."""
         for name in self.channels:
             core = core_of(page_messages_max=2)

@@ -34,13 +34,13 @@ def _same(answer: Deferred[Identity], hello: Hello, peer: Any) -> Deferred[Ident
 class Handshake(SynchronousTestCase):
     """From hello to welcome, or to goodbye."""
 
-    def test_interfaces(self):
+    def test_gate_and_connection_provide_their_interfaces(self):
         """The gate and its connections are what transports call."""
         core = Core()
         self.assertTrue(verifyObject(IAdmission, core.gate))
         self.assertTrue(verifyObject(IConnection, core.guest().connection))
 
-    def test_welcome(self):
+    def test_welcome_reports_identity_limits_and_timing(self):
         """The welcome says who one is, what is accepted, and how long things last."""
         core = Core(Config(limits=Limits(frame_bytes_max=5000), addresses=("tcp://a:1",)))
         welcome = Guest(core).hello(user="ann", device="phone", features=["resume", "unheard"], heartbeat_ms=5000)
@@ -74,7 +74,7 @@ class Handshake(SynchronousTestCase):
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason), (kind, body))
         self.assertEqual(Guest(Core()).hello(version="1.9", user="x").version, "1.0")
 
-    def test_silence(self):
+    def test_silent_connections_close_at_handshake_timeout(self):
         """10 000 connections that say nothing are closed when the handshake time is over, and nothing is left."""
         core = Core(Config(timing=Timing(handshake_timeout_s=5)))
         guests = [Guest(core) for _ in range(10_000)]
@@ -166,7 +166,7 @@ class Handshake(SynchronousTestCase):
 class Alive(SynchronousTestCase):
     """Heartbeats, broken frames, rates."""
 
-    def test_heartbeats(self):
+    def test_silence_causes_ping_then_close(self):
         """After a heartbeat of silence a ping, after two and a half the end; any frame counts as life."""
         core = Core()
         guest = core.guest("ann", heartbeat_ms=10_000)
@@ -181,7 +181,7 @@ class Alive(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.IDLE)
         self.assertTrue(guest.goodbye().reconnect)
 
-    def test_ping(self):
+    def test_ping_is_answered_immediately(self):
         """A ping is answered at once, with its seq and the count."""
         guest = Core().guest("ann")
         guest.send(kinds.PUBLISH, "c", b"", seq=0)
@@ -211,7 +211,7 @@ class Alive(SynchronousTestCase):
             guest.connection.failed(error)
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason))
 
-    def test_rates(self):
+    def test_rate_limit_pauses_then_closes(self):
         """Over the rate reading is delayed until the debt is paid; far over it ends the session."""
         core = Core(Config(limits=Limits(frames_per_s_max=10, rate_burst_s=1, rate_delay_s_max=2)))
         guest = core.guest("ann")
@@ -244,7 +244,7 @@ class Alive(SynchronousTestCase):
 class Admission(SynchronousTestCase):
     """Who may connect at all."""
 
-    def test_connections(self):
+    def test_connections_are_limited_in_total_and_per_address(self):
         """In all and per address; loopback is not counted; who leaves makes room."""
         core = Core(Config(limits=Limits(connections_max=4, connections_per_address_max=2)))
         first = Guest(core, "192.0.2.1")
@@ -257,7 +257,7 @@ class Admission(SynchronousTestCase):
             Guest(core, "127.0.0.1")
         self.assertEqual(core.gate.admit("127.0.0.1", "test"), kinds.LIMIT)
 
-    def test_networks(self):
+    def test_network_lists_apply_per_listener(self):
         """A listener's lists count for that listener."""
         core = Core()
         core.gate.listeners((Listener(name="a", address="tcp:1", deny=("192.0.2.0/24",)),))
@@ -313,7 +313,7 @@ class Admission(SynchronousTestCase):
         core.pass_time(0.05)
         self.assertTrue(all(guest.peer.closed is not None for guest in there))
 
-    def test_drain(self):
+    def test_drain_spreads_goodbyes_and_admits_nobody(self):
         """A stop says goodbye to all, spread over ``drain_s``, with when to come back; nobody else gets in."""
         core = Core(Config(timing=Timing(drain_s=4)))
         self.assertTrue(core.gate.drain().called)  # nobody there: no wait
@@ -409,7 +409,7 @@ class Identities(SynchronousTestCase):
         self.assertEqual(core.node.publish("default", Message(kinds.PUBLISH, "staff")), 1)
         self.assertEqual(core.node.publish("default", Message(kinds.PUBLISH, "news.1")), 1)
 
-    def test_kick(self):
+    def test_kick_closes_session_permanently(self):
         """A session is closed for good with a reason."""
         core = Core()
         guest = core.guest("ann", features=["resume"])
@@ -437,7 +437,7 @@ class Hooks(SynchronousTestCase):
         ann.send(kinds.PUBLISH, "c", b"good")
         self.assertEqual([m.body for m in bob.take()], [b"GOOD"])
 
-    def test_suspended(self):
+    def test_frames_wait_in_order_for_slow_hook(self):
         """While a hook thinks, later frames of that session wait in order (to a limit); the others go on."""
         waiting: list[Deferred[Any]] = []
 

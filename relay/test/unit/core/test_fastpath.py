@@ -91,7 +91,7 @@ class TakenTests(LaneCase):
             self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
             self.assertEqual([each.body for each in self.ann.take()], [b"1", b"2"])
 
-    def test_answered(self) -> None:
+    def test_acknowledged_pushes_and_publications(self) -> None:
         """Also pushes and publications that ask how many they have reached."""
         self.twins.client("json", "bob")
         self.assertEqual(self.ann.send(*(msgspec.structs.replace(each, seq=5) for each in (PUSH, PUBLISH))), 0)
@@ -114,7 +114,7 @@ class TakenTests(LaneCase):
         self.assertEqual(self.ann.send(*(self.pull("many") for _ in range(4))), 0)
         self.assertEqual([len(self.answers(each)) for each in others], [2, 2])
 
-    def test_handlers(self) -> None:
+    def test_handler_results_and_errors_match_python_path(self) -> None:
         """Whatever a handler without a context gives or raises, now or later."""
         names = ("echo", "upper", "tagged", "refuses", "later", "parts", "tells")
         self.assertEqual(self.ann.send(*(self.pull(f"own.{name}", b"a") for name in names)), 0)
@@ -155,7 +155,7 @@ class TakenTests(LaneCase):
                 self.assertLessEqual(self.twins.sides[0].routed - before, 1)
             self.twins.agree()
 
-    def test_reports(self) -> None:
+    def test_delivery_reports_match_python_path(self) -> None:
         """The sender is told what has arrived at the same frames as without the lane, none of which leaves it."""
         self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
         self.assertEqual(self.ann.send(*[PUSH] * 9, *(self.pull(name) for name in ("add", "own.echo") * 4)), 0)
@@ -186,7 +186,7 @@ class TakenTests(LaneCase):
         assert lane is not None
         self.assertEqual(len(lane.routes), 5)
 
-    def test_walks(self) -> None:
+    def test_random_frames_match_python_path(self) -> None:
         """Random frames, some of them mutated, among random changes; many take the lane."""
         routed = [0, 0]
         for seed in range(6):
@@ -241,12 +241,12 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.ann.send(Message(kinds.PUSH, "m", fields={kinds.USER: "ann"}), PUSH), 1)
         self.assertEqual(self.long_ways(), ALL)
 
-    def test_bind(self) -> None:
+    def test_frames_after_bind_have_new_sender(self) -> None:
         """Frames behind a bind in the same read have the new sender."""
         self.twins.client().send(PUSH, asking(kinds.BIND, "", user="eve"), PUSH)
         self.assertEqual([each.get(kinds.FROM_USER) for each in self.bob.take()], [None, "eve"])
 
-    def test_rules(self) -> None:
+    def test_changed_channel_and_push_rules_apply(self) -> None:
         """Of channels and of pushes."""
         rules = {"channels": (ChannelRule(pattern="room", timestamp=True),), "pushes": (PushRule(pattern="m"),)}
         self.assertEqual(self.configured(**rules), {"push", "publish"})
@@ -255,7 +255,7 @@ class ChangeTests(LaneCase):
         """One is under way already."""
         self.assertEqual(self.configured(limits=Limits(pending_pulls_max=1)), {"pull", "handler"})
 
-    def test_rates(self) -> None:
+    def test_each_frame_counts_against_rate_limits(self) -> None:
         """Each frame is counted against them."""
         self.assertEqual(self.configured(limits=Limits(frames_per_s_max=1000)), ALL)
 
@@ -302,7 +302,7 @@ class ChangeTests(LaneCase):
         self.assertEqual(joined, {"pull", "publish"})
         self.assertEqual([each.call_count for each in (elsewhere.choose, elsewhere.find, elsewhere.publish)], [2] * 3)
 
-    def test_moves(self) -> None:
+    def test_migrating_sessions_use_python_path(self) -> None:
         """Neither from a session that moves nor to one."""
         for user, expected in (("ann", ALL), ("bob", ALL - {"handler"})):
             self.meet()
@@ -360,7 +360,7 @@ class ChangeTests(LaneCase):
 class SafetyTests(LaneCase):
     """The compiled code takes nothing on trust, and leaves nothing behind."""
 
-    def test_arguments(self) -> None:
+    def test_wrong_arguments_raise_type_error(self) -> None:
         """Each wrong one is a ``TypeError``."""
         assert extension.spread is not None and extension.release is not None
         gate = self.twins.sides[0].core.gate

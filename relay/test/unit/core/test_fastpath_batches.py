@@ -51,7 +51,7 @@ class SeriesTests(LaneCase):
             self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
             self.assertEqual((self.answered(), len(NOTHING_KEPT)), ([7, 9], 0))
 
-    def test_unanswered(self) -> None:
+    def test_batch_without_acks_gets_no_replies(self) -> None:
         """A series of which none asks for an answer gets none."""
         self.answered()
         self.assertEqual((self.ann.send(SAFE[1], SAFE[1]), self.stored()), (0, []))

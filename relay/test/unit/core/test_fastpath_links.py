@@ -116,7 +116,7 @@ class LinksCase(LaneCase):
 class LeavingTests(LinksCase):
     """From a client of this node."""
 
-    def test_taken(self) -> None:
+    def test_pushes_to_remote_users_stay_in_order(self) -> None:
         """To users on one other node, on two, and on this one alone; in their order with what goes the long way."""
         others = [self.nodes[side].cluster.guest(node, "zoe") for side in self.twins.sides for node in (2, 3)]
         self.assertEqual(self.sends(AWAY, PUSH, msgspec.structs.replace(AWAY, fields={kinds.USER: "zoe"})), 0)
@@ -143,7 +143,7 @@ class LeavingTests(LinksCase):
         names = [each.get(kinds.ERROR_NAME) for each in (*self.ann.take(), narrow.take()[-1])]
         self.assertEqual((names, self.node.eve.take()), (["no_receiver", "no_receiver", "denied"], []))
 
-    def test_crowded(self) -> None:
+    def test_congested_link_slows_the_sender(self) -> None:
         """For a link that takes nothing the sender is slowed down, and no more waits than the limit."""
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
         large = msgspec.structs.replace(AWAY, body=b"1" * 1000)
@@ -158,7 +158,7 @@ class LeavingTests(LinksCase):
         self.assertEqual(self.sends(msgspec.structs.replace(AWAY, body=b"1" * 500), AWAY), 1)
         self.assertEqual([each.body for each in self.node.eve.take()], [b"hi"])
 
-    def test_reports(self) -> None:
+    def test_pushes_are_counted_for_resume(self) -> None:
         """They count for a resume."""
         self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
         self.assertEqual(self.sends(*[AWAY] * 9), 2)
@@ -168,7 +168,7 @@ class LeavingTests(LinksCase):
 class ArrivingTests(LinksCase):
     """From another node."""
 
-    def test_taken(self) -> None:
+    def test_push_reaches_every_session_of_user(self) -> None:
         """Over TCP and WebSocket, with and without resume, to each session of the user."""
         for form, resume in (("ws", True), ("tcp", True), ("joined", False)):
             self.meet(bob=form, resume=resume)
@@ -178,7 +178,7 @@ class ArrivingTests(LinksCase):
                 got = [each.get(kinds.FROM_DEVICE) for each in each.take() if each.kind == kinds.PUSH]
                 self.assertEqual(got, ["phone"] * 3)
 
-    def test_order(self) -> None:
+    def test_python_path_records_stay_in_order(self) -> None:
         """Each of the others goes the long way, in its place."""
         session = session_of(self.twins.sides[0], "bob").id
         others: tuple[Callable[..., bytes], ...] = (
@@ -192,7 +192,7 @@ class ArrivingTests(LinksCase):
         self.assertEqual(self.arrive(plain_record(99, 0), *records), len(others))
         self.assertEqual([int(each.body) for each in self.bob.take()], list(range(len(makers))))
 
-    def test_nobody(self) -> None:
+    def test_push_for_other_user_device_or_realm_is_not_delivered(self) -> None:
         """Another user, device or realm."""
         wrong = (
             record(Target(internode.USER, "max")),
@@ -224,7 +224,7 @@ class ArrivingTests(LinksCase):
         self.twins.both(lambda side: side.core.hub.reconfigure(config))
         self.assertEqual(self.arrive(*[record()] * 5), 2)
 
-    def test_mistake(self) -> None:
+    def test_bug_loses_one_message_but_not_the_link(self) -> None:
         """It costs one message, and not the link."""
         for side in self.twins.sides:
             peer: Any = session_of(side, "bob").peer
@@ -255,7 +255,7 @@ class ArrivingTests(LinksCase):
 class SafetyTests(LinksCase):
     """The compiled code takes nothing on trust, and leaves nothing behind."""
 
-    def test_arguments(self) -> None:
+    def test_wrong_arguments_raise_type_error(self) -> None:
         """Each wrong one is a ``TypeError``; what the tables have wrong is left to Python."""
         batch = frame_of([record()])
         right: Any = (self.twins.sides[0].core.gate.lane, batch, 1, DecodeCache(len), DecodeCache(len), self.fail)

@@ -120,7 +120,7 @@ class Subscribing(SynchronousTestCase):
         ann.send(kinds.PUBLISH, "plain", b"live")
         self.assertEqual([(each.body, each.flags) for each in bob.take()], [(b"live", 0)])
 
-    def test_rule(self) -> None:
+    def test_retained_rule_needs_no_flag(self) -> None:
         """With ``retained`` in the rule no flag is needed."""
         core = core_of()
         ann = core.guest("ann")
@@ -164,7 +164,7 @@ class Subscribing(SynchronousTestCase):
         self.assertEqual({*first, *shown(events[2:])}, {f"a.{number}" for number in range(20)} - {late})
         self.assertEqual(len(first) + len(events), 21)
 
-    def test_selection(self) -> None:
+    def test_tags_filter_last_values(self) -> None:
         """Tags choose among last values, too; a subscription that has ended gets no more of them."""
         core = core_of(history=HistoryLimits(page_bytes_max=1))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -177,7 +177,7 @@ class Subscribing(SynchronousTestCase):
         settle(core)
         self.assertEqual([each.kind for each in bob.take()], [kinds.REPLY, kinds.EVENT, kinds.REPLY])
 
-    def test_expired(self) -> None:
+    def test_expired_value_is_dropped_and_frees_space(self) -> None:
         """One with a lifetime says what is left of it, is not sent later, and gives its room back."""
         core = core_of(values_max=1)
         ann = core.guest("ann")
@@ -205,7 +205,7 @@ class Subscribing(SynchronousTestCase):
 class Limits(SynchronousTestCase):
     """What is refused."""
 
-    def test_number(self) -> None:
+    def test_value_over_channel_limit_is_refused(self) -> None:
         """A value of one channel too many is refused as ``full``, and nobody gets it; others still change."""
         core = core_of(values_max=2)
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -220,7 +220,7 @@ class Limits(SynchronousTestCase):
         keep(ann, "a", b"")
         self.assertEqual(ann.answer(keep(ann, "c", b"x")).kind, kinds.REPLY)
 
-    def test_bytes(self) -> None:
+    def test_value_over_byte_limit_is_refused(self) -> None:
         """So is one that makes all of them too large; the value before stays."""
         core = core_of(bytes_max=5000)
         ann = core.guest("ann")
@@ -229,7 +229,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual((outcome(refused)[0], refused.body.count(b"last_values.bytes_max")), (errors.Full.code, 1))
         self.assertEqual(asked(core, ann, "a"), ({"a": b"x"}, ""))
 
-    def test_histories(self) -> None:
+    def test_publication_stored_in_history_is_not_refused(self) -> None:
         """A publication that its history has taken is not refused; then a pattern does not find what is outdated."""
         core = core_of(bytes_max=5000)
         ann = core.guest("ann")
@@ -304,7 +304,7 @@ class Asking(SynchronousTestCase):
 class OnDisk(SynchronousTestCase):
     """The copy on the disk."""
 
-    def test_answer(self) -> None:
+    def test_publisher_is_acknowledged_after_storing(self) -> None:
         """Members have it at once, its publisher an answer when it is stored; the next frame's answer comes behind."""
         disk = Disk()
         verifyObject(ILastValues, disk)
@@ -373,7 +373,7 @@ class OnSqlite(FileCase):
         """Have them stored."""
         self.assertIsNone(await self.ask(store, store.last_values.keep, values))
 
-    async def test_kept(self) -> None:
+    async def test_last_values_survive_restart(self) -> None:
         """The newest of each channel, over a restart, with those of histories."""
         store = self.store()
         verifyObject(ILastValues, store.last_values)

@@ -69,7 +69,7 @@ class StartTests(RaceTestCase):
         self.meeting = self.all.messages[4].delivery.meeting
         self.meeting.begin(lambda: (1, 2, 3), 3.0)
 
-    def test_waits(self):
+    def test_early_client_waits_for_links(self):
         """A client that comes before the links has its session, and what it says reaches the others."""
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
         self.ann.leave()
@@ -82,7 +82,7 @@ class StartTests(RaceTestCase):
         self.assertEqual((self.resumed(guest), guest.peer.pauses), ([True], set()))
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"early"])
 
-    def test_limit(self):
+    def test_wait_for_unresponsive_nodes_is_limited(self):
         """Nodes that do not answer are not waited for any longer; who has left meanwhile is passed over."""
         gone, guest = Guest(self.all.cores[4]), Guest(self.all.cores[4])
         for each in (gone, guest):
@@ -108,7 +108,7 @@ class StartTests(RaceTestCase):
         self.all.settle(0.4)
         self.assertTrue(self.meeting.over)
 
-    def test_hook(self):
+    def test_hook_runs_for_clients_that_waited(self):
         """A plugin is asked about those that have waited, too."""
 
         def refuse(peer: Any) -> None:
@@ -154,11 +154,11 @@ class StopTests(RaceTestCase):
         """It stays as long as sessions go."""
         self.assertEqual(self.leave_slowly(10.0), 0)
 
-    def test_limit(self):
+    def test_wait_at_shutdown_is_limited(self):
         """But not beyond its limit."""
         self.assertEqual(self.leave_slowly(1.8), 5)
 
-    def test_goodbyes(self):
+    def test_goodbyes_are_paced_by_migration_speed(self):
         """Clients are sent away no faster than their sessions can move, as far as ``handover_max_s`` allows."""
         self.patch(admission, "GOODBYES_PER_S", 1)
         guests = [Guest(self.all.cores[1]) for _ in range(40)]
@@ -178,7 +178,7 @@ class StopTests(RaceTestCase):
         self.all.settle(0.1)
         self.assertFalse(moves(self.all.cores[1]).has_heirs())
 
-    def test_jam(self):
+    def test_migration_backlog_delays_further_disconnects(self):
         """While too many wait to leave the others keep their connections, but not for longer than it can spare."""
         self.patch(admission, "GOODBYES_PER_S", 10)
         core = self.all.cores[1]

@@ -66,7 +66,7 @@ def outbox(
 class Joining(SynchronousTestCase):
     """Frames of one turn leave in one write."""
 
-    def test_interface(self):
+    def test_outbox_provides_its_interface(self):
         """The transport can drive it."""
         self.assertTrue(verifyObject(IPushProducer, outbox()[0]))
 
@@ -127,7 +127,7 @@ class Straight(SynchronousTestCase):
         box.send(b"b")
         self.assertEqual((written, turn.waiting, box.queued_bytes), ([b"a", b"b"], [], 0))
 
-    def test_closed(self):
+    def test_frames_after_close_are_dropped(self):
         """After ``close``, or the end of the transport, frames go nowhere."""
         for end in (WriteThroughOutbox.close, WriteThroughOutbox.stopProducing):
             box, _, written, _ = outbox(kind=WriteThroughOutbox)
@@ -177,7 +177,7 @@ class Straight(SynchronousTestCase):
 class SlowPeers(SynchronousTestCase):
     """The policies of a peer that does not take what is sent."""
 
-    def test_disconnect(self):
+    def test_overflow_is_reported_once(self):
         """Over ``queue_bytes_max`` it overflows, once."""
         box, _, written, overflows = outbox()
         box.pauseProducing()

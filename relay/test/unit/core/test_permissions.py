@@ -36,7 +36,7 @@ class CoversTests(SynchronousTestCase):
         every = all(names.matches(permission, name) for name in NAMES if names.matches(wanted, name))
         self.assertEqual(covers(permission, wanted), every)
 
-    def test_examples(self):
+    def test_documented_examples_hold(self):
         """The examples of the documentation."""
         for permission, wanted, expected in [
             ("room.*", "room.1", True),
@@ -66,7 +66,7 @@ class PermissionsTests(SynchronousTestCase):
             self.assertFalse(empty.allows_user(action, "ann"))
             self.assertTrue(empty.rule(action).none)
 
-    def test_everything(self):
+    def test_double_star_allows_everything(self):
         """``**`` allows every name and every pattern."""
         all_of_it = Permissions(EVERYTHING, "ann")
         for action in ACTIONS:
@@ -99,7 +99,7 @@ class PermissionsTests(SynchronousTestCase):
         self.assertFalse(may.allows("subscribe", "user.bob.mail"))
         self.assertFalse(may.allows("subscribe", "user.*.mail"))
 
-    def test_unbound(self):
+    def test_user_patterns_allow_nothing_without_a_user(self):
         """Without a user, patterns with ``{user}`` allow nothing, the others stay."""
         may = Permissions(Permit(subscribe=("user.{user}.**", "{user}", "news")), "")
         self.assertTrue(may.allows("subscribe", "news"))

@@ -167,7 +167,7 @@ class GraceTests(SynchronousTestCase):
         self.core.sessions.bind(ann.connection.session, "bob")
         self.assertEqual(self.watcher.take(), [])
 
-    def test_limit(self):
+    def test_grace_is_skipped_over_absent_limit(self):
         """Over ``absent_members_max`` members, and users, leave at once."""
         core = Core(config(limits=Limits(absent_members_max=1)))
         watcher = core.guest("w")
@@ -184,7 +184,7 @@ class GraceTests(SynchronousTestCase):
         self.assertEqual([each[:2] for each in told(watcher)], [("left", "c"), ("vacated", "$user.bob")], left)
         self.assertEqual(len(core.router.presence.absences), 1)
 
-    def test_rules(self):
+    def test_channel_grace_overrides_node_default(self):
         """A channel's own grace counts before the node's; without joined and left only the occupation is told."""
         rules = (ChannelRule(pattern="quick.*", presence_grace_s=0.0), ChannelRule(pattern="big.*", joined_left=False),
                  ChannelRule(pattern="dark.*", presence=False))  # fmt: skip
@@ -291,7 +291,7 @@ class UserTests(SynchronousTestCase):
         self.core.router.presence.users.stop()
         self.assertEqual([len(each) for each in self.store.batches[2:]], [BATCH_MAX, 1])
 
-    def test_watched(self):
+    def test_watcher_sees_user_online_and_offline(self):
         """Who watches a user is told when the user is here and no longer; a short absence is none."""
         seq = self.ann.send(kinds.SUBSCRIBE, "$user.bob")
         self.store.let_go()
@@ -323,7 +323,7 @@ class UserTests(SynchronousTestCase):
             answer = ann.answer(ann.send(kind, name))
             self.assertEqual(answer.get(kinds.ERROR_CODE), code, name)
 
-    def test_bound(self):
+    def test_rebinding_session_updates_both_users(self):
         """Binding a session to another user: the one goes, the other comes; to the same one: nothing."""
         core = Core(config(0.0))
         watcher = core.guest("w")
@@ -341,7 +341,7 @@ class UserTests(SynchronousTestCase):
 class OccurrenceTests(SynchronousTestCase):
     """What is told to who listens outside the protocol."""
 
-    def test_all(self):
+    def test_session_lifecycle_events_arrive_in_order(self):
         """A session's life, in order; what a member tells of itself is there."""
         core = Core()
         happened: list[LifecycleEvent] = []

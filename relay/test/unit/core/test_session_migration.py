@@ -131,7 +131,7 @@ class MoveTests(MessageTestCase):
         )
         self.assertEqual(targets[-1], targets[2])
 
-    def test_resumed(self):
+    def test_migrated_session_keeps_subscriptions_and_messages(self):
         """It is the same session, with its subscriptions, and what came meanwhile."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ann.leave()
@@ -286,7 +286,7 @@ class MoveTests(MessageTestCase):
         self.assertFalse(self.ann.come(2).resumed)
         self.assertEqual(self.sessions(), [1, 2, 1])
 
-    def test_members(self):
+    def test_watchers_see_no_leave_or_join(self):
         """Who watches a channel sees neither leave nor join, and the member at its new place, also when the old node is
         gone."""
         info = {"colour": "red"}
@@ -394,7 +394,7 @@ class MoveTests(MessageTestCase):
         self.assertEqual((answer.kind, answer.seq, answer.get(kinds.REACHED)), (kinds.REPLY, seq, 1))
         self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
 
-    def test_device(self):
+    def test_new_device_session_ends_migrated_one(self):
         """A device that begins a new session ends the one that it had, wherever that has gone."""
         phone = Traveller(self.all, 1, "zoe", device="phone")
         self.assertTrue(phone.go(2).resumed)
@@ -426,7 +426,7 @@ class MoveTests(MessageTestCase):
         self.all.settle(35.0)
         self.assertEqual(zoe.guest.goodbye().reason, kinds.EXPIRED)
 
-    def test_limit(self):
+    def test_migrations_over_limit_wait_their_turn(self):
         """Sessions that come when too many are on their way wait for their turn."""
         more = [Traveller(self.all, 1, f"user{number}") for number in range(5)]
         for node in self.all.cores.values():
@@ -446,7 +446,7 @@ class MoveTests(MessageTestCase):
         for each in more:
             self.assertTrue(read(each.guest.got[0], Welcome).resumed)
 
-    def test_stops(self):
+    def test_stopping_node_hands_over_its_sessions(self):
         """A node that stops: who comes back elsewhere has its session; the others' wait on another node, and are found
         there."""
         others = [Traveller(self.all, 1, f"user{number}") for number in range(4)]
@@ -601,7 +601,7 @@ class MqttTests(MessageTestCase):
         self.all.settle(0.1)
         return client.heard()
 
-    def test_found(self):
+    def test_session_migrates_with_in_flight_state(self):
         """With its subscriptions, what waits, and the ids that are under way, in both directions."""
         receiver = self.connected(3, "r")
         self.said(receiver, subscribe(1, "in"))
@@ -627,7 +627,7 @@ class MqttTests(MessageTestCase):
         self.said(self.bob, publish("t", b"5", 1, 10))
         self.assertEqual([each.payload for each in ann.heard()], [b"5"])
 
-    def test_stored(self):
+    def test_session_is_stored_only_on_its_current_node(self):
         """It is on the disk of the node that has it, and on no other."""
         ann = self.connected(1, "ann", clean=False)
         self.said(ann, subscribe(1, "t", options=1))

@@ -118,7 +118,7 @@ class Down(SynchronousTestCase):
         )
     )
     @settings(max_examples=150, deadline=None)
-    def test_counts(self, steps: Any) -> None:
+    def test_counts_agree_after_random_breaks_and_pauses(self, steps: Any) -> None:
         """However messages of all sorts, breaks and pauses follow each other: what is worth something arrives once and
         in order, the newest of each key among it, and both sides count the same."""
         self.setUp()

@@ -28,7 +28,7 @@ class RouteTests(PullTestCase):
     def bind(self, guest: Guest, key: str = "42", what: str = "bind") -> Message:
         return self.ask(guest, kinds.PULL, f"$route.{what}", {"procedure": "add", "key": key})
 
-    def test_labels(self):
+    def test_labelled_call_reaches_only_matching_providers(self):
         """A call with a label is shared by those that have it, wherever they are; one without by all."""
         labels: tuple[list[str], ...] = ([], ["new"], ["new", "eu"], [], ["new"], ["eu"])
         providers = [self.provider(1 + at // 2, labels=each, **SHARED) for at, each in enumerate(labels)]
@@ -41,7 +41,7 @@ class RouteTests(PullTestCase):
         self.assertEqual(self.code(refused), errors.NoProvider.code)
         self.assertIn(b"with the label eu", refused.body)
 
-    def test_bound(self):
+    def test_bound_key_routes_to_its_owner(self):
         """Calls and pushes with the key go to who has bound it, here or there, until it lets go or leaves."""
         providers = [self.provider(node, **SHARED) for node in (1, 1, 2, 2)]
         self.assertEqual([self.code(self.bind(providers[at], key)) for at, key in ((1, "a"), (3, "b"))], [None] * 2)
@@ -86,7 +86,7 @@ class RouteTests(PullTestCase):
         self.assertEqual(self.asked(providers, ordering_key="42"), [0, 0, 12])
         self.assertEqual(self.asked(providers, name="one"), [0, 0, 12])
 
-    def test_partition(self):
+    def test_newer_binding_wins_after_partition(self):
         """Afterwards the younger binding gets the calls."""
         providers = [self.provider(node, **SHARED) for node in (1, 2)]
         self.bind(providers[0])

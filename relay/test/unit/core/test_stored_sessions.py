@@ -334,7 +334,7 @@ class Limits(SynchronousTestCase):
         self.addCleanup(registry.ROWS.pop, ROW.name)
         self.disk = Disk()
 
-    def test_waiting(self) -> None:
+    def test_oldest_messages_are_dropped_over_byte_limit(self) -> None:
         """Above ``session_bytes_max`` the oldest messages go, not the session."""
         node = Node(self.disk, session_bytes_max=2000)
         ann = node.client()
@@ -353,7 +353,7 @@ class Limits(SynchronousTestCase):
         (session,) = self.disk.sessions.values()
         self.assertLess(len(session.messages), 20)
 
-    def test_sessions(self) -> None:
+    def test_sessions_over_limit_are_not_stored(self) -> None:
         """Above ``sessions_max`` they end with the node, and so do those that wait for a short time only."""
         node = Node(self.disk, sessions_max=1)
         for name in ("one", "two"):
@@ -390,7 +390,7 @@ class OnSqlite(FileCase):
         """Whose a session is."""
         return "mqtt", "default", "ann", device
 
-    async def test_kept(self) -> None:
+    async def test_shared_message_is_stored_once_across_restart(self) -> None:
         """Over a restart; a message that waits for many is there once, until the last has it."""
         store = self.store()
         verifyObject(ISessionStore, store.sessions)

@@ -148,7 +148,7 @@ class SkipOwn(SynchronousTestCase):
         ann.send(kinds.PUBLISH, "a", b"mine")
         self.assertEqual(bodies(ann), [b"mine"])
 
-    def test_device(self) -> None:
+    def test_earlier_session_of_same_device_counts_as_own(self) -> None:
         """An earlier session of the same user and device counts as the same."""
         core = Core(Config(channels=RULES))
         first = core.guest("ann", device="pad")
@@ -223,7 +223,7 @@ class Wills(SynchronousTestCase):
         self.assertEqual(ann.answer(ann.send(kinds.WILL, "gone", b"ann", **more)).kind, kinds.REPLY)
         return ann
 
-    def test_delays(self) -> None:
+    def test_will_is_published_after_its_delay(self) -> None:
         """At once, after a time, or at the end of the session."""
         for more, seconds in (({"delay_ms": 0}, 0.0), ({"delay_ms": 5000}, 5.2), ({}, 30.2)):
             self.left(**more).vanish()

@@ -50,7 +50,7 @@ class CableTests(FramedCase):
         self.assertEqual(self.said(found, connect(user, client)), ACCEPTED)
         return found
 
-    def test_login(self) -> None:
+    def test_login_becomes_hello_and_refusals_are_reported(self) -> None:
         """User, client and password are the hello; who is refused, or begins otherwise, is told before the end."""
         seen: list[Hello] = []
         identify = self.core.identify
@@ -111,7 +111,7 @@ class CableTests(FramedCase):
         self.assertEqual(self.said(bob), HELLO + LARGE)
         self.assert_logged("dropped a message of kind 1 that names no user")
 
-    def test_requests(self) -> None:
+    def test_requests_work_both_ways(self) -> None:
         """Both ways. Those with the same id get an answer each."""
         ann = self.client("ann")
         self.assertEqual(self.said(ann, REQUEST)[2:6], NOT_FOUND[2:])
@@ -135,7 +135,7 @@ class CableTests(FramedCase):
         parts = (client_frame(BINARY, each, MASK) for each in (CONNECT[:5], CONNECT[5:] + PING))
         self.assertEqual(self.said(client, *parts), server_frame(BINARY, ACCEPTED) + server_frame(BINARY, PONG))
 
-    def test_datagrams(self) -> None:
+    def test_udp_client_is_identified_by_address(self) -> None:
         """A client is its address; each packet is a datagram; the port closes after the last client."""
         sent: list[tuple[bytes, int]] = []
 
@@ -170,13 +170,13 @@ class CableTests(FramedCase):
 
     @given(st.integers(0, 7), st.integers(0, 2**34 - 1) | st.sampled_from((1023, 1024, 2**18 - 1, 2**18, 2**26)))
     @runs(200)
-    def test_heads(self, type_: int, size: int) -> None:
+    def test_shortest_header_is_used(self, type_: int, size: int) -> None:
         """The shortest that has room."""
         head = packets.head(type_, size)
         self.assertEqual((head[0] >> 4, packets.size_of(head, 0)), (type_, len(head) + size))
         self.assertEqual(len(head), 2 + sum(size >= 2**bits for bits in (10, 18, 26)))
 
-    def test_parser(self) -> None:
+    def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""
         self.assert_parses(lambda: (CONNECT, PING, TO_USER, TO_CHANNEL, REQUEST, OK, NORMAL), b"\x0f\xff\xff\xff\xff")
 

@@ -112,7 +112,7 @@ class Asked(SynchronousTestCase):
             registry.ROWS[each.name] = each
             self.addCleanup(registry.ROWS.pop, each.name)
 
-    def test_websockets(self) -> None:
+    def test_first_supported_subprotocol_is_chosen(self) -> None:
         """The first of the client's subprotocols counts; relay's are always spoken; a path may speak for itself."""
         offers = SubprotocolSelector(("websocket", "one", "two"), "/ws")
         self.assertEqual(offers.paths, {"/ws", "/two"})
@@ -196,7 +196,7 @@ class Lines(SynchronousTestCase):
                 self.assertEqual(data, b"%d:" % size + shared.message.body)
                 self.assertEqual(any(each is shared.message.body for each in written), size > COPIED_BYTES_MAX)
 
-    def test_straight(self) -> None:
+    def test_direct_writes_keep_order(self) -> None:
         """Where writes are joined below, a line gives the transport what it takes, and else keeps the order."""
         written: list[bytes] = []
         flusher = Flusher(lambda function: function())
@@ -224,7 +224,7 @@ class Lines(SynchronousTestCase):
         self.assertEqual((written, overflows), ([], ["overflow"]))
         self.assertEqual(len(self.flushLoggedErrors(AssertionError)), 1)
 
-    def test_pings(self) -> None:
+    def test_only_websocket_has_native_ping(self) -> None:
         """WebSocket has a ping of its own, a stream has none."""
         outbox, written, _ = self.outbox()
         StreamOutput(self.scribe(), outbox).ping()

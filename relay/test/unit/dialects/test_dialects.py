@@ -286,7 +286,7 @@ class ToyTests(SynchronousTestCase):
             self.assertEqual(self.asked(transport, f"resume {welcome.session} {welcome.secret}"), said)
         self.assertEqual(session.peer.key, "proved")
 
-    def test_challenges(self) -> None:
+    def test_authenticator_can_challenge_client(self) -> None:
         """An authenticator may ask the client while it is identified; what it sends behind its answer waits."""
 
         async def identify(hello: Hello, peer: IPeer) -> Identity:
@@ -308,7 +308,7 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(bob.ended, "half")
         self.assertEqual(self.core.hub.sessions, {})
 
-    def test_wills(self) -> None:
+    def test_will_is_published_only_when_client_is_lost(self) -> None:
         """Published when the client is lost, at once or when it was not back in time; never after it said bye."""
         native = self.core.guest("eve")
         native.send(kinds.SUBSCRIBE, "gone")
@@ -346,7 +346,7 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual([each.body for each in native.take(kinds.EVENT)], [b"ann was kicked"])
         self.assertEqual(len(self.core.sessions.wills), 0)
 
-    def test_calls(self) -> None:
+    def test_calls_work_across_protocols(self) -> None:
         """A call reaches its provider and the reply its caller, in either protocol."""
         ann, bob = self.client(), self.client("pad", "bob")
         self.assertEqual(self.asked(ann, "offer 1 math/add"), ["hello new", "ok 1"])
@@ -385,7 +385,7 @@ class ToyTests(SynchronousTestCase):
         world.settle()
         self.assertEqual(client.got, b"hello new\nok 1\nevent 1 x " + b"y" * 5000 + b"\n")
 
-    def test_silence(self) -> None:
+    def test_any_input_resets_idle_timeout(self) -> None:
         """A client lives as long as it says anything, also what the core never hears of; else it is lost in time."""
         for connect in (self.client, self.websocket):
             transport = connect()
@@ -396,7 +396,7 @@ class ToyTests(SynchronousTestCase):
             self.core.pass_time(80)
             self.assertNotEqual(transport.ended, "")
 
-    def test_terms(self) -> None:
+    def test_dialect_sets_its_own_timeouts(self) -> None:
         """A dialect says how long a silence is one, and how long a session waits; both may differ from relay's own."""
         self.patch(Toy, "silence_s", 200.0)
         self.patch(Toy, "window_s", 500.0)

@@ -31,7 +31,7 @@ class DueTests(FramedCase):
 
     protocol = "due"
 
-    def test_calls(self) -> None:
+    def test_frame_calls_procedure_of_its_route(self) -> None:
         """A frame calls the procedure of its route, and the answer has its route and seq; in each size and order."""
         for options, frame, name, body in (
             (Due(), HELLO, "due.1", b"hello world"), (Due(), EMPTY, "due.2", b""),
@@ -55,7 +55,7 @@ class DueTests(FramedCase):
             self.native.send(kinds.REPLY, "", call.body, seq=call.seq)
         self.assertEqual(self.said(client), HELLO * 2)
 
-    def test_table(self) -> None:
+    def test_route_table_maps_names_and_kinds(self) -> None:
         """Routes may have names, and be pushes or publications; what is sent by the name arrives on the route."""
         self.use(due=Due(routes=ROUTES, codec="text"))
         self.provide("shop.*")
@@ -68,7 +68,7 @@ class DueTests(FramedCase):
         wanted = [(kinds.PULL, "shop.buy"), (kinds.PUSH, "shop.log"), (kinds.EVENT, "room.1")]
         self.assertEqual(got, [(*each, kinds.TEXT) for each in wanted])
 
-    def test_stateful(self) -> None:
+    def test_stateful_route_is_keyed_by_user(self) -> None:
         """Such a route is for sessions with a user, whose name is the key by which they find their provider."""
         self.use(due=Due(routes=(DueRoute(route=1, name="table.play", stateful=True),)))
         self.provide("table.play")
@@ -79,7 +79,7 @@ class DueTests(FramedCase):
         client.feed(HELLO)
         self.assertEqual(self.reply().get(kinds.ORDERING_KEY), "7")
 
-    def test_pushes(self) -> None:
+    def test_push_reaches_client_that_has_sent_nothing(self) -> None:
         """A client that has said nothing yet is reached, by the name of a route or by metadata."""
         client = self.door.connect()
         self.native.send(kinds.PUSH, "due.2", session=self.session())
@@ -100,7 +100,7 @@ class DueTests(FramedCase):
         self.door.turn()
         self.assertEqual(self.native.answer(seq).get(kinds.ERROR_CODE), Unsupported.code)
 
-    def test_heartbeats(self) -> None:
+    def test_heartbeats_are_exchanged_and_silence_closes(self) -> None:
         """They are answered, or sent each interval, with the time if that is wanted; who is silent is closed."""
         self.use(due=Due(heartbeat_time=True))
         self.assertEqual(self.said(self.door.connect(), HEARTBEAT), bytes.fromhex("00000009 80") + (10**18).to_bytes(8))
@@ -132,11 +132,11 @@ class DueTests(FramedCase):
             found = form.route_of(each)
             self.assertTrue(found is None or form.meaning(found)[1] == each)
 
-    def test_parser(self) -> None:
+    def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""
         self.assert_parses(lambda: (HELLO, HEARTBEAT, bytes(4), EMPTY, SHORT, HELLO), b"\xff" * 4)
 
-    def test_configuration(self) -> None:
+    def test_duplicate_route_and_unused_section_are_errors(self) -> None:
         """A route that is given twice, and a section for a protocol that is not spoken, are mistakes."""
         listener = Listener(address="tcp:0:interface=127.0.0.1", due=Due(routes=(*ROUTES, ROUTES[0])))
         found = "\n".join(problems(Config(listeners=(listener,))))

@@ -75,7 +75,7 @@ class FabricaTests(FramedCase):
 
     protocol = "fabrica"
 
-    def test_example(self) -> None:
+    def test_example_login_echo_and_push_work(self) -> None:
         """Login and echo are calls of their modules, with the object as key; pushes go by name."""
         self.provide("fabrica.**")
         client = self.door.connect()
@@ -100,7 +100,7 @@ class FabricaTests(FramedCase):
         self.said(hasty, example(1, 0, b"") + example(2, 0, b""))
         self.assertEqual(([each.name for each in self.native.take(kinds.PULL)], hasty.ended), (["fabrica.1.0"], "half"))
 
-    def test_raw(self) -> None:
+    def test_raw_packs_pass_through(self) -> None:
         """Packs as they are; those that no client takes are not sent; who is silent for a minute is closed."""
         self.use(fabrica=Fabrica(packets="raw"))
         self.provide("fabrica.*")
@@ -123,7 +123,7 @@ class FabricaTests(FramedCase):
         self.assertEqual(packets.from_json(msgspec.json.encode(packet)), packet)
         self.assertEqual(packets.place_of("p", packets.name_of("p", packet.mod, packet.seq)), (packet.mod, packet.seq))
 
-    def test_parser(self) -> None:
+    def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""
         self.assert_parses(lambda: (example(1, 0, b"Hi! 100"),), (16_385).to_bytes(4))
 
@@ -166,13 +166,13 @@ class JanusTests(FramedCase):
             yield packets.from_protobuf(unsealed(SHARED, said[4:end]) or b"", 10**6)
             said = said[end:]
 
-    def test_heartbeat(self) -> None:
+    def test_heartbeat_is_answered_and_replay_closes(self) -> None:
         """It is answered here where no application does; sent again, its index ends the connection."""
         client = self.client()
         self.assertEqual(list(self.packets(client, HEARTBEAT)), [Packet(1, 2, 42, 1, flat((1, NOW), (2, 1)), ver=0)])
         self.assertEqual(([each.seq for each in self.packets(client, HEARTBEAT)], client.ended), ([4], "half"))
 
-    def test_calls(self) -> None:
+    def test_calls_errors_and_pushes_become_packets(self) -> None:
         """For the account, or for a room; large data are compressed; an error, a push and the end are packets."""
         self.provide("janus.3.*", "janus.6.*")
         client = self.client()
@@ -198,7 +198,7 @@ class JanusTests(FramedCase):
             client = self.door.connect()
             self.assertEqual((self.said(client, data), client.ended), (b"", "half"))
 
-    def test_plain(self) -> None:
+    def test_unencrypted_mode_skips_keys_and_limits_size(self) -> None:
         """Without encryption keys and indexes are not looked at; what unpacks to too much ends the connection."""
         self.use(janus=Janus(encrypted=False))
         client = self.door.connect()
@@ -222,6 +222,6 @@ class JanusTests(FramedCase):
             self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
         self.assertRaises(errors.ConfigError, JanusAuthenticator, JanusTokens(key="short"), self.core.hub.wall)
 
-    def test_parser(self) -> None:
+    def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""
         self.assert_parses(lambda: (HANDSHAKE,), b"\xff" * 4)

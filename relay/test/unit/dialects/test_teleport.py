@@ -57,7 +57,7 @@ class Frames(FramedCase):
 
     protocol = "teleport"
 
-    def test_captured(self) -> None:
+    def test_captured_frames_round_trip(self) -> None:
         """Each is of its version, and is written again as it was."""
         for version, some in (
             (V3, (PULL_3, REPLY_3, NOT_FOUND_3, PUSH_3)),
@@ -85,7 +85,7 @@ class Frames(FramedCase):
         self.assertEqual((read(data, version), frames.version_of(data, BYTES_MAX)), (frame, version))
         self.assertEqual(int(V6.seq_of(seq), 36), seq)
 
-    def test_pipe(self) -> None:
+    def test_transfer_filters_are_validated(self) -> None:
         """A gzip without its end is taken; one that unpacks to too much, a wrong MD5 and other filters are not."""
 
         def piped(ids: bytes, data: bytes) -> bytes:
@@ -107,7 +107,7 @@ class Frames(FramedCase):
         route = f"/{text}" if naming == "http" else text.lstrip("/")
         self.assertEqual(route_of(name_of(route), naming), route)
 
-    def test_parser(self) -> None:
+    def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""
         packed = frames.write(V6, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
         self.assert_parses(lambda: (ADD, STATUS, HEARTBEAT, packed, BAD, AUTH), b"\xff" * 4)
@@ -137,7 +137,7 @@ class Peers(FramedCase):
 
     protocol = "teleport"
 
-    def test_calls(self) -> None:
+    def test_call_is_answered_in_its_own_version(self) -> None:
         """A call reaches its procedure with codec and metadata, and is answered in its own version."""
         self.provide("group.home.test", "math.add", "Hello.Say")
         old, new = self.door.connect(), self.door.connect()
@@ -168,7 +168,7 @@ class Peers(FramedCase):
         self.said(client, PULL_3)
         self.assertNotEqual(client.ended, "")
 
-    def test_pushes(self) -> None:
+    def test_pushes_work_both_ways(self) -> None:
         """Both ways; the query of a route is metadata. A heartbeat is answered, and nobody is closed for silence."""
         self.provide("push.*")
         old, new = self.door.connect(), self.door.connect()

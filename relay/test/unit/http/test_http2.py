@@ -204,7 +204,7 @@ class Http2Tests(SynchronousTestCase):
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
-    def test_answer(self):
+    def test_unary_calls_of_any_size_are_answered(self):
         """One message; an empty one and a large one, too; many at once."""
         for message in (b"hi", b"", bytes(BYTES_MAX)):
             answer = self.ask("/echo", framed(message))
@@ -276,7 +276,7 @@ class Http2Tests(SynchronousTestCase):
         self.transport.settle()
         self.assertEqual((self.cancelled, self.ends), (1, 1))
 
-    def test_leave(self):
+    def test_stopped_listener_finishes_calls_in_flight(self):
         """A listener that was stopped: calls under way are answered, further ones refused, then it is closed."""
         answer = self.ask("/each", framed(b"a"), end=False)
         self.transport.protocol.leave()
@@ -293,7 +293,7 @@ class Http2Tests(SynchronousTestCase):
         self.transport.protocol.leave()
         self.assertEqual(self.transport.ended, "lost")
 
-    def test_heads(self):
+    def test_header_cache_follows_hpack_table(self):
         """A head that comes again is remembered, until the connection's table changes; a wrong one is refused again."""
         for number in range(12):
             more = {"x": str(number // 4)} if number % 4 == 0 else {}
@@ -400,7 +400,7 @@ class Http2Tests(SynchronousTestCase):
         assert self.gone is not None
         self.assertEqual((self.gone.error_code, self.transport.ended), (ErrorCodes.ENHANCE_YOUR_CALM, "lost"))
 
-    def test_idle(self):
+    def test_idle_connection_closes_gracefully(self):
         """Without calls it is closed, in a way that clients take for what it is."""
         self.open(idle_s=60)
         self.ask("/never")
@@ -438,7 +438,7 @@ class Http2Tests(SynchronousTestCase):
             self.assertEqual(self.transport.ended, "lost", data)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_injured(self):
+    def test_corrupt_request_at_most_closes_connection(self):
         """Requests that were good once, with small injuries, in any pieces: at most the connection ends."""
         chance = random.Random(11)
         for _ in range(150):

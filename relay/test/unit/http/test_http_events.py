@@ -17,7 +17,7 @@ from relay.test.support.fixtures.http import Talk
 class EventTests(SynchronousTestCase):
     """An answer that goes on."""
 
-    def test_lines(self):
+    def test_text_cannot_inject_event_fields(self):
         """Users' text stays text: each of its lines is data, however it ends; ids and names have one line."""
         self.assertEqual(encode(ServerSentEvent("one")), b"data: one\n\n")
         self.assertEqual(
@@ -58,7 +58,7 @@ class EventTests(SynchronousTestCase):
 class FileTests(SynchronousTestCase):
     """Files kept in memory."""
 
-    def test_versions(self):
+    def test_current_version_gets_no_body(self):
         """Who has the version that there is gets no body; another version, or none, is sent whole."""
         talk = Talk(Route("GET", "/", file(b"text", "text/plain", [(b"X-A", b"b")])))
         get = b"GET / HTTP/1.1\r\nHost: x\r\n%b\r\n"

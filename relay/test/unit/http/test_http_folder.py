@@ -35,7 +35,7 @@ class FolderTests(SynchronousTestCase):
         connection.dataReceived(f"GET {path} HTTP/1.1\r\nHost: h\r\n{line}\r\n\r\n".encode())
         return str(transport.value().decode())
 
-    def test_served(self):
+    def test_files_and_index_pages_are_served(self):
         """With their types; a directory by its page."""
         for path, wanted in (
             ("/", "text/html.*\nindex.html"), ("/a%20b.js", "text/javascript.*\na b.js"), ("/sub/", "\nsub/index.html"),
@@ -43,7 +43,7 @@ class FolderTests(SynchronousTestCase):
         ):  # fmt: skip
             self.assertRegex(self.get(path), "(?s)" + wanted)
 
-    def test_changed(self):
+    def test_file_is_not_modified_until_it_changes(self):
         """Who has a file is told so, until it changes."""
         known = "If-None-Match: " + self.get("/").partition("ETag: ")[2].partition("\r")[0]
         self.assertIn(" 304 ", self.get("/", known))

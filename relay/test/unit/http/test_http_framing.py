@@ -66,7 +66,7 @@ class FramingTests(SynchronousTestCase):
 
     @settings(deadline=None)
     @given(st.binary(max_size=50), CUTS)
-    def test_sized(self, body, cuts):
+    def test_sized_body_is_independent_of_chunking(self, body, cuts):
         """A body of a length, however it is cut; what follows is not taken."""
         self.assertEqual(taken(ContentLengthFraming(len(body)), body + NEXT, cuts), (body, NEXT))
 
@@ -77,7 +77,7 @@ class FramingTests(SynchronousTestCase):
         st.sampled_from([b"", b"X-Sum: 1\r\n", b"Authorization: late\r\nHost: other\r\n"]),
         CUTS,
     )
-    def test_chunked(self, pieces, extension, trailers, cuts):
+    def test_chunked_body_skips_extensions_and_trailers(self, pieces, extension, trailers, cuts):
         """A body in chunks, however it is cut; extensions and trailers are read over."""
         data = encoded(pieces, extension, trailers)
         self.assertEqual(taken(ChunkedFraming(), data + NEXT, cuts), (b"".join(pieces), NEXT))
@@ -118,7 +118,7 @@ class FramingTests(SynchronousTestCase):
                 with self.assertRaises(BadFraming, msg=str(data)):
                     taken(ChunkedFraming(), data, cuts)
 
-    def test_bounded(self):
+    def test_extensions_and_trailers_are_limited(self):
         """Extensions and trailers have limits, on one line and together (CVE-2023-39326)."""
         self.assertRaises(BadFraming, ChunkedFraming().take, b"5;" + b"x" * LINE_BYTES_MAX)
         chunk = b"1;" + b"x" * 200 + b"\r\ny\r\n"

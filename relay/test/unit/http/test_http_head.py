@@ -28,7 +28,7 @@ class HeadTests(SynchronousTestCase):
         self.assertGreater(len(refused.sentence), 20)
         return refused.status
 
-    def test_common(self):
+    def test_method_target_and_headers_are_parsed(self):
         """Method, target and headers, in order, with names in lower case and no white space around values."""
         found = head(b"POST /a/b?c=d&e HTTP/1.1", b"X-One: 1 \t\r\nx-one:2\r\nContent-Length: 12 \r\n")
         self.assertEqual((found.method, found.path, found.query, found.length), ("POST", "/a/b", "c=d&e", 12))
@@ -38,7 +38,7 @@ class HeadTests(SynchronousTestCase):
         )
         self.assertTrue(found.keep)
 
-    def test_versions(self):
+    def test_only_http_1_versions_are_accepted(self):
         """HTTP/1.1 and 1.0; not what claims to be another, and not a line without a version."""
         self.assertTrue(head(b"GET / HTTP/1.0").old)
         for first in (b"GET / HTTP/0.9", b"GET / HTTP/2.0", b"GET /"):
@@ -49,7 +49,7 @@ class HeadTests(SynchronousTestCase):
         ):  # fmt: skip
             self.assertIn(self.refusal(first), (400, 501), first)
 
-    def test_methods(self):
+    def test_unknown_method_is_rejected(self):
         """A method that nobody knows is said to be that; methods are upper case."""
         for first in (b"FETCH / HTTP/1.1", b"get / HTTP/1.1"):
             self.assertEqual(self.refusal(first), 501)
@@ -85,7 +85,7 @@ class HeadTests(SynchronousTestCase):
         for target in (b"/", b"a.example", b"http://a.example/"):
             self.assertEqual(self.refusal(b"CONNECT " + target + b" HTTP/1.1"), 400, target)
 
-    def test_lengths(self):
+    def test_ambiguous_body_length_is_rejected(self):
         """Where the body ends must be clear to everybody on the way (RFC 9112 section 6.3): the smuggling cases."""
         self.assertEqual(head(fields=b"Transfer-Encoding: Chunked\r\n").length, CHUNKED)
         for fields, statuses in (
@@ -121,7 +121,7 @@ class HeadTests(SynchronousTestCase):
         found = head(fields=b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length: 5\r\n")
         self.assertEqual((found.length, found.keep), (5, True))
 
-    def test_kept(self):
+    def test_keep_alive_follows_version_and_headers(self):
         """The connection goes on unless one side says otherwise; in HTTP/1.0 only when the client wants it."""
         for first, fields, keep in (
             (b"GET / HTTP/1.1", b"Connection: close\r\n", False),
@@ -132,7 +132,7 @@ class HeadTests(SynchronousTestCase):
         ):
             self.assertEqual(head(first, fields).keep, keep, fields)
 
-    def test_expectations(self):
+    def test_only_100_continue_is_accepted(self):
         """"100-continue" is met where there is a body to wait for; nothing else is."""
         self.assertTrue(head(fields=b"Expect: 100-Continue\r\nContent-Length: 5\r\n").expects)
         self.assertFalse(head(fields=b"Expect: 100-continue\r\n").expects)

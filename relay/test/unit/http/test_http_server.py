@@ -57,7 +57,7 @@ class Source:
 class RequestTests(SynchronousTestCase):
     """What comes in."""
 
-    def test_interfaces(self):
+    def test_objects_provide_twisted_interfaces(self):
         """The objects are what Twisted expects of them."""
         talk = Talk()
         self.assertTrue(verifyObject(IProtocol, talk.connection))
@@ -120,7 +120,7 @@ class RequestTests(SynchronousTestCase):
         (answer,) = Talk().ask(b"GET / HTTP/1.1\nHost: x\n\n")
         self.assertEqual((answer.status, answer.body), (400, b"request lines must end with CR LF\n"))
 
-    def test_continue(self):
+    def test_continue_is_sent_when_body_is_read(self):
         """ "100 Continue" is sent once the function wants the body, and not for one that is refused anyway."""
         talk = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
         talk.transport.feed(POST + b"Expect: 100-continue\r\nContent-Length: 5\r\n\r\n")
@@ -220,7 +220,7 @@ class AnswerTests(SynchronousTestCase):
         self.assertEqual((len(answer.body), source.closed), (200 * PIECE_BYTES_MAX, True))
         self.assertEqual(talk.ask(b"GET /no HTTP/1.1\r\nHost: x\r\n\r\n")[0].status, 404)
 
-    def test_lengths(self):
+    def test_body_framing_follows_length_and_version(self):
         """A known length is told; HTTP/1.0 has no chunks, and reads until the end."""
 
         async def give(request: Request) -> Response:
@@ -254,7 +254,7 @@ class AnswerTests(SynchronousTestCase):
         self.assertEqual((talk.transport.ended, len(self.flushLoggedErrors(ZeroDivisionError))), ("aborted", 1))
         self.assertFalse(talk.transport.value().endswith(b"0\r\n\r\n"))
 
-    def test_head(self):
+    def test_head_response_has_no_body(self):
         """HEAD has the headers of GET and no body, also where that would go on for ever."""
         source = Source(10)
 
@@ -282,7 +282,7 @@ class AnswerTests(SynchronousTestCase):
             self.assertEqual((answer.status, len(self.flushLoggedErrors(ValueError))), (500, 1))
             self.assertNotIn(b"set-cookie", answer.headers)
 
-    def test_options(self):
+    def test_options_lists_allowed_methods(self):
         """OPTIONS tells the methods; a load balancer takes that for a living server, as HTTP/1.0 without Host."""
         talk = Talk(Route("GET", "/", saying(b"")), Route("POST", "/", saying(b"")))
         for head in (b"OPTIONS * HTTP/1.1\r\nHost: x", b"OPTIONS / HTTP/1.1\r\nHost: x", b"OPTIONS / HTTP/1.0"):
@@ -292,7 +292,7 @@ class AnswerTests(SynchronousTestCase):
         (answer,) = Talk(Route("GET", "/", saying(b""))).ask(b"DELETE / HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assertEqual((answer.status, answer.headers[b"allow"]), (405, b"GET, HEAD, OPTIONS"))
 
-    def test_paths(self):
+    def test_longest_path_matches(self):
         """The longest path counts; what stands below one is decoded; other ways to write a path are understood."""
 
         async def rest(request: Request) -> Response:

@@ -124,12 +124,12 @@ class ProxiesTests(SynchronousTestCase):
             self.assertEqual(behind(CHAIN, *values), "127.0.0.1", values)
         self.assertEqual(behind(CHAIN, "unknown, 10.0.0.9"), "10.0.0.9")
 
-    def test_hops(self):
+    def test_proxy_hops_are_limited(self):
         """No more proxies are followed than the limit says."""
         self.assertEqual(behind(CHAIN, "192.0.2.7, 10.0.0.2, 10.0.0.1"), "192.0.2.7")
         self.assertEqual(behind(CHAIN, "192.0.2.7, 10.0.0.3, 10.0.0.2, 10.0.0.1"), "10.0.0.3")
 
-    def test_forwarded(self):
+    def test_forwarded_header_is_parsed_safely(self):
         """RFC 7239, where that is what the proxies write; a quote that a client opened swallows nothing."""
         rule = Proxies(trusted=("127.0.0.1",), header="forwarded")
         for values, address in (
@@ -220,7 +220,7 @@ class ListenerTests(SynchronousTestCase):
                 transport.lose()
             self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
 
-    def test_metrics(self):
+    def test_metrics_are_local_only(self):
         """``/metrics`` is for this machine: not through nginx's defaults, X-Real-IP alone, or a foreign Host."""
         for headers, status in (
             ([(b"Host", b"localhost")], 200),
@@ -241,7 +241,7 @@ class ListenerTests(SynchronousTestCase):
             transport.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: " + address + b"\r\n\r\n")
             self.assertEqual(transport.take().split()[1], status)
 
-    def test_reload(self):
+    def test_reload_changes_trusted_proxies(self):
         """Other proxies are trusted for connections to come."""
         door = self.door(trusted=())
         self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "127.0.0.1")

@@ -37,7 +37,7 @@ class OriginTests(SynchronousTestCase):
         ):
             self.assertEqual(allows((), origin, host), expected, (origin, host))
 
-    def test_list(self):
+    def test_listed_origins_are_allowed(self):
         """A list lets in what it names beside the node's own page; ``*`` stands for any characters."""
         listed = ("https://*.example.org", "http://localhost:*", "null")
         for origin, expected in (
@@ -54,7 +54,7 @@ class OriginTests(SynchronousTestCase):
         ):
             self.assertEqual(allows(listed, origin, "relay.example"), expected, origin)
 
-    def test_anything(self):
+    def test_single_star_allows_any_origin(self):
         """A single ``*`` lets every page in."""
         self.assertTrue(allows(("*",), "https://evil.example", "relay.example"))
 

@@ -21,7 +21,7 @@ SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade:
 class RequestTests(ProxyCase):
     """From the client to the backend."""
 
-    def test_head(self):
+    def test_hop_by_hop_and_forged_headers_are_removed(self):
         """What is about the connection stays behind, and so does what a client says of itself."""
         self.get(
             "/x?y=%20", "Accept: */*", "Connection: x-secret, host", "X-Secret: 1", "Keep-Alive: 5", "TE: trailers",
@@ -150,7 +150,7 @@ class AnswerTests(ProxyCase):
             (head + b"\r\n\r\n", ChunkedFraming().take(body), wire.disconnecting), (CHUNKS, (b"abcde", b""), False)
         )
 
-    def test_head(self):
+    def test_hop_by_hop_headers_are_removed(self):
         """Headers pass as they are written, but for those about the connection."""
         client, wire = self.ask()
         wire.say(
@@ -222,7 +222,7 @@ class AnswerTests(ProxyCase):
         self.wait(31)
         self.assertTrue(client.disconnected)
 
-    def test_times(self):
+    def test_header_and_body_timeouts_apply(self):
         """For the head, between the bytes of the answer, and for the client's body."""
         self.pool(A, answer_s=2, silence_s=5)
         late, _ = self.ask()
@@ -310,7 +310,7 @@ class UpgradeTests(ProxyCase):
         self.wait(CLOSE_S + 1)
         self.assertTrue(wire.disconnected)
 
-    def test_silence(self):
+    def test_idle_upgrade_closes_both_sides(self):
         """Both are cut off."""
         self.pool(A, silence_s=3)
         client, wire = self.switched()
@@ -342,7 +342,7 @@ class ProcedureTests(ProxyCase):
         self.wait(1)
         return client.take()
 
-    def test_call(self):
+    def test_request_becomes_call_and_result_response(self):
         """The request is the argument, the result the answer."""
         said = self.answer({"status": 201, "headers": {"Set-Cookie": ["a", "b"]}, "body": {"id": 7}}, b"\xff")
         self.assertRegex(said, rb'(?s)\AHTTP/1.1 201 .*Cookie: a\r\nSet-Cookie: b\r\n.*application/json.*\n{"id":7}\Z')
@@ -350,7 +350,7 @@ class ProcedureTests(ProxyCase):
         self.assertEqual(asked.pop("headers")["x-forwarded-for"], "192.0.2.1")
         self.assertEqual((name, asked), ("shop", {"method": "POST", "path": "/a", "query": "b=c", "data": "/w=="}))
 
-    def test_failures(self):
+    def test_failures_do_not_leak_service_details(self):
         """None tells the client what the service said."""
         for result, body, wanted in (
             (errors.NoProvider("secret"), b"", b"503"), (errors.DeadlineExceeded("secret"), b"", b"504"),

@@ -26,7 +26,7 @@ class RouteTests(ProxyCase):
         pools = [{"name": f"r{number}", "backends": [{"address": f"r{number}:1"}]} for number in range(len(routes))]
         self.use([{**each, "pool": f"r{number}"} for number, each in enumerate(routes)], pools)
 
-    def test_order(self):
+    def test_routes_match_by_priority_host_then_path(self):
         """Priority, then host, then path."""
         self.routes(
             {}, {"host": "*.example"}, {"host": "*.b.example"}, {"host": "a.b.example"},
@@ -39,7 +39,7 @@ class RouteTests(ProxyCase):
         ):  # fmt: skip
             self.assertEqual(self.served(path, host=host), f"r{wanted}:1", (host, path))
 
-    def test_guarded(self):
+    def test_path_spelling_cannot_bypass_allow(self):
         """No other spelling of a path leads around ``allow``."""
         self.routes({"host": "h"}, {"host": "h", "path": "/admin", "allow": ["10.0.0.0/8"], "deny": ["10.1.0.0/16"]})
         for path, wanted in (
@@ -51,7 +51,7 @@ class RouteTests(ProxyCase):
         self.assertEqual(status(self.get("/admin", address="10.1.0.1")), 403)
         self.assertEqual((self.served("/admin", address="10.2.0.1"), self.served("/.x/a..b")), ("r1:1", "r0:1"))
 
-    def test_parameters(self):
+    def test_path_parameters_cannot_bypass_routes(self):
         """Some backends read ``/a;x/b`` as ``/a/b``. Behind a route's path they are the backend's matter."""
         self.routes({}, {"path": "/a/b", "allow": ["10.0.0.0/8"]})
         for path in ("/a/b;x", "/a/b;", "/a/b%3Bx/c", "/a;x/b", "/;x/a/b", "/a;x%2fy/b"):
@@ -79,7 +79,7 @@ class RouteTests(ProxyCase):
         for token in ("t-2", "../../secret", ""):
             self.assertEqual(status(self.get(f"/.well-known/acme-challenge/{token}")), 404)
 
-    def test_change(self):
+    def test_table_change_applies_to_next_request(self):
         """A request under way ends where it began; the next one of the same connection goes by the new table."""
         client = self.get()
         _, old, _ = self.asked()
@@ -112,7 +112,7 @@ class PolicyTests(ProxyCase):
             self.assertNotIn(stuck, self.shares(20))
             client.end()
 
-    def test_hash(self):
+    def test_hash_moves_only_keys_of_removed_backend(self):
         """Keys are spread by weight, and only those of a backend that goes move."""
         self.pool(A, B, {"address": C, "weight": 2}, policy="hash", hash_by="header:X-User")
         before = [self.served("/", f"X-User: {number}") for number in range(200)]
@@ -124,7 +124,7 @@ class PolicyTests(ProxyCase):
             self.pool(A, B, C, policy="hash", hash_by=by)
             self.assertEqual(len(self.shares(5)), 1)
 
-    def test_cookie(self):
+    def test_cookie_keeps_client_on_its_backend(self):
         """A client comes back to its backend, also while that drains; when it is gone, to another."""
         self.pool(A, policy="cookie")
         client = self.get(secure=True)
@@ -153,7 +153,7 @@ class PolicyTests(ProxyCase):
         self.wait(5)
         self.assertEqual((self.shares(10), self.states()[B]), ({A: 5, B: 5}, "up"))
 
-    def test_rest(self):
+    def test_failing_backend_is_rested_unless_last(self):
         """After ``fails_max`` failures a backend rests, also over a change, unless it is the last one."""
         self.pool(A, B, fails_max=2, rest_s=3)
         self.places[A].mode = "refuses"
@@ -166,7 +166,7 @@ class PolicyTests(ProxyCase):
         self.wait(3)
         self.assertEqual(self.states()[A], "up")
 
-    def test_checks(self):
+    def test_health_checks_follow_fall_and_rise(self):
         """Down after ``fall`` checks that fail in any way, up after ``rise``; a backend that goes is asked no more."""
         self.pool(A, health={"path": "/ok", "every_s": 0.9, "timeout_s": 0.4, "fall": 3, "rise": 2})
         self.wait(0.25)
@@ -190,7 +190,7 @@ class PolicyTests(ProxyCase):
 class OfferTests(ProxyCase):
     """Routes and backends of other parts of the node."""
 
-    def test_route(self):
+    def test_tunnel_route_survives_table_changes(self):
         """It comes and goes, whatever happens to the table; its ways hear of each request."""
         seen = []
         way = DynamicBackend("one", self.place(B), shared=False, seen=lambda *said: seen.append(said))
@@ -204,7 +204,7 @@ class OfferTests(ProxyCase):
         self.proxy.withdraw("demo")
         self.assertEqual(self.served(host="demo.example"), C)
 
-    def test_backend(self):
+    def test_table_can_name_tunnel_as_backend(self):
         """The table names it as ``tunnel:NAME``."""
         self.pool("tunnel:demo")
         self.assertEqual(status(self.get()), 503)
@@ -237,7 +237,7 @@ class OfferTests(ProxyCase):
 class ProblemTests(SynchronousTestCase):
     """Tables that cannot be used."""
 
-    def test_problems(self):
+    def test_invalid_table_is_reported_with_location(self):
         """Each is told with its place; nothing passes that would mean something in another program's file."""
         hosts, paths = ("A.example", "a:80", "a;b", "*", "a\n"), ("api", "/a b", "/a/..", '/"', "/a\n", "/a//b")
         addresses = ("a", "a:0", "a;b:1", "a:1\n", "unix:x", "unix:/a b", "procedure:$admin.x", "tunnel:")
@@ -260,7 +260,7 @@ class ProblemTests(SynchronousTestCase):
 class VersionTests(SynchronousTestCase):
     """Earlier tables."""
 
-    def test_kept(self):
+    def test_last_ten_versions_survive_restart(self):
         """The one in force and ten before it, over a restart; the same table again is no version."""
         file = Path(self.mktemp()) / "tables.json"
         versions = TableHistory(file)

@@ -81,7 +81,7 @@ class CallTestCase(SynchronousTestCase):
 class SignalingTests(CallTestCase):
     """A call from its first question to its end."""
 
-    def test_call(self):
+    def test_call_setup_informs_both_sides(self):
         """The callee learns who calls, with what; the caller who accepted; both where to ask for their address."""
         seq = self.call(self.ann, user="bob", info={"game": 7})
         pull, ring = self.rung(self.bob)
@@ -205,7 +205,7 @@ class ExperienceTests(CallTestCase):
             told = {"call": call, "caller": "easy", "callee": "stepping", "method": method, "opened": opened}
             self.ann.send(kinds.PULL, "$direct.result", told)
 
-    def test_order(self):
+    def test_reports_change_the_order_of_methods(self):
         """Reports count only from a call, and only its first few; enough of them turn the order."""
         self.report("none", 50)
         self.assertEqual(self.plan(), ["predict", "birthday-callee"])

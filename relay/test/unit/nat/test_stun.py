@@ -65,7 +65,7 @@ messages = st.builds(
 class VectorTests(SynchronousTestCase):
     """RFC 5769."""
 
-    def test_request(self):
+    def test_request_vector_verifies(self):
         """The request is read, with its signature; a wrong key, or a changed byte, is noticed."""
         found = stun.decode(REQUEST)
         self.assertEqual((found.method, found.kind, found.transaction), (stun.BINDING, stun.REQUEST, TRANSACTION))
@@ -78,7 +78,7 @@ class VectorTests(SynchronousTestCase):
         self.assertRaises(RemoteProtocolError, stun.decode, changed)
         self.assertFalse(stun.is_signed(changed, found, PASSWORD))
 
-    def test_answers(self):
+    def test_response_vectors_decode_for_both_families(self):
         """The outside address is read, for both families."""
         for datagram, host in ((ANSWER_4, "192.0.2.1"), (ANSWER_6, "2001:db8:1234:5678:11:2233:4455:6677")):
             found = stun.decode(datagram)
@@ -134,7 +134,7 @@ class CodecTests(SynchronousTestCase):
 class AnswerTests(SynchronousTestCase):
     """What a server says."""
 
-    def test_binding(self):
+    def test_binding_returns_source_address(self):
         """The asker's own address, also to a question without attributes, and never over three times its size."""
         for place in (("192.0.2.7", 4000), ("2001:db8::7", 4000)):
             question = stun.encode(stun.StunMessage(stun.BINDING, stun.REQUEST, TRANSACTION), fingerprint=False)
@@ -152,7 +152,7 @@ class AnswerTests(SynchronousTestCase):
         self.assertEqual((found.kind, found.attributes[stun.ERROR_CODE][0]), (stun.ERROR, stun.UNKNOWN_ATTRIBUTE))
         self.assertEqual(found.attributes[stun.UNKNOWN_ATTRIBUTES], (0x7FFF,))
 
-    def test_silence(self):
+    def test_non_requests_get_no_response(self):
         """Answers, indications and other methods get nothing."""
         for message in (
             stun.StunMessage(stun.BINDING, stun.SUCCESS, TRANSACTION),

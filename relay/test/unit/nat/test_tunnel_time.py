@@ -141,7 +141,7 @@ class Timed(SynchronousTestCase):
         self.run_for(3 * SILENCE_S)
         self.assertTrue(self.carrier.attached)
 
-    def test_rates(self) -> None:
+    def test_lower_of_tunnel_and_user_rate_applies(self) -> None:
         """The tunnel's or the user's, whichever is lower, for all streams together and each direction by itself."""
         for quota, own in ((100_000, 0), (900_000, 100_000)):
             self.begin(Quota(bytes_per_s_max=quota), bytes_per_s_max=own)

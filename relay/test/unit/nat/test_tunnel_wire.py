@@ -154,7 +154,7 @@ class Streams(SynchronousTestCase):
         pair.settle()
         self.assertEqual((len(there.got), there.events, here.events), (MIB, ["ended", "closed"], []))
 
-    def test_reset(self) -> None:
+    def test_reset_reason_reaches_other_side(self) -> None:
         """The other side hears why."""
         pair = Pair()
         here, there = pair.stream()
@@ -223,7 +223,7 @@ class Together(SynchronousTestCase):
         self.assertEqual((stuck.may_write, here.may_write, len(there.got)), (False, True, 2 * MIB))
         self.assertLess(pair.client.mux.received, 2 * MIB + WINDOW_BYTES + 2000)
 
-    def test_turns(self) -> None:
+    def test_streams_share_connection_fairly(self) -> None:
         """Behind a full connection a keystroke waits for one frame of each download, not for all that they have."""
         pair = Pair()
         downloads, (keys, typed) = [pair.stream() for _ in range(2)], pair.stream()
@@ -289,7 +289,7 @@ class Lies(SynchronousTestCase):
         pair.stream()[0].stream.pause()
         self.assertIn(words, str(self.assertRaises(RemoteProtocolError, pair.node.mux.receive, data)))
 
-    def test_frames(self) -> None:
+    def test_invalid_frames_are_refused(self) -> None:
         """Each is refused with what is wrong."""
         full = HEAD.pack(frames.DATA, 1, PAYLOAD_BYTES_MAX) + bytes(PAYLOAD_BYTES_MAX)
         self.refused(full * 5, "window")
@@ -350,7 +350,7 @@ class Shortcuts(SynchronousTestCase):
         secret = bytes(range(datagram_path.SECRET_BYTES))
         self.node, self.client = DatagramPath(secret, True), DatagramPath(secret, False)
 
-    def test_sizes(self) -> None:
+    def test_datagrams_of_any_size_reassemble(self) -> None:
         """From none to 65 507 bytes, in packets that IPv6 carries everywhere, in any order."""
         for size in (0, 1, datagram_path.PIECE_BYTES, datagram_path.PIECE_BYTES + 1, 65_507):
             data = random.Random(size).randbytes(size)
@@ -366,7 +366,7 @@ class Shortcuts(SynchronousTestCase):
         self.assertEqual(self.client.unpack(incomplete[1][1]), (1, bytes(2000)))
         self.assertIsNone(self.client.unpack(incomplete[0][1]))
 
-    def test_forged(self) -> None:
+    def test_forged_and_replayed_packets_are_dropped(self) -> None:
         """Changed, sent back to its sender, or sent again, a packet is nothing."""
         [packet] = self.node.pack(1, b"once")
         self.assertIsNone(self.client.unpack(packet[:-1] + bytes([packet[-1] ^ 1])))

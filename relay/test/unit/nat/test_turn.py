@@ -155,7 +155,7 @@ class RelayingTests(SynchronousTestCase):
         ((datagram, _),) = self.world.got
         self.assertEqual(stun.decode(datagram).attributes, {stun.XOR_PEER_ADDRESS: [PEER], stun.DATA: b"in"})
 
-    def test_channel(self):
+    def test_channel_data_is_validated(self):
         """Padding is no data; another number, or a length that lies, is dropped; number and peer stay a pair."""
         self.assertEqual(self.ann.bind(PEER), 0)
         self.ann.allocation.channel_data([b"\x40\x00\x00\x01x\0\0\0", b"\x40\x01\x00\x01y", b"\x40\x00\x00\x09z"])
@@ -205,7 +205,7 @@ class RelayingTests(SynchronousTestCase):
         bob.username, bob.password = self.ann.username, self.ann.password
         self.assertEqual(bob.permit(PEER[0]), 441)
 
-    def test_wishes(self):
+    def test_allocation_options_are_honoured_or_refused(self):
         """TCP, IPv6 and DONT-FRAGMENT are refused; the port after an even one is kept for its token, 30 s long."""
         bob = User(self.world, "bob")
         wishes: list[dict[int, Any]]
@@ -223,7 +223,7 @@ class RelayingTests(SynchronousTestCase):
 class QuotaTests(SynchronousTestCase):
     """Each limit is reached."""
 
-    def test_allocations(self):
+    def test_allocations_are_limited(self):
         """Of a user, of a realm, of the node, and its ports; one that ends makes room."""
         world = World(allocations_per_user_max=1, allocations_per_realm_max=2, allocations_max=3)
         ann = allocated(world)
@@ -234,7 +234,7 @@ class QuotaTests(SynchronousTestCase):
         world = World(port_min=50_000, port_max=50_000)
         self.assertEqual([User(world).allocate() for _ in range(2)], [0, 508])
 
-    def test_bytes(self):
+    def test_bandwidth_is_shared_by_user_and_realm(self):
         """A user's allocations share its rate, users share that of their realm; each second brings it anew."""
         world = World(bytes_per_s_per_user_max=10_000, bytes_per_s_per_realm_max=15_000)
         users = [allocated(world, name) for name in ("ann", "ann", "bob")]
@@ -246,7 +246,7 @@ class QuotaTests(SynchronousTestCase):
             self.assertEqual([len(user.sent()) for user in users], [10 * second, 0, 5 * second])
             world.wait(1)
 
-    def test_peers(self):
+    def test_permissions_and_channels_are_limited(self):
         """Permissions, and channels."""
         ann = allocated(World(peers_max=2))
         self.assertEqual([ann.permit("93.184.1.1", "93.184.1.2"), ann.permit("93.184.1.3")], [0, 508])
@@ -260,7 +260,7 @@ class GuardTests(SynchronousTestCase):
         peers = PeerPolicy(Turn(addresses=(OWN,), **config), World().is_own, lambda: (3478,))
         return {peers.verdict(host) for host in hosts}
 
-    def test_addresses(self):
+    def test_private_peer_addresses_need_allow_list(self):
         """Loopback, link-local and private ones only if listed, in no disguise; denied ones never."""
         inside = ["10.0.0.1", "172.16.0.1", "192.168.0.1", "100.64.0.1", "169.254.169.254", "fe80::1", "fd00::1"]
         never = [
@@ -319,7 +319,7 @@ class GuardTests(SynchronousTestCase):
         st.sampled_from([1, 3, 4, 8, 9]), st.sampled_from([PEER, ("2606:2800::1", 1)]),
         st.lists(st.tuples(st.sampled_from([*stun.CODECS, 0x7777]), st.binary(max_size=24)), max_size=4),
     )  # fmt: skip
-    def test_amplification(self, method, source, attributes):
+    def test_replies_to_strangers_are_limited(self, method, source, attributes):
         """No answer to a stranger is more than three times its question, and nothing is kept of it."""
         body = b"".join(stun.ATTRIBUTE.pack(n, len(v)) + v + bytes(-len(v) % 4) for n, v in attributes)
         datagram = stun.HEADER.pack(method, len(body), stun.COOKIE, bytes(12)) + body
@@ -334,7 +334,7 @@ class GuardTests(SynchronousTestCase):
 class ConfigurationTests(SynchronousTestCase):
     """What ``relay config check`` says."""
 
-    def test_section(self):
+    def test_invalid_settings_are_reported(self):
         """Each mistake is named."""
         turn = Turn(addresses=("0.0.0.0",), public_address="::1", allow=("home",), port_min=6000, port_max=5000)
         named = [each.partition(":")[0] for each in problems(Config(direct=Direct(turn=turn)))]

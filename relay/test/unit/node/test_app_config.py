@@ -23,7 +23,7 @@ from relay.wire import kinds
 class Formats(SynchronousTestCase):
     """Texts as values."""
 
-    def test_read(self):
+    def test_all_formats_read_the_same(self):
         """The same in each."""
         texts: tuple[tuple[Format, str], ...] = (
             ("json", '{"shop": {"tag": ["a", "b"]}}'), ("yaml", "shop:\n  tag: [a, b]"),
@@ -76,7 +76,7 @@ class Procedures(SynchronousTestCase):
             {"name": "shop", "revision": revision, "format": "yaml", "text": "open: true", "value": {"open": True}},
         )
 
-    def test_watch(self):
+    def test_many_clients_share_node_watches(self):
         """More clients than the node has watches hear of what there is, of changes and of the end, and nothing else."""
         watchers = [self.core.guest(user) for user in ("ann", "bob")]
         for each in watchers:
@@ -87,7 +87,7 @@ class Procedures(SynchronousTestCase):
         for each in watchers:
             self.assertEqual([json.loads(reply.body)["value"] for reply in each.take(kinds.REPLY)], [None, 1, 3, None])
 
-    def test_rights(self):
+    def test_permissions_apply_by_name_and_realm(self):
         """By name, and each realm has its own."""
         self.call(self.ops, "put", name="shop", text="1")
         self.assertEqual(self.call(self.core.guest("ops", realm="tenant"), "get", name="shop"), errors.NotFound.code)

@@ -86,7 +86,7 @@ class GroupTests(SynchronousTestCase):
         found = seen(leader)
         self.assertEqual((found['group_has_leader{group="1"}'], found['groups{state="leaderless"}']), (0, 1))
 
-    def test_behind(self):
+    def test_leader_reports_member_lag(self):
         """The leader tells what each member lacks, in each group and the most of all; the others tell nothing."""
         cluster = GroupCluster(numbers=(1, 2), spread_ticks=10**6)
         leader = cluster.elect()
@@ -109,7 +109,7 @@ class GroupTests(SynchronousTestCase):
         self.assertEqual(found[f'member_behind_entries{{member="{level.node}"}}'], 0)
         self.assertFalse([name for name in seen(level) if "behind" in name])
 
-    def test_waiting(self):
+    def test_pending_proposals_and_reads_are_reported(self):
         """Proposals and reads without their outcome, of each group and all."""
         cluster = GroupCluster(numbers=(1, 2))
         leader = cluster.elect()
@@ -165,7 +165,7 @@ class CounterTests(SynchronousTestCase):
         found = seen(member)
         return {outcome: found[f'proposals_total{{outcome="{outcome}"}}'] for outcome in ("ok", "not_done", "unknown")}
 
-    def test_outcomes(self):
+    def test_proposals_are_counted_by_outcome(self):
         """Proposals are counted where they were made, by how they ended: refused ones were not done."""
         cluster = GroupCluster(request_ticks=20, proposal_bytes_max=1000)
         leader = cluster.elect()
@@ -264,7 +264,7 @@ class CounterTests(SynchronousTestCase):
 class LogTests(SynchronousTestCase):
     """The log, and how long its syncs take."""
 
-    def test_room(self):
+    def test_log_size_and_free_space_are_reported(self):
         """Bytes, segments and the room that is left; without room for a segment it says so until there is."""
         cluster = GroupCluster(1)
         member = cluster.elect()
@@ -303,7 +303,7 @@ class LogTests(SynchronousTestCase):
         self.assertAlmostEqual(times.sum_s, 100.0036)
         self.assertEqual([float(bound) for bound in found][:-1], list(BOUNDS_S))
 
-    def test_histogram(self):
+    def test_values_are_served_as_histogram(self):
         """They are served as a histogram."""
         cluster = GroupCluster(1)
         cluster[1].log.sync_times.add(0.003)
@@ -342,7 +342,7 @@ class LinkTests(SynchronousTestCase):
     def shown(self) -> dict[str, float]:
         return seen(self.cluster[1], links=self.links)
 
-    def test_up(self):
+    def test_link_state_is_reported_per_direction(self):
         """Each peer has a line for both directions; links that came to stand are counted."""
         for peer in (2, 3):
             self.assertEqual(self.shown()[f'link_up{{direction="out",peer="{peer}"}}'], 0)
@@ -375,7 +375,7 @@ class LinkTests(SynchronousTestCase):
         found = self.shown()
         self.assertEqual([found[f'link_up{{direction="in",peer="{peer}"}}'] for peer in (2, 3)], [1, 0])
 
-    def test_waiting(self):
+    def test_buffered_bytes_are_reported_per_lane(self):
         """What the socket does not take, by lane."""
         self.dialled()
         link = self.links.dialers[2].link

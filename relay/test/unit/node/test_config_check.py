@@ -50,7 +50,7 @@ class MeshTests(SynchronousTestCase):
 class SafeTests(SynchronousTestCase):
     """Safe by default."""
 
-    def test_defaults(self):
+    def test_defaults_are_safe(self):
         """The defaults are fine: anonymous sessions, on loopback."""
         self.assertEqual(problems(Config()), [])
 
@@ -69,12 +69,12 @@ class SafeTests(SynchronousTestCase):
                 ],
             )
 
-    def test_local(self):
+    def test_loopback_and_unix_sockets_are_local(self):
         """Loopback in all its forms and Unix sockets are local."""
         for address in (LOCAL, "tcp:1:interface=127.3.2.1", "tcp:1:localhost", "tcp6:1:interface=\\:\\:1", "unix:a"):
             self.assertEqual(problems(listening(Listener(address=address), auth=Auth())), [], address)
 
-    def test_meant(self):
+    def test_public_anonymous_access_needs_opt_in(self):
         """Anonymous sessions from anywhere are possible for who says so; and without them every address is fine."""
         public = Listener(address="tcp:8000")
         for auth in (CLOSED, Auth(order=("static",)), Auth(allow_anonymous=True)):
@@ -92,14 +92,14 @@ class SafeTests(SynchronousTestCase):
 class EndpointTests(SynchronousTestCase):
     """The addresses of listeners."""
 
-    def test_parts(self):
+    def test_address_options_are_parsed(self):
         """An address is a kind with options, by position or by name, quoted with a backslash."""
         found = endpoint("tcp:80:interface=\\:\\:1")
         self.assertEqual((found.kind, found.options), ("tcp", {"port": "80", "interface": "::1"}))
         self.assertEqual(endpoint("unix:/a\\:b:mode=600").options, {"address": "/a:b", "mode": "600"})
         self.assertEqual(endpoint("systemd:domain=INET:index=0").options, {"domain": "INET", "index": "0"})
 
-    def test_mistakes(self):
+    def test_invalid_address_gives_one_error(self):
         """Each mistake in an address is one sentence."""
         for address, expected in (
             ("tpc:80", "there is no endpoint type 'tpc'; did you mean tcp?"),
@@ -122,7 +122,7 @@ class EndpointTests(SynchronousTestCase):
                 problems(listening(Listener(address=address))), [f"listeners[0].address: {address}: {expected}"]
             )
 
-    def test_foreign(self):
+    def test_other_twisted_endpoints_are_accepted(self):
         """Other endpoints that Twisted knows are let through when their syntax is right."""
         self.assertEqual(problems(listening(Listener(address="stdio:"))), [])
         (found,) = problems(listening(Listener(address="ssl:443:privateKey=/nosuch.pem")))
@@ -135,7 +135,7 @@ class ListenerTests(SynchronousTestCase):
     def one(self, **options):
         return problems(listening(Listener(**{"address": LOCAL, **options})))
 
-    def test_twice(self):
+    def test_duplicate_name_or_address_is_rejected(self):
         """No two listeners have one name or one address; port 0 is another each time."""
         a, b = Listener(name="a", address=LOCAL), Listener(name="a", address="unix:a")
         self.assertEqual(problems(listening(a, b)), ["listeners[1].name: 'a' is the name of listeners[0] too"])
@@ -147,7 +147,7 @@ class ListenerTests(SynchronousTestCase):
         free = [Listener(name=name, address="tcp:0:127.0.0.1") for name in "ab"]
         self.assertEqual(problems(listening(*free)), [])
 
-    def test_protocols(self):
+    def test_section_for_unused_protocol_is_rejected(self):
         """Sections of protocols that are not spoken are mistakes, not silence."""
         self.assertEqual(self.one(protocols=("relay", "relay")), ["listeners[0].protocols: a protocol is given twice"])
         self.assertEqual(
@@ -169,7 +169,7 @@ class ListenerTests(SynchronousTestCase):
             )
         self.assertEqual(self.one(protocols=("websocket",), websocket=WebSocket(path="/")), [])
 
-    def test_networks(self):
+    def test_networks_must_be_addresses_or_cidr(self):
         """Networks are addresses or CIDR."""
         self.assertEqual(self.one(allow=("10.0.0.0/8", "::1", "fe80::/10"), deny=("10.1.2.3/8",)), [])
         self.assertEqual(
@@ -180,7 +180,7 @@ class ListenerTests(SynchronousTestCase):
             ],
         )
 
-    def test_realm(self):
+    def test_realm_must_be_valid_name(self):
         """A realm is a name."""
         self.assertEqual(self.one(realm="a.*"), ["listeners[0].realm: 'a.*' is a pattern; use a name without *"])
 
@@ -191,7 +191,7 @@ class ListenerTests(SynchronousTestCase):
             ["listeners[0].reuse_port: needs a tcp, tcp6 or udp address, not unix:a"],
         )
 
-    def test_kcp(self):
+    def test_kcp_requirements_are_checked(self):
         """KCP needs its section, a datagram address and a key, and carries protocols of streams."""
         place, kcp = "udp:127.0.0.1:4000", Kcp(key="secret")
         where = "listeners[0]"
@@ -218,7 +218,7 @@ class ListenerTests(SynchronousTestCase):
         )
         self.assertIn("other machines can reach udp:0.0.0.0:4000", problems(public)[0])
 
-    def test_certificates(self):
+    def test_unreadable_certificate_gives_clear_error(self):
         """A certificate that cannot be read is one clear sentence."""
         self.assertEqual(
             self.one(tls=Tls(certificate="/nosuch/a.pem", key="/nosuch/b.pem")),
@@ -238,7 +238,7 @@ class AuthTests(SynchronousTestCase):
         self.assertEqual(len(found), 1, found)
         return found[0]
 
-    def test_order(self):
+    def test_order_must_name_existing_authenticators(self):
         """Only authenticators that there are can be asked."""
         self.assertEqual(
             self.one(order=("static", "anonymus")),
@@ -259,7 +259,7 @@ class AuthTests(SynchronousTestCase):
         remote = Jwt(algorithms=("RS256",), jwks_url="https://example.org/keys")
         self.assertEqual(problems(Config(auth=Auth(jwt=(remote,)))), [])
 
-    def test_users(self):
+    def test_user_hashes_and_patterns_are_validated(self):
         """A password's hash is one, and what a user may do are patterns; the hash is not shown."""
         sentence = self.one(static=(StaticUser(name="ann", password_scrypt="hunter2"),))
         self.assertIn("auth.static, user 'ann': expected scrypt$N$r$p$salt$hash", sentence)
@@ -268,7 +268,7 @@ class AuthTests(SynchronousTestCase):
             "the segment ** is not the last", self.one(anonymous=Anonymous(permissions=Permit(call=("**.a",))))
         )
 
-    def test_urls(self):
+    def test_urls_are_validated(self):
         """What is asked over HTTP is a URL."""
         self.assertIn("expected an http:// or https:// URL", self.one(http=(CallOut(url="ftp://a"),)))
 
@@ -285,7 +285,7 @@ class OtherTests(SynchronousTestCase):
         found = [each.partition(":")[0] for each in problems(config)]
         self.assertEqual(found, ["queues[1].lease_s", "pushes[0].pattern", "queues[0].pattern"])
 
-    def test_channels(self):
+    def test_channel_rule_patterns_are_validated(self):
         """Rules for channels have patterns."""
         self.assertEqual(
             problems(Config(channels=(ChannelRule(pattern="a.*"), ChannelRule(pattern="**.a")))),
@@ -300,7 +300,7 @@ class OtherTests(SynchronousTestCase):
             ["webhooks[0].url: expected an http:// or https:// URL without user and password"],
         )
 
-    def test_redis(self):
+    def test_redis_requirements_are_checked(self):
         """It says where it is and who comes; a history in it needs it, and no cluster."""
         kept = (ChannelRule(pattern="a", history=ChannelHistory(kind="redis")),)
         wrong = Redis(address="redis://localhost", username="x", sentinels=("foo",))
@@ -310,7 +310,7 @@ class OtherTests(SynchronousTestCase):
         (found_one,) = problems(Config(channels=kept))
         self.assertIn("needs the section redis", found_one)
 
-    def test_pairs(self):
+    def test_conflicting_bounds_name_both_settings(self):
         """Where one number bounds another, both are named."""
         config = Config(
             timing=Timing(heartbeat_s=1, heartbeat_s_min=2, resume_bytes_max=10, resume_ack_bytes=20),
@@ -326,12 +326,12 @@ class OtherTests(SynchronousTestCase):
             ],
         )
 
-    def test_reactor(self):
+    def test_unknown_reactor_is_rejected(self):
         """The reactor is one that there is."""
         self.assertEqual(problems(Config(reactor="epol")), ["reactor: there is no reactor 'epol'; did you mean epoll?"])
         self.assertEqual([problems(Config(reactor=name)) for name in ("auto", "uv", "epoll", "select")], [[]] * 4)
 
-    def test_plugins(self):
+    def test_plugin_references_are_validated(self):
         """Plugins are named as module:attribute."""
         self.assertEqual(problems(Config(handlers=Handlers(plugins=("a.b:c",)))), [])
         self.assertEqual(

@@ -29,7 +29,7 @@ class AdviceTests(SynchronousTestCase):
         self.levels = [event["log_level"] for event in events]
         return [event["sentence"] for event in events]
 
-    def test_defaults(self):
+    def test_defaults_give_no_warnings(self):
         """Nothing."""
         self.assertEqual(self.said(), [])
 

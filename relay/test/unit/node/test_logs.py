@@ -61,7 +61,7 @@ class LevelsTests(SynchronousTestCase):
         levels.set(Log())
         self.assertIs(levels(debug), PredicateResult.no)
 
-    def test_predicate(self):
+    def test_levels_work_as_twisted_filter(self):
         """It can stand where twisted.logger wants a filter; an event without a level is written."""
         levels = logs.LogLevelFilter(Log(level="critical"))
         verifyObject(ILogFilterPredicate, levels)
@@ -78,7 +78,7 @@ class LevelsTests(SynchronousTestCase):
 class TextTests(SynchronousTestCase):
     """The text format."""
 
-    def test_line(self):
+    def test_event_is_formatted_as_one_line(self):
         """Time in UTC, level, name and message are one line."""
         line = logs.text_line(event(log_format="session {session} begins", session="s1"))
         self.assertEqual(line, f"{MOMENT} info  relay.core.sessions: session s1 begins\n")
@@ -109,7 +109,7 @@ class TextTests(SynchronousTestCase):
 class JsonTests(SynchronousTestCase):
     """The JSON format."""
 
-    def test_line(self):
+    def test_event_is_formatted_as_one_object(self):
         """Time, level, name, message and the values given with it are one object."""
         line = logs.json_line(event(log_format="{user} came", user="ann", tries=3, quick=True, limit=None))
         self.assertEqual(
@@ -147,7 +147,7 @@ class JsonTests(SynchronousTestCase):
             },
         )
 
-    def test_traceback(self):
+    def test_traceback_has_its_own_key(self):
         """A failure's traceback is a member of its own."""
         written = io.StringIO()
         logger = Logger("relay.test", observer=_writer(written, "json"))
@@ -182,7 +182,7 @@ class WriterTests(SynchronousTestCase):
         self.addCleanup(found.close)
         return found
 
-    def test_observer(self):
+    def test_events_below_level_are_dropped(self):
         """The observer is one; what is below its level is not written."""
         path = self.path()
         observer = self.observer(Log(file=str(path), level="warn"))
@@ -208,7 +208,7 @@ class WriterTests(SynchronousTestCase):
         observer(event(log_format="räume"))
         self.assertTrue(written.buffer.getvalue().endswith(b"r\\xe4ume\n"))
 
-    def test_format(self):
+    def test_format_setting_selects_output(self):
         """``log.format`` chooses the lines."""
         path = self.path()
         log = Log(file=str(path), format="json")

@@ -14,7 +14,7 @@ BLOCK_BYTES = 64 << 10
 class HeapTests(SynchronousTestCase):
     """When it is trimmed, and that this helps."""
 
-    def test_holes(self) -> None:
+    def test_freed_memory_between_blocks_is_released(self) -> None:
         """What is freed between blocks that stay is given back."""
         trim = trimmer()
         trim()  # Otherwise the blocks may reuse memory that earlier tests freed, and the process does not grow.

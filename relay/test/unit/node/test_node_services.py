@@ -40,7 +40,7 @@ def kind(name: str, said: list[str], **methods: Any) -> type[NodeService]:
 class CapabilitiesTests(SynchronousTestCase):
     """With capabilities that only take notes."""
 
-    def test_order(self) -> None:
+    def test_services_stop_in_reverse_order(self) -> None:
         """Started in order; drained and stopped the last first, each when the one behind it is done."""
         said: list[str] = []
         waiting: Deferred[None] = Deferred()
@@ -91,7 +91,7 @@ class CapabilitiesTests(SynchronousTestCase):
         self.assertIsInstance(node[first], first)
         self.assertRaises(KeyError, node.__getitem__, kind("b", []))
 
-    def test_documented(self) -> None:
+    def test_documented_order_matches_code(self) -> None:
         """``docs/architecture.md`` has them in their order."""
         text = (DOCS / "internals/architecture.md").read_text("utf-8")
         rows = re.findall(r"^\| `(\w+)` \| `node/", text, re.MULTILINE)

@@ -78,16 +78,16 @@ class PluginLoadTests(SynchronousTestCase):
     def mistake(self, *names: str) -> str:
         return str(self.assertRaises(ConfigError, self.load, *names))
 
-    def test_none(self):
+    def test_no_plugins_by_default(self):
         """Without any there are none."""
         self.assertEqual(self.load(), [])
 
-    def test_named(self):
+    def test_named_plugins_load_in_order(self):
         """Objects are taken, classes are made, in the order of the configuration; the same object once."""
         names = [f"plugin_load_sample:{each}" for each in ("instance", "Plugin", "Holder.inner", "instance")]
         self.assertEqual(self.load(*names), ["instance", "made", "other"])
 
-    def test_mistakes(self):
+    def test_bad_reference_suggests_nearest_name(self):
         """A reference that cannot be followed stops the start, with the nearest right name."""
         self.assertIn("module:attribute", self.mistake("plugin_load_sample"))
         self.assertIn("module:attribute", self.mistake(":x"))
@@ -108,7 +108,7 @@ class PluginLoadTests(SynchronousTestCase):
         self.assertIn("two plugins", self.mistake("plugin_load_sample:Plugin", "plugin_load_sample:Plugin"))
         self.assertIn("did you mean 'before_publish'", self.mistake("plugin_load_sample:Misspelt"))
 
-    def test_discovered(self):
+    def test_discovered_plugins_load_first(self):
         """What lies in a directory ``relay/plugins`` is found, before the named ones; unless it is switched off."""
         folder = self.directory / "relay" / "plugins"
         folder.mkdir(parents=True)

@@ -53,7 +53,7 @@ class SignalTests(SynchronousTestCase):
         self.send(signal.SIGHUP, signal.SIGHUP)
         self.assertEqual(self.done, ["reload", "reload"])
 
-    def test_log(self) -> None:
+    def test_sigusr1_reopens_log_file(self) -> None:
         """SIGUSR1 opens the log file anew, while draining, too."""
         self.send(signal.SIGUSR1, signal.SIGTERM, signal.SIGUSR1)
         self.assertEqual(self.done, ["reopen", "drain", "reopen"])

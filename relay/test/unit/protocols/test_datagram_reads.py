@@ -39,11 +39,11 @@ class Reading(SynchronousTestCase):
         (batch,) = batches
         return [len(datagram) for datagram, _ in batch]
 
-    def test_bytes(self) -> None:
+    def test_bytes_per_iteration_are_limited(self) -> None:
         """One client that sends without a pause gets no more than one over TCP."""
         self.assertLessEqual(sum(self.read(60_000, 10_000)), READ_BYTES_MAX + DATAGRAM_BYTES_MAX)
 
-    def test_many(self) -> None:
+    def test_many_small_clients_are_read_together(self) -> None:
         """Many clients with a little each are all heard in one turn; and there is an end to it."""
         self.assertEqual(len(self.read(100, 500)), 500)
         self.assertEqual(len(self.read(100, 10_000)), READS_MAX)

@@ -13,7 +13,7 @@ from relay.protocols.datagram.timers import GRAIN_S, DeadlineHeap
 class DeadlineTests(SynchronousTestCase):
     """Many on one timer."""
 
-    def test_rounded(self):
+    def test_rounded_deadlines_fire_in_time(self):
         """Each comes in time, the earlier one counts, and there is no timer when nothing is waited for."""
         clock = Clock()
 
@@ -35,7 +35,7 @@ class DeadlineTests(SynchronousTestCase):
             self.assertTrue(due <= when <= due + GRAIN_S + 0.002, when)
         self.assertEqual(clock.getDelayedCalls(), [])
 
-    def test_order(self):
+    def test_earliest_deadline_fires_once(self):
         """The earliest counts, an entry that is moved earlier is called once, and nothing is set for nobody."""
         clock = Clock()
 

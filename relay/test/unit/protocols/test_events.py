@@ -52,7 +52,7 @@ class ServerSentEvents(SynchronousTestCase):
             ],
         )
 
-    def test_recovery(self) -> None:
+    def test_last_event_id_recovers_missed_events(self) -> None:
         """Who names the last id gets what was missed, then what is new; in several channels at once."""
         ann = self.node.guest()
         listener = self.node.ask("?channel=kept.a&channel=room.*&channel=kept.b")
@@ -81,7 +81,7 @@ class ServerSentEvents(SynchronousTestCase):
         back = self.node.ask("?channel=kept.a", Last_Event_ID=first[4:-2].decode())
         self.assertEqual([data["body"] for _, _, data in back.events()], [2])
 
-    def test_gap(self) -> None:
+    def test_gap_is_reported_before_new_events(self) -> None:
         """What cannot be recovered is told, before anything new."""
         ann = self.node.guest()
         ann.send(kinds.PUBLISH, "kept.a", 1)
@@ -113,7 +113,7 @@ class ServerSentEvents(SynchronousTestCase):
             self.assertEqual([data["channel"] for _, _, data in found if data["retained"]], wanted)
             self.assertEqual(self.node.ask(f"?channel={query}").events(), [])
 
-    def test_heartbeat(self) -> None:
+    def test_idle_stream_gets_comment_heartbeat(self) -> None:
         """In silence a comment goes out; nobody is sent away for not answering."""
         listener = self.node.ask("?channel=news.a")
         listener.heard()
@@ -162,7 +162,7 @@ class OtherForms(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 
-    def test_lines(self) -> None:
+    def test_json_lines_carry_resume_id(self) -> None:
         """Each event is a line, with the id to go on from; so is what is told about the stream."""
         listener = self.node.ask("?channel=kept.a&channel=news.a", Accept="application/x-ndjson")
         ann = self.node.guest()
@@ -176,7 +176,7 @@ class OtherForms(SynchronousTestCase):
         back = self.node.ask(f"?channel=kept.a&channel=news.a&format=lines&since={kept['id']}")
         self.assertEqual([each.get("body") for each in back.lines()], [None, [3]])
 
-    def test_poll(self) -> None:
+    def test_long_poll_waits_and_resumes(self) -> None:
         """The answer waits for the first event; the next request gets what came meanwhile, on the same connection."""
         listener = self.node.ask("?channel=kept.a&format=poll")
         self.node.turn()
@@ -245,7 +245,7 @@ class Requests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 
-    def test_mistakes(self) -> None:
+    def test_bad_requests_get_helpful_errors(self) -> None:
         """Each has a sentence that helps."""
         many = "?" + "&".join(f"channel=news.{number}" for number in range(51))
         for query, status, word in (
@@ -275,7 +275,7 @@ class Requests(SynchronousTestCase):
         self.assertRegex(data, rb"^HTTP/1.1 (200|4..) ")
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_denied(self) -> None:
+    def test_denied_channel_is_http_error(self) -> None:
         """A channel that the client may not have is an HTTP error, whatever else it asks for; so is a bad token."""
         for query in ("?channel=secret.a", "?channel=kept.a&channel=secret.a", "?channel=secret.a&format=poll"):
             status, sentence = self.node.ask(query).problem()
@@ -313,7 +313,7 @@ class Requests(SynchronousTestCase):
         self.node.ask("?channel=news.a")
         self.assertEqual(tokens, ["a.b.c", ""])
 
-    def test_ticket(self) -> None:
+    def test_ticket_in_url_works_once(self) -> None:
         """What a page cannot send as a header it puts into the address: once."""
         caller = self.node.keys._known[KEYS[0].hash.encode()]
         ticket = self.node.keys.issue(caller, 30.0, once=True)

@@ -53,7 +53,7 @@ class HttpCase(SynchronousTestCase):
 class HttpTests(HttpCase):
     """What is served, and what is refused."""
 
-    def test_page(self):
+    def test_response_does_not_reveal_server_software(self):
         """A request is answered, and the response does not tell the software."""
         response = self.get(self.door.connect())
         self.assertTrue(
@@ -61,7 +61,7 @@ class HttpTests(HttpCase):
         )
         self.assertIn(b"Server: relay\r\n", response)
 
-    def test_pieces(self):
+    def test_request_may_arrive_byte_by_byte(self):
         """A request may come byte by byte."""
         transport = self.door.connect()
         transport.feed(GET % b"/", step=1)
@@ -95,7 +95,7 @@ class HttpTests(HttpCase):
         transport.lose()
         self.assertEqual(self.door.entrance.open, 0)
 
-    def test_idle(self):
+    def test_idle_connection_is_closed(self):
         """A connection without a request for ``idle_timeout_s`` is closed."""
         transport = self.door.connect()
         self.get(transport)

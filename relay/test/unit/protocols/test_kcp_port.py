@@ -150,7 +150,7 @@ class SessionTests(SynchronousTestCase):
             peer = world.gate.connections[0].peer
             self.assertEqual((peer.transport, peer.address, peer.local), ("kcp", HOME[0], False))
 
-    def test_close(self):
+    def test_last_frame_arrives_before_close(self):
         """A closed peer's last frame arrives before the session is forgotten."""
         world = World(on_receive=lambda connection, message: connection.peer.close(kinds.NORMAL))
         client = Client(world)
@@ -168,7 +168,7 @@ class SessionTests(SynchronousTestCase):
         world.pass_time(Timing().handshake_timeout_s + 1)
         self.assertEqual((len(world.port.sessions), world.entrance.expired, world.entrance.open), (0, 1, 0))
 
-    def test_idle(self):
+    def test_idle_session_times_out(self):
         """A session of which nothing comes is over after the idle time-out; until then it has no timer of its own."""
         world = World(idle_timeout_s=60)
         client = Client(world)
@@ -183,7 +183,7 @@ class SessionTests(SynchronousTestCase):
         self.assertEqual((len(world.port.sessions), world.entrance.open), (0, 0))
         self.assertEqual(len(world.gate.last.ends), 1)
 
-    def test_dead(self):
+    def test_unacknowledged_session_dies(self):
         """A session whose segments are sent in vain again and again is over."""
         world = World(idle_timeout_s=10_000)
         client = Client(world)
@@ -222,7 +222,7 @@ class SessionTests(SynchronousTestCase):
         self.assertLess(world.port.sessions[HOME].session.kcp.queued_bytes + peer.queued_bytes(), bound)
         self.assertNotEqual(peer.ended, "")
 
-    def test_drain(self):
+    def test_stopping_port_drains_its_sessions(self):
         """A port that stops takes no new session, serves those it has, and closes after the last."""
         world = World()
         one = Client(world)
@@ -245,7 +245,7 @@ class DoorTests(SynchronousTestCase):
         client.session.send(binary_stream(publication()))
         return client.datagrams()
 
-    def test_nobody(self):
+    def test_garbage_creates_no_state_or_reply(self):
         """Garbage, other keys, other segments than the first, and parity leave nothing behind, and get no answer."""
         world = World()
         rng = random.Random(3)
@@ -278,7 +278,7 @@ class DoorTests(SynchronousTestCase):
         Client(world, AWAY, 5).say(binary_stream(publication()))
         self.assertEqual(len(world.port.sessions), 4)
 
-    def test_amplification(self):
+    def test_unverified_address_gets_at_most_triple(self):
         """An address that has not shown that it receives gets at most three times what came from it."""
         world = World(cipher="null", on_receive=None)
         client = Client(world)
@@ -330,7 +330,7 @@ class DoorTests(SynchronousTestCase):
             self.assertEqual(len(world.gate.connections), expected, cipher)
             self.assertEqual(len(world.port.sessions), 1)
 
-    def test_migration(self):
+    def test_migration_needs_authenticated_cipher(self):
         """With an authenticated cipher a session follows its peer to another address; a repeated datagram moves
         nothing, and without authentication nothing moves at all."""
         world = World()
@@ -390,7 +390,7 @@ class SmuxTests(SynchronousTestCase):
         got, client.got = client.got, b""
         return machine.input(got) if got else []
 
-    def test_streams(self):
+    def test_each_stream_is_a_connection(self):
         """Each stream is a connection; both versions are recognised; an end is answered by an end."""
         for version in (1, 2):
             world = World()
@@ -467,7 +467,7 @@ class SmuxTests(SynchronousTestCase):
 class SettingsTests(SynchronousTestCase):
     """What the configuration makes."""
 
-    def test_addresses(self):
+    def test_udp_addresses_are_parsed(self):
         """``udp:HOST:PORT``, IPv6 in brackets or not."""
         for address, expected in (
             ("udp:127.0.0.1:4000", ("127.0.0.1", 4000)),
@@ -479,7 +479,7 @@ class SettingsTests(SynchronousTestCase):
             with self.assertRaises(ConfigError):
                 datagram_address(wrong)
 
-    def test_options(self):
+    def test_options_override_profile(self):
         """The profile, and what is said otherwise; a cipher that needs a key has to have one."""
         found = options_of(Kcp(profile="game", error_correction="10/3", window=99, rate_bytes_max=5, mtu=1200))
         self.assertEqual(

@@ -54,7 +54,7 @@ class PeerCase(SynchronousTestCase):
 class FakesTests(SynchronousTestCase):
     """The fakes keep to the interfaces that they stand for."""
 
-    def test_fakes(self):
+    def test_fakes_provide_their_interfaces(self):
         """Gate and connection."""
         self.assertTrue(verifyObject(IAdmission, FakeGate()))
         self.assertTrue(verifyObject(IConnection, FakeConnection(None)))
@@ -63,14 +63,14 @@ class FakesTests(SynchronousTestCase):
 class PeerTests(PeerCase):
     """What the core sees of a connection."""
 
-    def test_interface(self):
+    def test_peers_provide_their_interface(self):
         """Peers of all kinds keep to ``IPeer``; their outbox is the transport's producer."""
         peer = self.peer()
         self.assertTrue(verifyObject(IPeer, peer))
         self.assertTrue(verifyObject(IPushProducer, peer.outbox))
         self.assertTrue(verifyObject(IPeer, WebSocketPeer(self.arrival, self.transport, "ws", WebSocketJson())))
 
-    def test_labels(self):
+    def test_peer_describes_its_connection(self):
         """A peer tells transport, dialect, listener, address and certificate."""
         peer = self.peer("tls")
         self.assertEqual(
@@ -78,7 +78,7 @@ class PeerTests(PeerCase):
             ("tls", "relay.json", "test", CLIENT.host, "device-7", False),
         )
 
-    def test_local(self):
+    def test_loopback_and_unix_sockets_are_local(self):
         """Loopback and Unix sockets are local."""
         for host in ("", "127.0.0.1", "::1"):
             peer = Peer(PendingConnection(self.door.entrance, LOCAL, host), self.transport, "unix", JsonLines())

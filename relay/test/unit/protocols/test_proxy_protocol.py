@@ -67,7 +67,7 @@ class ParserTests(SynchronousTestCase):
 
     @settings(max_examples=60, deadline=None)
     @given(HEADERS)
-    def test_truncated(self, header):
+    def test_truncated_header_needs_more_data(self, header):
         """Every beginning of a header, down to nothing, asks for more."""
         data, _, _ = header
         for end in range(len(data)):
@@ -170,7 +170,7 @@ class ListenerTests(SynchronousTestCase):
             door.connect(IPv4Address("TCP", "127.0.0.1", 5)).feed(header + binary_stream())
             self.assertEqual(door.gate.last.peer.local, local)
 
-    def test_mapped(self):
+    def test_ipv4_mapped_address_is_unmapped(self):
         """An IPv4 client in IPv6 form is an IPv4 client."""
         door = Door(proxy_protocol=True)
         header = version_2(ipaddress.ip_address("::ffff:192.0.2.7"), 5)

@@ -38,7 +38,7 @@ class Session(SynchronousTestCase):
         self.assertEqual([peer.address for peer in world.peers], [HOME[0], AWAY[0]])
         self.assertIn(b'"c"', lines.data)
 
-    def test_close(self):
+    def test_data_arrives_before_close(self):
         """What was written before a close arrives; then both sides are rid of it."""
         world = World(on_receive=lambda connection, message: None)
         client = Client(world).connect()
@@ -63,7 +63,7 @@ class Session(SynchronousTestCase):
             self.assertEqual([clean for connection in world.gate.connections for _, clean in connection.ends], [True])
             self.assertEqual(world.port.transports, set())
 
-    def test_idle(self):
+    def test_idle_connection_times_out(self):
         """Nothing for the idle time-out, and it is over; the sweep finds it."""
         world = World(idle_timeout_s=20.0)
         Client(world).connect().say(publication())
@@ -73,7 +73,7 @@ class Session(SynchronousTestCase):
         world.settle(8)
         self.assertEqual(world.port.transports, set())
 
-    def test_over(self):
+    def test_closed_connection_has_no_reference_cycles(self):
         """A connection that is over is let go without a search for circles, and what is called late does nothing."""
         world = World(idle_timeout_s=20.0)
         Client(world).connect().say(publication())
@@ -179,7 +179,7 @@ class Session(SynchronousTestCase):
 class Addresses(SynchronousTestCase):
     """Proved, moved and made-up ones."""
 
-    def test_moved(self):
+    def test_new_address_is_limited_until_validated(self):
         """A client whose address changed goes on; until it has proved the new one little is sent there."""
         world = World()
         client = Client(world).connect()
@@ -190,7 +190,7 @@ class Addresses(SynchronousTestCase):
         self.assertEqual((world.port.moved, len(world.port.transports)), (1, 1))
         self.assertTrue(world.gate.last.peer._io.link.connection.proven)
 
-    def test_stolen(self):
+    def test_forged_source_gets_at_most_triple(self):
         """A datagram that somebody sends on from an address that never answers gets three times as much at most."""
         world = World(on_receive=lambda connection, message: None)
         client = Client(world).connect()
@@ -263,7 +263,7 @@ class Addresses(SynchronousTestCase):
             self.assertEqual((answer[0] & 0xF0, world.port.transports), (0xF0, set()))
             world.clients.clear()
 
-    def test_versions(self):
+    def test_unknown_version_gets_version_negotiation(self):
         """Another version is answered with those that there are, with less than came; such an answer is not."""
         world = World()
         head = bytes((0xC0,)) + b"\x0a\x0a\x0a\x0a" + b"\x08" + b"A" * 8 + b"\x08" + b"B" * 8
@@ -286,7 +286,7 @@ class Addresses(SynchronousTestCase):
             world.give(*client.datagrams())
         self.assertEqual(world.port.opening, 2)
 
-    def test_draining(self):
+    def test_closing_port_drains_its_connections(self):
         """A port that closes takes no new connections, and is closed after the last."""
         world = World()
         client = Client(world).connect()
@@ -304,7 +304,7 @@ class Addresses(SynchronousTestCase):
 class Garbage(SynchronousTestCase):
     """What nobody meant."""
 
-    def test_spoofed(self):
+    def test_spoofed_datagrams_create_no_session(self):
         """Ten thousand datagrams from made-up addresses: no session, little state, at most three times as much back."""
         world = World(retry_from=8)
         rng = random.Random(5)
@@ -364,7 +364,7 @@ class Garbage(SynchronousTestCase):
 class Certificates(SynchronousTestCase):
     """Reloaded while connections are there."""
 
-    def test_reload(self):
+    def test_reload_affects_only_new_connections(self):
         """New connections get the new certificate, older ones go on."""
         world = World()
         old = Client(world).connect()

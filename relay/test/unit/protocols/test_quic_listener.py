@@ -70,13 +70,13 @@ class Listeners(SynchronousTestCase):
         listener = Listener(**{"address": PLACE, "transport": "quic", "tls": self.tls} | options)  # type: ignore[arg-type]
         return problems(Config(listeners=(listener,), auth=Auth(allow_anonymous=True)))
 
-    def test_right(self):
+    def test_valid_listener_has_no_problems(self):
         """Nothing is wrong with TLS on a UDP address."""
         self.assertEqual(self.found(), [])
         self.assertEqual(self.found(quic=Quic(retry="always", mtu_bytes=1400)), [])
         self.assertEqual(self.found(protocols=("mqtt",)), [])
 
-    def test_wrong(self):
+    def test_invalid_listeners_are_reported(self):
         """No certificate, no datagrams, other protocols, and what has no effect."""
         where = "listeners[0]"
         for options, said in (
@@ -104,7 +104,7 @@ class Listeners(SynchronousTestCase):
                 maker(parse("quic://h"), ClientOptions(), None, None)  # type: ignore[arg-type]  # it comes not so far
         check_package()
 
-    def test_certificates(self):
+    def test_certificate_files_are_checked_and_reloaded(self):
         """Files that are missing, or do not fit, are named; a changed one is loaded, a broken one is not."""
         with self.assertRaisesRegex(ConfigError, r"nowhere\.pem"):
             certificate_of(Tls(certificate="nowhere.pem", key=self.key))
@@ -159,14 +159,14 @@ class ClientCertificates(SynchronousTestCase):
         client.say(publication())
         return client, world
 
-    def test_shown(self):
+    def test_verified_certificate_names_the_peer(self):
         """The common name of a verified certificate is the peer's; nobody gets a ticket to come back without one."""
         for required in (False, True):
             client, world = self.came(self.authority, required)
             self.assertEqual([peer.certificate for peer in world.peers], ["device-7"])
             self.assertEqual((client.tickets, client.over), ([], None))
 
-    def test_optional(self):
+    def test_optional_certificate_may_be_missing(self):
         """One that is not required may be missing."""
         _, world = self.came(None, False)
         self.assertEqual([peer.certificate for peer in world.peers], [""])
@@ -190,7 +190,7 @@ class ClientCertificates(SynchronousTestCase):
 class ClientFiles(SynchronousTestCase):
     """What a client trusts and remembers."""
 
-    def test_files(self):
+    def test_missing_file_is_reported(self):
         """A file that is not there is named; without one the system's authorities are trusted."""
         with self.assertRaisesRegex(ConfigError, "nowhere"):
             configuration_of(TlsFiles(ca="nowhere.pem"), "host")
@@ -198,7 +198,7 @@ class ClientFiles(SynchronousTestCase):
         self.assertEqual((made.server_name, made.verify_mode), ("other", None))  # aioquic's default: verify
         self.assertTrue(made.cafile or made.capath)
 
-    def test_tickets(self):
+    def test_ticket_cache_is_bounded_and_single_use(self):
         """The newest first, each once, a few for each place, of the places that were met last."""
         forget_tickets()
         self.addCleanup(forget_tickets)

@@ -81,7 +81,7 @@ class Apart(SynchronousTestCase):
         world.settle(2)
         self.assertEqual([message.body for message in client.messages], [b"2"])
 
-    def test_latest(self):
+    def test_older_message_with_same_key_is_dropped(self):
         """Of those with one key an older one that comes later is passed over; other keys and none are not concerned."""
         world, client = self.both()
         peer = world.peers[0]
@@ -234,7 +234,7 @@ class Resumption(SynchronousTestCase):
         client.say(publication())
         self.assertEqual(client.tickets, [])
 
-    def test_bounded(self):
+    def test_oldest_ticket_is_evicted(self):
         """The oldest ticket is forgotten."""
         world = World(tickets_max=2)
         clients = [self.first(world) for _ in range(3)]

@@ -38,7 +38,7 @@ class LogCase(SynchronousTestCase):
 class LimitTests(LogCase):
     """Connections over a limit."""
 
-    def test_told(self) -> None:
+    def test_limit_is_explained_to_client_and_logged(self) -> None:
         """In the client's own protocol; the log has a line a second, with the setting."""
         door = Door("relay", "http", "websocket", limits=Limits(connections_max=1))
         door.connect()
@@ -81,7 +81,7 @@ class WrongPortTests(LogCase):
         self.assertEqual(transport.ended, "lost")
         return transport.take()
 
-    def test_directions(self) -> None:
+    def test_response_points_to_http_port(self) -> None:
         """The answer leads to the same path where HTTP is, for those who can go there."""
         answer = self.ask(Door(), HttpLocation("http", 8080, False))
         self.assertTrue(answer.startswith(b"HTTP/1.1 307 "))
@@ -95,7 +95,7 @@ class WrongPortTests(LogCase):
 class HandTests(SynchronousTestCase):
     """Typed into ``nc``."""
 
-    def test_help(self) -> None:
+    def test_typed_words_get_help_once(self) -> None:
         """Words are answered once with what to type, and the connection goes on."""
         door = Door(on_receive=echo)
         transport = door.connect()
@@ -127,7 +127,7 @@ class HandTests(SynchronousTestCase):
         transport.feed(b"{help}\n")
         self.assertNotEqual(transport.ended, "")
 
-    def test_enter(self) -> None:
+    def test_empty_first_line_gets_help(self) -> None:
         """An empty line first is answered as words are."""
         for typed in (b"\n", b"\r\n"):
             transport = self.first(typed)

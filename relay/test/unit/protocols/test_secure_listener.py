@@ -90,7 +90,7 @@ class Channel(SynchronousTestCase):
         Client(one).say(binary_stream(publication()))
         self.assertEqual(one.gate.connections[1].peer.key, "")
 
-    def test_plain(self):
+    def test_plain_connections_need_opt_in(self):
         """Without ``plain`` only the channel is let in; with it both are."""
         for plain in (False, True):
             one = door(plain)
@@ -124,7 +124,7 @@ class Channel(SynchronousTestCase):
             transport.feed(PREFACE + data)
             self.assertEqual((transport.ended, one.entrance.unknown, one.gate.connections), ("lost", 1, []))
 
-    def test_silence(self):
+    def test_stalled_handshake_times_out(self):
         """Who stops in the middle of the handshake is cut off by the time-out."""
         one = door(timing=Timing(handshake_timeout_s=1.0))
         transport = one.connect()
@@ -246,7 +246,7 @@ class Users(SynchronousTestCase):
         self.assertRaises(Declined, asked.authenticate, Hello(user="bob"), self.peer(key))
         self.assertRaises(Declined, asked.authenticate, Hello(), self.peer("other"))
 
-    def test_twice(self):
+    def test_key_belongs_to_one_user(self):
         """One key speaks for one user."""
         key = b64encode(public_identity(OWN)).decode()
         users = (KeyUser(name="ann", key=key), KeyUser(name="bob", key=key))

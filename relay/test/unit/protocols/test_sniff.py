@@ -23,7 +23,7 @@ SAMPLES = {
 class SniffTests(SynchronousTestCase):
     """``sniff`` names the protocol, asks for more, or gives up."""
 
-    def test_samples(self):
+    def test_each_protocol_is_detected(self):
         """Each protocol is known by what its clients send first."""
         for name, data in SAMPLES.items():
             self.assertEqual(sniff.sniff(data, EVERYTHING), name)
@@ -41,7 +41,7 @@ class SniffTests(SynchronousTestCase):
                 for end in range(len(prefix)):
                     self.assertIsNone(sniff.sniff(prefix[:end], EVERYTHING), prefix[:end])
 
-    def test_others(self):
+    def test_unknown_protocol_fails_at_first_wrong_byte(self):
         """What fits nothing is unknown at its first wrong byte."""
         for data in (b"\x00", b"\xd2RLX", b"GEX", b"\x16\x02", b" {", b"\r\n", b"SSH-2.0"):
             self.assertEqual(sniff.sniff(data, EVERYTHING), sniff.UNKNOWN, data)

@@ -39,7 +39,7 @@ def fail_at(name: str) -> Any:
 class FirstBytesTests(SynchronousTestCase):
     """What a connection becomes."""
 
-    def test_interfaces(self):
+    def test_connection_objects_are_twisted_protocols(self):
         """Every object that serves a connection is a Twisted protocol."""
         door = Door()
         transport = door.connect()
@@ -48,19 +48,19 @@ class FirstBytesTests(SynchronousTestCase):
         transport.feed(binary_stream())
         self.assertTrue(verifyObject(IProtocol, transport.protocol))
 
-    def test_binary(self):
+    def test_preface_selects_binary_encoding(self):
         """The preface makes it the binary form; what came with it is not lost."""
         door = Door()
         door.connect().feed(binary_stream(*MESSAGES))
         self.assertEqual((door.gate.last.names, door.gate.last.peer.dialect), (NAMES, "relay.binary"))
 
-    def test_json(self):
+    def test_brace_selects_json_encoding(self):
         """A brace makes it the JSON form."""
         door = Door()
         door.connect().feed(json_lines(*MESSAGES))
         self.assertEqual((door.gate.last.names, door.gate.last.peer.dialect), (NAMES, "relay.json"))
 
-    def test_labels(self):
+    def test_tcp_and_unix_are_distinguished(self):
         """TCP and Unix sockets are told apart; Nagle's algorithm is switched off on the first."""
         door = Door()
         for address, label in ((CLIENT, "tcp"), (LOCAL, "unix")):
@@ -72,7 +72,7 @@ class FirstBytesTests(SynchronousTestCase):
         """``nodelay: false`` leaves it on."""
         self.assertFalse(Door(nodelay=False).connect().nodelay)
 
-    def test_addresses(self):
+    def test_client_address_is_normalized(self):
         """The address has no port; an IPv4 client of an IPv6 socket is an IPv4 client."""
         for address, host in (
             (IPv4Address("TCP", "192.0.2.1", 5), "192.0.2.1"),
@@ -237,7 +237,7 @@ class AdmissionTests(SynchronousTestCase):
 class ConversationTests(SynchronousTestCase):
     """A connection that has a peer."""
 
-    def test_answers(self):
+    def test_output_is_flushed_in_one_write(self):
         """What the core sends in a turn leaves at its end, in one write."""
         door = Door(on_receive=echo)
         transport = door.connect()

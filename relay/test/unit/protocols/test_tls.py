@@ -184,7 +184,7 @@ class FilesTests(TlsCase):
         self.assertNotIn("\n", sentence)
         return sentence
 
-    def test_missing(self):
+    def test_missing_file_is_reported(self):
         """A file that is not there."""
         for name in ("certificate", "key", "client_ca"):
             self.assertIn("nowhere: No such file", self.refused(**{name: self.path("nowhere")}))
@@ -195,7 +195,7 @@ class FilesTests(TlsCase):
         for name in ("certificate", "key", "client_ca"):
             self.assertIn(junk, self.refused(**{name: junk}))
 
-    def test_directory(self):
+    def test_directory_is_reported(self):
         """A directory in place of a file."""
         self.assertIn(self.directory, self.refused(certificate=self.directory))
 
@@ -218,7 +218,7 @@ class FilesTests(TlsCase):
         """Client certificates required, and no authority named."""
         self.assertIn("client_ca", self.refused(client_required=True))
 
-    def test_good(self):
+    def test_valid_files_are_accepted(self):
         """And files that are as they should be."""
         self.assertTrue(verifyObject(IOpenSSLServerConnectionCreator, TlsContexts(self.options(), Clock())))
 
@@ -328,7 +328,7 @@ class ConnectionTests(TlsCase):
             door.pass_time(6)
             self.assertEqual((door.entrance.open, client.transport.ended), (0, "lost" if answers else "aborted"))
 
-    def test_paused(self):
+    def test_pause_reaches_socket_through_tls(self):
         """A pause reaches the socket through TLS, and so does its end."""
         door = self.door()
         client = TlsClient(door.connect())
@@ -364,7 +364,7 @@ class ClientCertificateTests(TlsCase):
         name: str = door.gate.last.peer.certificate
         return name
 
-    def test_shown(self):
+    def test_verified_certificate_names_the_peer(self):
         """The common name of a verified certificate is the peer's."""
         self.assertEqual(self.name(False, self.device), "device-7")
         self.assertEqual(self.name(True, self.device), "device-7")
@@ -375,15 +375,15 @@ class ClientCertificateTests(TlsCase):
         TlsClient(door.connect(), *self.device).send(request_head())
         self.assertEqual(door.gate.last.peer.certificate, "device-7")
 
-    def test_optional(self):
+    def test_optional_certificate_may_be_missing(self):
         """One that is asked for and not required may be missing."""
         self.assertEqual(self.name(False, ("", "")), "")
 
-    def test_required(self):
+    def test_required_certificate_must_be_present(self):
         """One that is required may not."""
         self.assertRaises((SSL.Error, IndexError), self.name, True, ("", ""))
 
-    def test_stranger(self):
+    def test_certificate_from_other_authority_is_refused(self):
         """One of another authority is refused, whether required or not: its name is never believed."""
         for required in (False, True):
             self.assertRaises((SSL.Error, IndexError), self.name, required, self.stranger)
@@ -422,7 +422,7 @@ class ReloadTests(TlsCase):
         self.listener.pass_time(10)
         self.assertEqual(self.served(), "new.example")
 
-    def test_unchanged(self):
+    def test_unchanged_files_are_not_reloaded(self):
         """Files that are as they were are not read again."""
         self.listener.pass_time(35)
         self.assertEqual((self.contexts.reloads, self.contexts.failures), (0, 0))
@@ -454,7 +454,7 @@ class ReloadTests(TlsCase):
         self.listener.pass_time(1)
         self.assertEqual(self.served(), "later.example")
 
-    def test_stopped(self):
+    def test_stopped_listener_stops_watching_files(self):
         """A listener that stopped looks at nothing any more."""
         self.contexts.stop()
         os.unlink(self.key)

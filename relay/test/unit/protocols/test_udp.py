@@ -164,7 +164,7 @@ class Opening(SynchronousTestCase):
         self.assertEqual(post.give(with_cookie)[0][0], packets.ACCEPT)
         self.assertEqual(len(post.port.connections), 1)
 
-    def test_spoofed(self):
+    def test_spoofed_datagrams_create_no_connection(self):
         """However many addresses say hello, or anything else: no connection, and no more sent than came."""
         post = Post()
         rng = random.Random(3)
@@ -183,7 +183,7 @@ class Opening(SynchronousTestCase):
         self.assertEqual((post.port.connections, post.peers, len(post.port._openings)), ({}, [], 0))
         self.assertLess(went, came)
 
-    def test_repeated(self):
+    def test_repeated_hello_gets_same_reply(self):
         """A hello that is repeated gets the same accept; one with an old cookie another retry."""
         post = Post()
         hello = post.hello()
@@ -242,7 +242,7 @@ class Opening(SynchronousTestCase):
 class Talking(SynchronousTestCase):
     """Frames in and out."""
 
-    def test_echo(self):
+    def test_frames_are_received_in_order_and_answered(self):
         """Frames come in in order, and what is sent in a turn goes out with it."""
         for secure in (False, True):
             post = Post(secure=secure)
@@ -327,7 +327,7 @@ class Talking(SynchronousTestCase):
         self.assertFalse(peer.outbox.paused)
         self.assertEqual(len(client.frames), 41)
 
-    def test_paused(self):
+    def test_paused_client_loses_no_frames(self):
         """A paused client's frames are held, then not taken; all of them come once it goes on."""
         post = Post()
         client = Client(post)

@@ -76,21 +76,21 @@ class HandshakeTests(SynchronousTestCase):
         transport.feed(head)
         return transport.take()
 
-    def test_binary(self):
+    def test_subprotocol_selects_binary_encoding(self):
         """The subprotocol chooses the form: binary."""
         listener = door()
         opened(listener).feed(websocket_frames(*MESSAGES))
         peer = listener.gate.last.peer
         self.assertEqual((listener.gate.last.names, peer.dialect, peer.transport), (NAMES, "relay.binary", "ws"))
 
-    def test_json(self):
+    def test_subprotocol_selects_json_encoding(self):
         """The subprotocol chooses the form: JSON."""
         listener = door()
         transport = opened(listener, kinds.SUBPROTOCOL_JSON)
         transport.feed(b"".join(client_frame(TEXT, encode_json(each), MASK) for each in MESSAGES))
         self.assertEqual((listener.gate.last.names, listener.gate.last.peer.dialect), (NAMES, "relay.json"))
 
-    def test_response(self):
+    def test_response_has_subprotocol_and_accept_key(self):
         """The response names the subprotocol and no extension, and proves that the key was read (RFC 6455 1.3)."""
         response = self.response(request_head(headers={"Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==", **DEFLATE}))
         self.assertIn(b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n", response)
@@ -109,7 +109,7 @@ class HandshakeTests(SynchronousTestCase):
             self.assertEqual(status_of(response), 400)
             self.assertIn(b"relay.v1.bin, relay.v1.json", response)
 
-    def test_path(self):
+    def test_only_configured_path_upgrades(self):
         """The WebSocket is at its path, with any query, and nowhere else."""
         self.assertIn(b" 101 ", self.response(request_head("/ws?token=1")))
         self.assertEqual(status_of(self.response(request_head("/other"))), 404)
@@ -148,7 +148,7 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual(status_of(self.response(request_head().replace(b"GET", b"PUT", 1))), 405)
         self.assertEqual(status_of(self.response(request_head().replace(b"HTTP/1.1", b"HTTP/1.0"))), 505)
 
-    def test_versions(self):
+    def test_unsupported_version_is_told_supported_one(self):
         """Another version is told the one that is spoken (RFC 6455 section 4.4)."""
         response = self.response(request_head(headers={"Sec-WebSocket-Version": "25"}))
         self.assertIn(b"Sec-WebSocket-Version: 13\r\n", response)
@@ -178,7 +178,7 @@ class HandshakeTests(SynchronousTestCase):
             listener.clock.advance(0.05)
         self.assertEqual(transport.ended, "aborted")
 
-    def test_pieces(self):
+    def test_handshake_may_arrive_byte_by_byte(self):
         """The handshake may come byte by byte."""
         listener = door()
         transport = listener.connect()
@@ -230,7 +230,7 @@ class ConversationTests(SynchronousTestCase):
         self.door = door(on_receive=echo)
         self.transport = opened(self.door)
 
-    def test_interface(self):
+    def test_autobahn_object_is_released_after_handshake(self):
         """What serves it is a protocol of ours, and Autobahn's object is gone."""
         self.assertTrue(verifyObject(IProtocol, self.transport.protocol))
         self.assertNotIsInstance(self.transport.protocol, AutobahnProtocol)
@@ -288,13 +288,13 @@ class ConversationTests(SynchronousTestCase):
             run(head)
         self.assertEqual(alive(), before)
 
-    def test_answers(self):
+    def test_frames_are_flushed_in_one_write(self):
         """Frames of one turn leave in one write; each message is one frame."""
         self.transport.feed(websocket_frames(*MESSAGES))
         self.door.turn()
         self.assertEqual(self.transport.take(), b"".join(server_frame(BINARY, encode_frame(each)) for each in MESSAGES))
 
-    def test_ping(self):
+    def test_ping_is_answered_in_order(self):
         """A ping is answered with its payload, in the order of what else is sent; a pong is ignored."""
         self.transport.feed(
             websocket_frames(MESSAGES[0]) + client_frame(PING, b"mark", MASK) + client_frame(PONG, b"x", MASK)
@@ -311,7 +311,7 @@ class ConversationTests(SynchronousTestCase):
         transport.feed(client_frame(PING, b"x" * 100, MASK) * 200)
         self.assertEqual(listener.gate.last.peer.ended, "closed: slow_consumer")
 
-    def test_fragments(self):
+    def test_fragments_are_reassembled(self):
         """A message in fragments is one message."""
         frame = encode_frame(MESSAGES[0])
         first, second = bytearray(client_frame(BINARY, frame[:5], MASK)), client_frame(0, frame[5:], MASK)
@@ -389,7 +389,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(closing(transport)[0], 4000 + kinds.INTERNAL)
 
-    def test_memory(self):
+    def test_idle_connection_uses_under_3_kb(self):
         """An idle connection keeps less than 3 KB beside its transport; Autobahn's object alone would be 7 KB."""
         count = 200
         listener = door()

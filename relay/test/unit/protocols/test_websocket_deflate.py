@@ -40,7 +40,7 @@ class ExtensionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.door = compressing(on_receive=echo)
 
-    def test_negotiated(self):
+    def test_deflate_needs_both_sides_to_agree(self):
         """It is agreed on when the listener allows it and the client offers it."""
         transport = self.door.connect()
         transport.feed(request_head(headers=DEFLATE))
@@ -79,7 +79,7 @@ class ExtensionTests(SynchronousTestCase):
             [encode_frame(publication("one", body)), encode_frame(publication("two"))],
         )
 
-    def test_bomb(self):
+    def test_decompression_bomb_closes_connection(self):
         """A message that inflates over ``message_bytes_max`` ends the connection as too large."""
         transport = opened(self.door, headers=DEFLATE)
         transport.feed(deflated(b"\x00" * 10_000_000))

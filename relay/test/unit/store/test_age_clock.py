@@ -22,7 +22,7 @@ class PastTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None)
     @given(st.lists(st.tuples(st.integers(1, 40), st.integers(-5, 5)), max_size=8), st.integers(0, 60))
-    def test_twin(self, changes, length):
+    def test_past_time_matches_reference_model(self, changes, length):
         """The least of what it has shown in that time, and what it would have shown before the beginning."""
         shown = [*range(1000 - length, 1000)]
         wall = steady = 1000

@@ -41,7 +41,7 @@ class DirectoryTests(SynchronousTestCase):
         Path(self.top, "file").touch()
         self.inner = os.path.join(self.top, "a", "b")
 
-    def test_made(self):
+    def test_parent_directories_are_synced_outermost_first(self):
         """Each directory that got a new name in it is synced, the outermost first."""
         self.files.make_directory(self.inner)
         self.assertEqual(self.files.synced, [self.top, os.path.dirname(self.inner)])

@@ -106,7 +106,7 @@ class MemoryHistoryTests(InMemory, HistoryContract, TestCase):
 class KeptEventsTests(TestCase):
     """``keep``, beside its plain twin: ``append`` of the same event as a frame."""
 
-    def test_interface(self) -> None:
+    def test_store_provides_its_interface(self) -> None:
         """It is what it says."""
         verifyObject(IEventHistory, MemoryStore(Store(), lambda: NOW_MS, os.urandom).history)
 

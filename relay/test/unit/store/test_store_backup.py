@@ -138,7 +138,7 @@ class BackupTests(TestCase):
         self.assertEqual(status, 1)
         self.assertIn("it is empty, probably because it was copied while a node had it open", said)
 
-    def test_refusals(self) -> None:
+    def test_unsafe_backup_and_restore_are_refused(self) -> None:
         """What is no backup is not replaced, an older backup is; what is damaged is not restored unless asked for."""
         store = self.opened()
         self.fill(store)

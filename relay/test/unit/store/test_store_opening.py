@@ -89,7 +89,7 @@ class OpenTests(FileCase):
         """The file."""
         return Path(self.path).read_bytes()
 
-    async def test_damaged(self) -> None:
+    async def test_any_corrupt_page_is_refused(self) -> None:
         """A file with a broken page is refused, whichever page it is."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(300), f"c{n}") for n in range(200)])
@@ -122,7 +122,7 @@ class OpenTests(FileCase):
             connection.execute("DROP TABLE keys")
         self.refused(r"is damaged \(table keys is missing\)")
 
-    async def test_migration(self) -> None:
+    async def test_version_1_file_is_upgraded(self) -> None:
         """A file of version 1 becomes one of this version, with everything in it."""
         self.path = self.mktemp()
         connection = sqlite3.connect(self.path)

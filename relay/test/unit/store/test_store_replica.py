@@ -166,7 +166,7 @@ class ViewTests(SynchronousTestCase):
         self.apply(anew, log)
         self.assertEqual(self.page(anew), before)
 
-    def test_copy(self):
+    def test_copy_replaces_store_unless_older(self):
         """A copy makes another node's store the same, also one that is in use; an older one changes nothing."""
         log = self.log()
         view, other = self.view(), self.view()
@@ -206,7 +206,7 @@ class ViewTests(SynchronousTestCase):
         found = [(each.offset, each.frame) for each in self.page(view).publications]
         self.assertEqual(found, [(1, b"of one"), (2, b"of another")])
 
-    def test_import(self):
+    def test_standalone_data_is_imported_into_cluster(self):
         """What a node had before it joined: taken out by the command, the same in the cluster, and no more in its own
         store."""
         data = self.mktemp()

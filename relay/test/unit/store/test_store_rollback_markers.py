@@ -67,7 +67,7 @@ class MarkTests(FileCase):
         self.restarted(store)
         self.assertEqual(self.told, [why])
 
-    async def test_restarts(self) -> None:
+    async def test_restart_or_crash_is_not_a_rollback(self) -> None:
         """Neither a restart nor a crash begins anything anew."""
         store = await self.filled()
         epoch = (await self.page(store)).epoch

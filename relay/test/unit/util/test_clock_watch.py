@@ -103,7 +103,7 @@ class ProofTests(SynchronousTestCase):
             if guest.peer.closed is None:
                 guest.send(kinds.PING, seq=0)
 
-    def test_forward(self) -> None:
+    def test_forward_jump_requests_token_refresh(self) -> None:
         """A token whose end has come with the new clock is asked for again first, with the usual time for it."""
         core = Core()
         guest = self.guest(core, HOUR_S / 2)
@@ -116,7 +116,7 @@ class ProofTests(SynchronousTestCase):
         self.wait(core, guest, 2)
         self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
 
-    def test_back(self) -> None:
+    def test_backward_jump_extends_token(self) -> None:
         """A token lasts until the clock shows its end."""
         core = Core()
         guest = self.guest(core, 100)
@@ -128,7 +128,7 @@ class ProofTests(SynchronousTestCase):
         self.wait(core, guest, 3)
         self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
 
-    def test_length(self) -> None:
+    def test_duration_ignores_clock_jumps(self) -> None:
         """A proof for a length of time lasts as long, whatever the clock shows."""
         for by_s in (HOUR_S, -HOUR_S):
             core = Core()
@@ -146,7 +146,7 @@ class ProofTests(SynchronousTestCase):
 class WatchTests(SynchronousTestCase):
     """The watch itself."""
 
-    def test_tells(self) -> None:
+    def test_each_observer_is_notified_once(self) -> None:
         """Each of those that are told hears of a step once, also when one of them fails; small ones are gathered."""
         core = Core(Config(limits=Limits()))
         watch = ClockWatch(core.clock, core.hub.wall)

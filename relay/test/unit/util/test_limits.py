@@ -25,7 +25,7 @@ class Buckets(SynchronousTestCase):
             taken += amount
             self.assertLessEqual(taken, 20 + 10 * now + 1e-6)
 
-    def test_debt(self):
+    def test_overdraft_returns_wait_time(self):
         """Taking more than there is tells how long to wait."""
         bucket = TokenBucket(rate=10, depth=5, now=0.0)
         self.assertEqual(bucket.take(5, 0.0), 0.0)
@@ -55,7 +55,7 @@ class Lists(SynchronousTestCase):
             lists.admits(f"192.0.{number // 256}.{number % 256}")
         self.assertLessEqual(len(lists._known), 4096)
 
-    def test_loopback(self):
+    def test_loopback_and_unix_sockets_are_local(self):
         """Loopback and Unix sockets are local."""
         for address, local in (("127.0.0.1", True), ("::1", True), ("", True), ("192.0.2.1", False), ("x", False)):
             self.assertEqual(is_loopback(address), local)

@@ -34,7 +34,7 @@ class Subscriber(msgspec.Struct):
 class WampOptions(SynchronousTestCase):
     """What a WAMP publisher may say."""
 
-    def test_lists(self) -> None:
+    def test_exclude_and_eligible_lists_combine(self) -> None:
         """Excluded is who is on any such list, eligible who is on all; an empty list excludes nobody, or makes nobody
         eligible."""
         ann, eve, guest = Subscriber("s1", "ann"), Subscriber("s2", "eve"), Subscriber("s3", "")
@@ -86,7 +86,7 @@ class AudienceInCluster(MessageTestCase):
             found = [self.bodies(guest, kinds.EVENT) for guest in (ann, bob, eve, here)]
             self.assertEqual(found, [[], [], [b"x"], [b"x"]], name)
 
-    def test_function(self) -> None:
+    def test_local_predicate_reaches_no_remote_node(self) -> None:
         """One that only this process understands reaches nobody elsewhere."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")

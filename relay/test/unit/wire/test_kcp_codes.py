@@ -22,7 +22,7 @@ KEY = bytes(range(32))
 class CipherTests(SynchronousTestCase):
     """Datagrams as kcp-go makes them."""
 
-    def test_vectors(self):
+    def test_key_and_aes_match_go_vectors(self):
         """The key of kcptun's default pass phrase, and AES in CFB with it, as Go makes them."""
         key = key_of("it's a secrect")
         self.assertEqual(key.hex(), "25d7d7bd51050742d8d791f2b653c6c8b2366b7e25a124cf7a2e12eaf4ffa444")
@@ -33,7 +33,7 @@ class CipherTests(SynchronousTestCase):
         """Deriving a key costs as much as hundreds of datagrams: not once for each connection."""
         self.assertIs(key_of("campaign"), key_of("campaign"))
 
-    def test_salsa20(self):
+    def test_salsa20_matches_ecrypt_vectors(self):
         """The first test vectors of ECRYPT's set 1 and 2, and that a long stream is made of the same blocks."""
         stream = Salsa20(b"\x80" + bytes(31)).stream(bytes(8), 64)
         self.assertEqual(stream[:16].hex(), "e3be8fdd8beca2e3ea8ef9475b29a6e7")
@@ -92,7 +92,7 @@ class ReedSolomonTests(SynchronousTestCase):
         self.assertEqual([list(row) for row in matrix_of(2, 2)], [[3, 2], [2, 3]])
         self.assertEqual([list(row) for row in matrix_of(3, 1)], [[1, 1, 1]])
 
-    def test_field(self):
+    def test_arithmetic_forms_a_field(self):
         """It is a field: inverses, and powers as repeated products."""
         for a in range(1, 256):
             self.assertEqual(times(a, inverse(a)), 1)
@@ -101,7 +101,7 @@ class ReedSolomonTests(SynchronousTestCase):
 
     @settings(max_examples=40, deadline=None)
     @given(st.integers(1, 12), st.integers(1, 6), st.randoms(use_true_random=False))
-    def test_recovery(self, data, parity, rng):
+    def test_any_sufficient_shards_recover_the_rest(self, data, parity, rng):
         """Any ``data`` of all shards give back those that are missing, whatever their lengths."""
         code = ReedSolomon(data, parity)
         shards = [rng.randbytes(rng.randrange(1, 40)) for _ in range(data)]
@@ -114,7 +114,7 @@ class ReedSolomonTests(SynchronousTestCase):
             for place, shard in zip(missing, found, strict=True):
                 self.assertEqual(shard, shards[place].ljust(longest, b"\0"))
 
-    def test_largest(self):
+    def test_largest_group_recovers_in_bounded_time(self):
         """The largest group can be recovered, in bounded time."""
         code = ReedSolomon(128, 128)
         shards = [bytes([index]) * 10 for index in range(128)]
@@ -126,7 +126,7 @@ class ReedSolomonTests(SynchronousTestCase):
 class FecTests(SynchronousTestCase):
     """Packets of error correction."""
 
-    def test_vector(self):
+    def test_parity_matches_kcp_go(self):
         """Two data packets and their parity are kcp-go's, byte for byte."""
         encoder = FecEncoder(2, 1)
         packets = encoder.packets(b"A" * 26, 0) + encoder.packets(b"B" * 24, 1)
@@ -138,7 +138,7 @@ class FecTests(SynchronousTestCase):
 
     @settings(max_examples=40, deadline=None)
     @given(st.sampled_from([(1, 1), (2, 1), (3, 2), (10, 3)]), st.randoms(use_true_random=False))
-    def test_learns(self, shape, rng):
+    def test_decoder_learns_shard_counts(self, shape, rng):
         """A decoder that was told nothing, or something else, learns k and m, and then recovers what is lost."""
         encoder, decoder = FecEncoder(*shape), FecDecoder(*rng.choice([(0, 0), (4, 2)]))
         seen = []
@@ -153,20 +153,20 @@ class FecTests(SynchronousTestCase):
         found = [each for packet in group for each in decoder.receive(packet)[1]]
         self.assertEqual(found, [bytes([lost]) * (lost + 3)])
 
-    def test_gap(self):
+    def test_slow_group_has_no_parity(self):
         """A group whose packets are far apart has no parity, and its numbers are left out."""
         encoder = FecEncoder(2, 1)
         packets = encoder.packets(b"a", 0) + encoder.packets(b"b", 600) + encoder.packets(b"c", 601)
         self.assertEqual([packet[0] for packet in packets], [0, 1, 3])
 
-    def test_wrap(self):
+    def test_sequence_wraps_at_group_boundary(self):
         """Numbers begin again at a multiple of the group."""
         encoder = FecEncoder(2, 1)
         encoder._next = (2**32 - 1) // 3 * 3 - 3
         packets = [each for index in range(4) for each in encoder.packets(b"x", index)]
         self.assertEqual([int.from_bytes(each[:4], "little") for each in packets][3:], [0, 1, 2])
 
-    def test_bound(self):
+    def test_oldest_incomplete_groups_are_dropped(self):
         """Groups that never fill are dropped, the oldest first."""
         decoder = FecDecoder(10, 3)
         for number in itertools.islice(itertools.count(0, 13), 2000):
@@ -188,7 +188,7 @@ class FecTests(SynchronousTestCase):
 class SmuxTests(SynchronousTestCase):
     """Frames and flow control of xtaci/smux."""
 
-    def test_vectors(self):
+    def test_frames_match_smux_bytes(self):
         """SYN, PSH and UPD are smux's, byte for byte."""
         one = smux.Smux(True, 1)
         self.assertEqual(one.open(), 3)
@@ -210,7 +210,7 @@ class SmuxTests(SynchronousTestCase):
                     events += receiver.input(data)
         return events
 
-    def test_streams(self):
+    def test_streams_open_and_half_close(self):
         """Both sides open streams, send, and end each direction by itself."""
         for version in (1, 2):
             client, server = smux.Smux(True, version), smux.Smux(False, version)
@@ -226,7 +226,7 @@ class SmuxTests(SynchronousTestCase):
             self.assertEqual(self.exchange(client, server), [("data", 3, b"answer"), ("ended", 3, b"")])
             self.assertEqual((list(client.streams), list(server.streams)), ([2], [2]))
 
-    def test_flow(self):
+    def test_flow_control_respects_window(self):
         """Version 2: no more than the window is under way; what was consumed opens it again. All arrives."""
         client, server = smux.Smux(True, 2), smux.Smux(False, 2)
         sid = client.open()
@@ -249,7 +249,7 @@ class SmuxTests(SynchronousTestCase):
                 ended = ended or what == "ended"
         self.assertEqual((bytes(got), server.held_bytes), (data, 0))
 
-    def test_greedy(self):
+    def test_exceeding_window_is_protocol_error(self):
         """A peer that sends more than the window it was told breaks the protocol."""
         server = smux.Smux(False, 2)
         server.input(bytes.fromhex("0200000003000000"))
@@ -265,7 +265,7 @@ class SmuxTests(SynchronousTestCase):
         self.assertEqual([sid for _, sid, _ in events], [3, 5])
         self.assertEqual(server.output, [smux._HEADER.pack(1, smux.FIN, 0, 7)])
 
-    def test_wrong(self):
+    def test_invalid_frames_end_session(self):
         """Another version, unknown commands, and streams that are not the peer's to open end the session."""
         for wrong in (
             "0200000003000000", "0105000003000000", "0104080003000000", "0100000002000000", "0100000103000000",
@@ -275,7 +275,7 @@ class SmuxTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(st.binary(max_size=300), st.integers(1, 2), st.integers(1, 50))
-    def test_chunks(self, noise, version, step):
+    def test_events_are_independent_of_chunking(self, noise, version, step):
         """Any chunking of any bytes gives the same events, or the protocol's error."""
 
         def run(pieces):

@@ -57,7 +57,7 @@ class VectorTests(SynchronousTestCase):
         right.input(payloads[-1], 0)
         self.assertEqual([right.receive(), right.receive(), right.receive()], [message, b"next", None])
 
-    def test_near(self):
+    def test_numbers_unwrap_across_32_bits(self):
         """Numbers are found again across the wrap of 32 bits."""
         for full in (0, 1, 2**32 - 1, 2**32, 2**32 + 5, 2**40 + 3):
             for distance in (-5, 0, 7, 2**31 - 1, -(2**31) + 1):
@@ -68,7 +68,7 @@ class VectorTests(SynchronousTestCase):
 class RuleTests(SynchronousTestCase):
     """Single rules of the machine, and its limits."""
 
-    def test_idle(self):
+    def test_idle_session_has_no_timer(self):
         """Nothing to send, nothing to wait for: no timer."""
         left, right = machine(), machine()
         self.assertIsNone(left.next_timer())
@@ -91,7 +91,7 @@ class RuleTests(SynchronousTestCase):
         self.assertEqual(len(left.flush(at)), 1)
         self.assertGreater(left.next_timer() or 0, at * 2)
 
-    def test_dead(self):
+    def test_link_dies_after_repeated_timeouts(self):
         """After ``dead_after`` time-outs of one segment the link is dead."""
         left = machine(msgspec.structs.replace(PLAIN, dead_after=3))
         left.send(b"x")
@@ -134,7 +134,7 @@ class RuleTests(SynchronousTestCase):
             self.assertGreaterEqual(congestion.window, expected)
             self.assertLess(congestion.window, expected + 2)
 
-    def test_windows(self):
+    def test_in_flight_data_respects_both_windows(self):
         """No more is in flight than the smaller of both windows; a closed window is asked about, and told."""
         small = msgspec.structs.replace(PLAIN, receive_window=8, nc=True, rate_bytes_max=10**9)
         left, right = machine(small), machine(small)
@@ -168,7 +168,7 @@ class RuleTests(SynchronousTestCase):
             told = right.flush(now)
         self.assertEqual(got, data)
 
-    def test_pacing(self):
+    def test_pacing_limits_bursts(self):
         """The cap holds to a burst, also for what is sent again; ``next_timer`` says when the next may leave."""
         rate = 100_000
         left = machine(msgspec.structs.replace(PLAIN, nc=True, rate_bytes_max=rate))
@@ -215,7 +215,7 @@ class RuleTests(SynchronousTestCase):
         self.assertTrue(all(len(payload) <= MTU and len(payload) % 24 == 0 for payload in payloads))
         self.assertEqual(sum(map(len, payloads)), 199 * 24)
 
-    def test_bounds(self):
+    def test_receive_state_is_bounded(self):
         """Whatever a peer sends, at most two windows are held, and acks are not collected without end."""
         left = machine(msgspec.structs.replace(PLAIN, receive_window=32))
         for sn in (*range(1, 500), *range(500)):
@@ -223,7 +223,7 @@ class RuleTests(SynchronousTestCase):
         self.assertLessEqual(len(left._ready) + len(left._early), 64)
         self.assertLessEqual(len(left._acks), 64)
 
-    def test_proof(self):
+    def test_address_validation_needs_echoed_timestamp(self):
         """An address is proven by an ack that repeats a time stamp, not by one that only names a number."""
         left = machine()
         left.send(b"x")
@@ -239,7 +239,7 @@ class RuleTests(SynchronousTestCase):
         left.input(segment.HEADER.pack(CONV, segment.ACK, 0, 32, 123_490, 2, 3, 0), 123_500)
         self.assertTrue(left.proven)
 
-    def test_fresh(self):
+    def test_only_new_data_and_acks_count_as_fresh(self):
         """New data and new acknowledgements are news; an ack of an old number is none, though it looks like one."""
         left, right = machine(), machine()
         left.send(bytes(5000))
@@ -253,7 +253,7 @@ class RuleTests(SynchronousTestCase):
         )
         self.assertTrue(right.fresh(segment.ACK, 0, 1))
 
-    def test_first(self):
+    def test_first_segment_needs_complete_payload(self):
         """Only a payload that is whole from end to end has a first segment."""
         good = segment.HEADER.pack(1, segment.PUSH, 0, 32, 0, 0, 0, 3) + b"abc"
         self.assertEqual(segment.first_of(good + good), (1, segment.PUSH, 0, 0))
@@ -307,7 +307,7 @@ class NetworkTests(SynchronousTestCase):
 
     @settings(max_examples=15, deadline=None)
     @given(st.sampled_from(["aes-256-gcm", "aes", "salsa20"]), st.integers(0, 2**32))
-    def test_noise(self, cipher, seed):
+    def test_corrupt_datagrams_count_as_lost(self, cipher, seed):
         """Damaged datagrams do not pass a cipher with a check: they count as lost."""
         pair = Pair(PROFILES["game"], Weather(noise=0.3), seed, cipher)
         data = pair.random.randbytes(30_000)
@@ -318,7 +318,7 @@ class NetworkTests(SynchronousTestCase):
         self.assertEqual(bytes(got), data)
         self.assertGreater(pair.right.wrong, 0)
 
-    def test_wrap(self):
+    def test_session_survives_sequence_wrap(self):
         """A session goes on when its numbers pass 2^32."""
         pair = Pair(PLAIN, Weather(loss=0.1, jitter_ms=5), 3)
         start = 2**32 - 20

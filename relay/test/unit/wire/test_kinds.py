@@ -41,11 +41,11 @@ class Tables(TestCase):
         written = {int(row[0]): row[1] for row in table("## 3. Kinds") if row[0].isdigit()}
         self.assertEqual(written, kinds.KINDS)
 
-    def test_flags(self) -> None:
+    def test_flags_match_documentation(self) -> None:
         """Bits and names of flags."""
         self.assertEqual({int(row[0], 16): row[1] for row in table("### Flags")}, kinds.FLAGS)
 
-    def test_fields(self) -> None:
+    def test_fields_match_documentation(self) -> None:
         """Ids, names and types of fields."""
         written = {int(row[0]): (row[1], row[2]) for row in halves(table("### Fields"), 3)}
         self.assertEqual(written, kinds.FIELDS)

@@ -69,7 +69,7 @@ class Grammar(TestCase):
             self.assertRaises(BadName, check_name, text)
             self.assertRaises(BadName, check_pattern, text)
 
-    def test_patterns(self) -> None:
+    def test_wildcards_are_valid_only_in_patterns(self) -> None:
         """A segment * anywhere, ** as the last one only; neither in a name."""
         for text in ("*", "**", "a.*", "*.a", "a.*.b", "a.**", "*.**", ".**", "*."):
             check_pattern(text)
@@ -145,7 +145,7 @@ class Grammar(TestCase):
         else:
             self.assertFalse(passes(check_name, text))
 
-    def test_matches(self) -> None:
+    def test_wildcards_match_segments(self) -> None:
         """* is one segment, also an empty one; ** is one or more."""
         cases = {
             "a.b": {"a.b": True, "a": False, "a.b.c": False},

@@ -77,7 +77,7 @@ class Vectors(SynchronousTestCase):
             self.assertEqual((client.keys.sending, client.keys.receiving), (keys.receiving, keys.sending))
             self.assertEqual(keys.peer, public_identity(given["client_key"]) if given["client_key"] else b"")
 
-    def test_records(self):
+    def test_records_match_vectors(self):
         """A stream across a change of keys, and datagrams of two epochs."""
         for vector in VECTORS:
             records = vector["from_client"]
@@ -116,7 +116,7 @@ class Attacks(SynchronousTestCase):
         server.receive(client.hello)
         self.assertRaises(RemoteProtocolError, server.finish, client.receive(mallory.receive(client.hello)))
 
-    def test_replay(self):
+    def test_replayed_handshake_fails(self):
         """Yesterday's messages open nothing today, though the client's are the same."""
         client = ClientHandshake(key("c"), trusting(SERVER), CLIENT)
         finish = client.receive(ServerHandshake(SERVER, key("s")).receive(client.hello))
@@ -124,7 +124,7 @@ class Attacks(SynchronousTestCase):
         today.receive(client.hello)
         self.assertRaises(RemoteProtocolError, today.finish, finish)
 
-    def test_downgrade(self):
+    def test_downgrade_is_detected(self):
         """A suite taken out of the list, or put first, on its way is noticed."""
         for changed in (b"\x01\x01\x02", b"\x01\x02\x02\x01"):
             client = ClientHandshake(key("c"), trusting(SERVER))
@@ -174,7 +174,7 @@ class Streams(SynchronousTestCase):
         self.assertEqual(got, datas)
         self.assertTrue(opener.ended)
 
-    def test_large(self):
+    def test_large_message_spans_records(self):
         """What is larger than a record goes in several."""
         data = bytes(range(256)) * 200
         records = StreamSealer(1, SECRET).seal(data)

@@ -95,7 +95,7 @@ class PlainTests(SynchronousTestCase):
 
     @settings(max_examples=500, deadline=None)
     @given(streams, st.integers(0, 30), st.sampled_from([-1, 0, 12, 30, 1 << 20, sys.maxsize]))
-    def test_take(self, data: bytes, at: int, length_max: int) -> None:
+    def test_frame_parsing_matches_python(self, data: bytes, at: int, length_max: int) -> None:
         """Any bytes, from anywhere in them: the same messages, and the same place where it ends."""
         at = min(at, len(data))
         found: list[Message] = []
@@ -106,7 +106,7 @@ class PlainTests(SynchronousTestCase):
 
     @settings(max_examples=300, deadline=None)
     @given(streams, st.lists(st.integers(0, 200), max_size=6), st.sampled_from([16, 60, 1 << 20]))
-    def test_decoder(self, data: bytes, cuts: list[int], length_max: int) -> None:
+    def test_decoder_matches_python(self, data: bytes, cuts: list[int], length_max: int) -> None:
         """A decoder with compiled code and one without: the same messages, error and rest, however the bytes come."""
         edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
 
@@ -155,7 +155,7 @@ class PlainTests(SynchronousTestCase):
         )
     )
     @example(Message(1, "n", bytearray(b"x")))  # type: ignore[arg-type]  # what is not exactly bytes
-    def test_encode(self, message: Message) -> None:
+    def test_encoder_matches_python(self, message: Message) -> None:
         """Any message, also one that cannot be written: the same bytes, or the same error."""
         for encode in (encode_stream, encode_frame, encode_websocket):
             short = outcome(partial(encode, message))

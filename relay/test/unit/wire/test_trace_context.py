@@ -17,7 +17,7 @@ GOOD = f"00-{TRACE}-{SPAN}-01"
 class ParentTests(SynchronousTestCase):
     """``traceparent``."""
 
-    def test_read(self):
+    def test_current_and_future_versions_parse(self):
         """Version 00 as it is; later ones may have more behind it, and flags that are not known."""
         self.assertEqual(read_parent(GOOD), TraceParent(TRACE, SPAN, 1))
         self.assertEqual(read_parent(f"00-{TRACE}-{SPAN}-00"), TraceParent(TRACE, SPAN, 0))
@@ -26,7 +26,7 @@ class ParentTests(SynchronousTestCase):
             assert found is not None, text
             self.assertTrue(found.sampled)
 
-    def test_ignored(self):
+    def test_invalid_traceparent_is_ignored(self):
         """What is no ``traceparent``."""
         for text in (
             "", "x", GOOD.upper(), GOOD + "-", GOOD + "-more", GOOD[:-1], GOOD + "\n", " " + GOOD, f"{GOOD}, {GOOD}",
@@ -35,7 +35,7 @@ class ParentTests(SynchronousTestCase):
         ):  # fmt: skip
             self.assertIsNone(read_parent(text), text)
 
-    def test_written(self):
+    def test_traceparent_round_trips(self):
         """What is written is read as the same."""
         self.assertEqual(write_parent(int(TRACE, 16), int(SPAN, 16)), GOOD)
         self.assertEqual(write_parent(1, 2, 3), f"00-{1:032x}-{2:016x}-03")
@@ -44,19 +44,19 @@ class ParentTests(SynchronousTestCase):
 class StateTests(SynchronousTestCase):
     """``tracestate``."""
 
-    def test_read(self):
+    def test_members_are_parsed_in_order(self):
         """Members in their order, without what is empty."""
         text = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE"
         self.assertEqual(read_state(text), text)
         self.assertEqual(read_state(" a=1 ,\t, t1@sys=x y,"), "a=1,t1@sys=x y")
 
-    def test_ignored(self):
+    def test_invalid_tracestate_is_ignored(self):
         """All of it, when one member is none, comes twice, or there are too many."""
         many = ",".join(f"k{each}=1" for each in range(33))
         for text in ("a", "=1", "A=1", "a=", "a=1,a=2", "a=1,b=ü", "a@=1", "a=1=2", many):
             self.assertEqual(read_state(text), "", text)
 
-    def test_long(self):
+    def test_long_tracestate_is_truncated(self):
         """The last members of a long one are left out."""
         text = ",".join(f"k{each}={'x' * 100}" for each in range(9))
         found = read_state(text)
@@ -68,13 +68,13 @@ class StateTests(SynchronousTestCase):
 class FieldTests(SynchronousTestCase):
     """As fields of messages."""
 
-    def test_headers(self):
+    def test_bad_state_keeps_valid_parent(self):
         """A bad state leaves the parent, a bad parent nothing."""
         self.assertEqual(fields_of_headers(GOOD.encode(), b"a=1"), {kinds.TRACEPARENT: GOOD, kinds.TRACESTATE: "a=1"})
         self.assertEqual(fields_of_headers(GOOD.encode(), b"\xff"), {kinds.TRACEPARENT: GOOD})
         self.assertEqual(fields_of_headers(b"\xff", b"a=1"), {})
 
-    def test_continued(self):
+    def test_derived_message_continues_trace(self):
         """What follows from a message is a part of its trace, unless it says otherwise."""
         cause = {kinds.TRACEPARENT: GOOD, kinds.TRACESTATE: "a=1", kinds.USER: "ann"}
         trace = {kinds.TRACEPARENT: GOOD, kinds.TRACESTATE: "a=1"}
@@ -88,7 +88,7 @@ class FieldTests(SynchronousTestCase):
 class EnvironmentTests(SynchronousTestCase):
     """Of a command that is run for a message."""
 
-    def test_environment(self):
+    def test_environment_carries_message_trace(self):
         """It has the message's trace, not that of who runs it; what no environment can hold is left out."""
         own = {"PATH": "/bin", "TRACEPARENT": "own"}
         for parent, found in ((GOOD, {"TRACEPARENT": GOOD}), ("x\0y", {}), ("", {})):

@@ -65,7 +65,7 @@ class Links(SynchronousTestCase):
 
     @given(st.integers(0, 2**32), st.sampled_from((0.0, 0.05, 0.3)), st.sampled_from((0.0, 0.05)), st.integers(1, 200))
     @settings(max_examples=60, deadline=None)
-    def test_reliable(self, seed: int, loss: float, jitter_s: float, count: int):
+    def test_reliable_frames_arrive_once_in_order(self, seed: int, loss: float, jitter_s: float, count: int):
         """Reliable frames arrive all, once and in order, both ways, whatever is lost, doubled or out of order."""
         network = Network(seed, loss, jitter_s, doubles=0.1)
         sent: tuple[list[bytes], list[bytes]] = ([], [])
@@ -82,7 +82,7 @@ class Links(SynchronousTestCase):
             self.assertEqual((len(network.links[side].under_way), network.links[side].waiting_bytes), (0, 0))
             self.assertIsNone(network.links[side].next_timer())
 
-    def test_unreliable(self):
+    def test_unreliable_frames_are_sent_once(self):
         """What may be lost is sent once: some arrives, nothing twice, and it waits for nothing."""
         network = Network(1, 0.3, 0.0)
         for number in range(200):
@@ -93,7 +93,7 @@ class Links(SynchronousTestCase):
         self.assertEqual(len(set(got)), len(got))
         self.assertTrue(100 < len(got) < 180, len(got))
 
-    def test_latest(self):
+    def test_only_newer_frames_are_delivered(self):
         """Of each stream only what is newer than all before is handed over."""
         network = Network(2, 0.2, 0.2)
         for number in range(300):
@@ -199,7 +199,7 @@ class Links(SynchronousTestCase):
 
     @given(st.integers(0, 2**32), st.sampled_from((0.0, 0.1)))
     @settings(max_examples=10, deadline=None)
-    def test_busy(self, seed: int, loss: float):
+    def test_busy_peer_does_not_time_out(self, seed: int, loss: float):
         """With a side that takes longer to answer than any time-out, frames are acknowledged all the same, nobody is
         given up, and when it is quick again the link is, too."""
         network = Network(seed, loss, 0.5, way_s=3.0)
@@ -218,7 +218,7 @@ class Links(SynchronousTestCase):
         network.run(network.now + 0.1)
         self.assertEqual(network.got[1][-1], (b"quick", True))
 
-    def test_lost(self):
+    def test_silent_peer_times_out(self):
         """Who is silent is given up, who is heard is not; but for one frame that is never taken."""
         one = UdpLink(MTU)
         one.send(b"x")
@@ -257,7 +257,7 @@ class Links(SynchronousTestCase):
             self.assertRaises(FrameTooLarge, send, b"x" * (link.frame_bytes_max + 1))
         self.assertEqual([len(content) for content in link.transmit(0.0)], [MTU])
 
-    def test_challenge(self):
+    def test_challenge_is_always_answered(self):
         """A challenge is answered with its token, even when nothing else is to be sent."""
         network = Network(5, 0.0, 0.0)
         network.links[0].challenge(b"12345678")

@@ -180,7 +180,7 @@ class UpgradeTests(SynchronousTestCase):
                 self.assertIn(b" 101 ", seen[0])
                 self.assertEqual(asked, (compression and "deflate;" in text) or (compression and text is FIREFOX))
 
-    def test_request(self) -> None:
+    def test_request_fields_are_parsed(self) -> None:
         """What is read: path without query, host, origin, subprotocols in order, key."""
         self.assertEqual(
             upgrade.read(head_of(FIREFOX.replace("/ws", "/a/b?c"))),
@@ -190,7 +190,7 @@ class UpgradeTests(SynchronousTestCase):
             ),
         )  # fmt: skip
 
-    def test_proof(self) -> None:
+    def test_accept_key_matches_rfc_example(self) -> None:
         """The response proves that the key was read (the example of RFC 6455 section 1.3)."""
         request = upgrade.Request("/", "a", "", ["p"], "dGhlIHNhbXBsZSBub25jZQ==", False)
         self.assertIn(b"\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n", upgrade.response(request, "p"))

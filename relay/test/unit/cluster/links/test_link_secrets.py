@@ -93,7 +93,7 @@ class Openings(SynchronousTestCase):
             proof = dialler.receive(changed(second or b"") if at == 1 else second or b"")
             self.refused(REFUSED_SECRET, acceptor.receive, proof or b"")
 
-    def test_replayed(self):
+    def test_replayed_handshake_is_rejected(self):
         """What a node said in an earlier handshake proves nothing in another one."""
         before = Pair()
         said = [Deframer(HELLO_BYTES_MAX).add(bytes(each)) for each in before.passed]
@@ -249,7 +249,7 @@ class Openings(SynchronousTestCase):
             ClusterService._refused(service, 2, LinkRefused(code, "emptied", theirs=theirs, sure=sure))
             self.assertEqual(service.refuse.called, theirs and sure and code == REFUSED_INCARNATION)
 
-    def test_random(self):
+    def test_secret_and_randomness_must_come_together(self):
         """A secret without randomness for its key, or the opposite, is our own mistake."""
         for secret, ephemeral in ((b"s", b""), (b"", bytes(KEY_BYTES)), (b"s", bytes(KEY_BYTES - 1))):
             self.assertRaises(AssertionError, Handshake, secret, ephemeral, hello_of(1), anybody)

@@ -136,7 +136,7 @@ class TransportTests(SynchronousTestCase):
         """The last attempt to connect fails. (Not ``fail``: that is unittest's, which lists that differ call.)"""
         self.factory().clientConnectionFailed(None, Failure(ConnectionRefusedError()))
 
-    def test_sends(self):
+    def test_frames_are_sent_on_dialled_link(self):
         """Frames go on the link that was dialled; without one they are not taken."""
         self.assertFalse(self.transport.send(2, URGENT, b"x"))
         _, wire = self.connect()
@@ -157,7 +157,7 @@ class TransportTests(SynchronousTestCase):
             keys.append(msgspec.msgpack.decode(answer or b"")[10])
         self.assertEqual(keys, [ephemeral_public(bytes([number]) * KEY_BYTES) for number in range(1, 7)])
 
-    def test_gone(self):
+    def test_lost_link_is_redialled_immediately(self):
         """A link that lived and was lost is tried again at once; if nobody listens the node is gone, said once."""
         link, _ = self.connect()
         self.reactor.advance(LIVED_S)
@@ -257,7 +257,7 @@ class TransportTests(SynchronousTestCase):
         self.assertLess(times[0], 0.1)
         self.assertAlmostEqual(times[-1], self.transport.options.retry_s_max, places=1)
 
-    def test_hurries(self):
+    def test_incoming_link_triggers_immediate_dial(self):
         """A node that links to this one is dialled without waiting."""
         for _ in range(8):
             self.no_answer()
@@ -278,7 +278,7 @@ class TransportTests(SynchronousTestCase):
         self.reactor.advance(3)
         self.assertEqual(len(self.reactor.tcpClients), attempts + 1)
 
-    def test_stuck(self):
+    def test_stuck_link_is_closed(self):
         """A link on which the other side takes nothing is cut."""
         _, wire = self.connect()
         link = self.transport.dialers[2].link
@@ -291,7 +291,7 @@ class TransportTests(SynchronousTestCase):
             self.reactor.advance(1)
         self.assertEqual(cut, [True])
 
-    def test_dropped(self):
+    def test_removed_node_is_not_dialled(self):
         """A node that was removed is not dialled any more."""
         self.no_answer()
         self.transport.drop(2)
@@ -320,13 +320,13 @@ class TransportTests(SynchronousTestCase):
         keys = dialler.take_keys() or ChannelKeys(AES_256_GCM, b"", b"", b"")
         return protocol, wire, StreamSealer(keys.suite, keys.sending)
 
-    def test_receives(self):
+    def test_frames_reach_receiver_after_handshake(self):
         """Frames of a node that shook hands go to the receiver."""
         protocol, _, sealer = self.accepted(3)
         protocol.dataReceived(sealer.seal(framed(b"one", b"two")))
         self.assertEqual(self.receiver.told, [("received", 3, b"one"), ("received", 3, b"two")])
 
-    def test_newcomer(self):
+    def test_unknown_node_is_dialled_at_its_announced_address(self):
         """A node that is in no file is dialled where its hello says."""
         self.accepted(3)
         self.assertEqual(self.reactor.tcpClients[-1][0], "h3")
@@ -395,7 +395,7 @@ class TransportTests(SynchronousTestCase):
 
     # --- so many links ----------------------------------------------------------------------------------------------
 
-    def test_limit(self):
+    def test_link_limit_evicts_unfinished_handshakes(self):
         """So many links are accepted; who has not shaken hands makes room, others do not."""
         factory: Any = AcceptFactory(self.transport)
         strangers = [factory.buildProtocol(None) for _ in range(2)]
@@ -428,7 +428,7 @@ class TransportTests(SynchronousTestCase):
         self.assertTrue(flood[-WAITING_MAX].ended)
         self.assertEqual(len(self.transport.incoming), WAITING_MAX + 2)
 
-    def test_quota(self):
+    def test_handshakes_are_limited_per_source(self):
         """One source has few of them, though there is room; an IPv6 network is one, and what shook hands counts not."""
         self.transport.options = LinkOptions()
         stays = self.comes("10.0.0.1")

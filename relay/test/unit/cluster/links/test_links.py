@@ -74,7 +74,7 @@ class HandshakeTests(SynchronousTestCase):
             frame = sides[turn].receive(frame)
             turn = 1 - turn
 
-    def test_done(self):
+    def test_handshake_authenticates_both_sides(self):
         """Both know the other, and that it knows the secret."""
         dialler = side(b"s", hello_of(1), anybody, 2)
         acceptor = side(b"s", hello_of(2), anybody)
@@ -87,7 +87,7 @@ class HandshakeTests(SynchronousTestCase):
         error = self.assertRaises(LinkRefused, self.shake, dialler, acceptor)
         self.assertEqual(error.refusal, code)
 
-    def test_secret(self):
+    def test_wrong_secret_is_refused(self):
         """Another secret is refused, by the acceptor first."""
         self.refused(
             REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody)
@@ -103,7 +103,7 @@ class HandshakeTests(SynchronousTestCase):
             error = self.assertRaises(LinkRefused, dialler.receive, answer)
             self.assertEqual(error.refusal, REFUSED_SECRET)
 
-    def test_version(self):
+    def test_wrong_version_is_refused_first(self):
         """Another version is refused before anything else of the hello is looked at."""
         self.refused(
             REFUSED_VERSION,
@@ -119,7 +119,7 @@ class HandshakeTests(SynchronousTestCase):
         answer = msgspec.msgpack.decode(acceptor.receive(msgspec.msgpack.encode([*hello, "new", {"a": 1}])) or b"")
         self.assertEqual((answer[1], acceptor.peer and acceptor.peer.node), (VERSION, 1))
 
-    def test_purpose(self):
+    def test_unknown_purpose_is_refused(self):
         """Both know what the link is for; one for something unknown is refused."""
         dialler = Handshake(b"", b"", hello_of(1), anybody, 2, MESSAGES)
         acceptor = side(b"", hello_of(2), anybody)
@@ -132,14 +132,14 @@ class HandshakeTests(SynchronousTestCase):
         """Where another node answers than the one that was dialled, the address is wrong."""
         self.refused(REFUSED_NODE, side(b"s", hello_of(1), anybody, 3), side(b"s", hello_of(2), anybody))
 
-    def test_check(self):
+    def test_refusal_reason_is_sent_to_peer(self):
         """What the node has against a hello is told to the other side."""
         refused = (REFUSED_CLUSTER, "of cluster x")
         self.refused(
             REFUSED_CLUSTER, side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused)
         )
 
-    def test_order(self):
+    def test_out_of_order_messages_are_refused(self):
         """A proof before a hello, or two hellos."""
         acceptor = side(b"s", hello_of(2), anybody)
         proof = msgspec.msgpack.encode(Proof(b"x" * 32))
@@ -195,7 +195,7 @@ class DeframerTests(SynchronousTestCase):
     """A stream into frames."""
 
     @given(st.lists(st.binary(min_size=1, max_size=20), max_size=8), st.lists(st.integers(1, 30), max_size=20))
-    def test_pieces(self, frames: list[bytes], cuts: list[int]) -> None:
+    def test_frames_are_independent_of_chunking(self, frames: list[bytes], cuts: list[int]) -> None:
         """However the stream is cut, the frames are the same."""
         stream = framed(*frames)
         deframer = Deframer(20)
@@ -245,7 +245,7 @@ class OutgoingTests(SynchronousTestCase):
         self.transport.clear()
         return data
 
-    def test_up(self):
+    def test_frames_are_written_after_handshake(self):
         """Frames are taken behind the handshake, and written at once."""
         self.assertFalse(self.link.send(URGENT, b"early"))
         self.up()
@@ -253,7 +253,7 @@ class OutgoingTests(SynchronousTestCase):
         self.assertTrue(self.link.send(BULK, b"frame"))
         self.assertEqual(self.taken(), framed(b"frame"))
 
-    def test_lanes(self):
+    def test_frames_leave_in_priority_order(self):
         """What waits leaves lane by lane: heartbeats before entries before snapshots."""
         self.up()
         self.link.pauseProducing()
@@ -290,7 +290,7 @@ class OutgoingTests(SynchronousTestCase):
             self.assertTrue(self.link.send(lane, b"x" * size))
             self.assertFalse(self.link.send(lane, b"x"))
 
-    def test_talkative(self):
+    def test_acceptor_may_not_send_after_handshake(self):
         """An acceptor has nothing to say behind the handshake."""
         self.up()
         self.link.dataReceived(framed(b"hello?"))

@@ -85,7 +85,7 @@ class MessageTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(messages(), st.data())
-    def test_damage(self, message: Message, choice: st.DataObject) -> None:
+    def test_corrupt_message_decodes_or_raises_codec_error(self, message: Message, choice: st.DataObject) -> None:
         """A message with a byte changed or an end cut off is another message or a CodecError."""
         encoded = bytearray(encode_message(message))
         at = choice.draw(st.integers(0, len(encoded) - 1))

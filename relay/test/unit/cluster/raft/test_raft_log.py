@@ -242,7 +242,7 @@ class MemoryStorageTests(SynchronousTestCase):
             self.assertEqual((storage.first_index(), storage.last_index()), (gone + 1, len(twin) - 1))
             self.assertEqual([storage.term(at) for at in range(gone, len(twin))], twin[gone:])
 
-    def test_entries(self) -> None:
+    def test_entries_checks_range_and_size(self) -> None:
         """What is compacted or not there is refused; sizes are limited."""
         storage = stored(entries(1, 1, 1))
         self.assertEqual(storage.entries(1, 4, NO_LIMIT), entries(1, 1, 1))

@@ -75,7 +75,7 @@ class QuorumTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(voters, voters, acknowledged, votes)
-    def test_joint(
+    def test_joint_quorum_needs_both_majorities(
         self, new: frozenset[int], old: frozenset[int], indexes: dict[int, int], given_votes: dict[int, bool]
     ) -> None:
         """A joint configuration decides what both halves decide, in either order."""

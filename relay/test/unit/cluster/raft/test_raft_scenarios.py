@@ -110,7 +110,7 @@ class CommandTests(SynchronousTestCase):
 class FormatTests(SynchronousTestCase):
     """The format of the files."""
 
-    def test_arguments(self) -> None:
+    def test_flags_values_and_lists_are_parsed(self) -> None:
         """Flags, single values, lists with and without spaces, and the empty list."""
         command, arguments = parse_command("do 1 a=b c=(1, 2,3) d=()")
         self.assertEqual(command, "do")

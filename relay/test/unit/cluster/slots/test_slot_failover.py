@@ -110,11 +110,11 @@ class OverTheLimit(SynchronousTestCase):
         cluster.groups.run(0.01)
         self.assertEqual(put(1), set())
 
-    def test_realm(self):
+    def test_group_recovers_from_realm_byte_limit(self):
         """``realm_bytes_max``."""
         self.drains(Store(realm_bytes_max=100_000))
 
-    def test_file(self):
+    def test_group_recovers_from_file_byte_limit(self):
         """``file_bytes_max``."""
         self.drains(Store(file_bytes_max=1 << 20))
 
@@ -152,7 +152,7 @@ class Keys(SynchronousTestCase):
         self.group.leading = True
         self.assertGreater(min(self.kept(100)), 550)
 
-    def test_flood(self):
+    def test_retryable_keys_survive_flood(self):
         """Keys of puts that may still be asked for again stay, however many there are."""
         kept = self.kept(200, each=1000)[60:]
         self.assertTrue(YOUNG_S <= min(kept) <= max(kept) <= 2 * YOUNG_S, kept)

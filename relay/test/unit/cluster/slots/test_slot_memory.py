@@ -88,7 +88,7 @@ class MemoryTests(SynchronousTestCase):
         self.assertEqual((said["recovered"], len(back.take(kinds.EVENT))), (True, 5))
         self.assertEqual(self.all.stores[self.leader].figures(), {"memory_bytes": 0})
 
-    def test_stops(self):
+    def test_stopping_leader_waits_for_handover(self):
         """A leader that stops stays until the next one has it all, also while nobody leads for a moment."""
         first = self.ask(self.guest(self.third), kinds.PUBLISH, b"1")
         group, leader = self.group(self.leader), self.all.leaders[self.leader]

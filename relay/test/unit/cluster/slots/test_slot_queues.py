@@ -232,7 +232,7 @@ class NodeTests(ThreeNodes):
 class RefusedElsewhere(SynchronousTestCase):
     """The leader keeps a list of what it refuses, for operators."""
 
-    def test_acknowledgement(self):
+    def test_ack_of_unheld_message_is_refused(self):
         """One of a message that the session does not hold is in it, and is answered."""
         cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
         refusals = RejectionLog(lambda: 0.0, 10)
@@ -248,7 +248,7 @@ class RefusedElsewhere(SynchronousTestCase):
 class SettledLate(SynchronousTestCase):
     """The store answers when the queue is another node's."""
 
-    def test_acknowledgement(self):
+    def test_late_ack_prevents_redelivery(self):
         """It is answered, and the message does not come again."""
         cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
         guest = cluster.nodes[1].core.guest("ann")

@@ -90,7 +90,7 @@ class SessionTests(Case):
         self.all.run(3)
         self.assertEqual(self.holders("ann"), [3])
 
-    def test_acknowledged(self):
+    def test_acknowledged_message_survives_node_death(self):
         """What a publisher on another node was told is not lost, though the node dies in that moment."""
         self.away()
         self.bob.raw(publish("t", b"1", 1, 1))
@@ -98,7 +98,7 @@ class SessionTests(Case):
         self.all.kill(1)
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
-    def test_adopted(self):
+    def test_sessions_are_adopted_by_other_nodes(self):
         """Sessions go on collecting at other nodes, one node each, also over the death of the next."""
         names = [f"c{number}" for number in range(6)]
         for name in names:
@@ -129,7 +129,7 @@ class SessionTests(Case):
         self.said(self.bob, publish("t", b"1", 1, 1))
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
-    def test_long(self):
+    def test_large_backlog_moves_with_session(self):
         """More than a command holds waits for a session that moves; the next node has it all, too."""
         self.away()
         bodies = [bytes((number,)) * (COMMAND_BYTES_MAX // 3) for number in range(10)]
@@ -249,7 +249,7 @@ class WillTests(Case):
         self.assertEqual(self.told(), [])
         self.assertTrue(ann.ended)
 
-    def test_delay(self):
+    def test_will_waits_for_its_delay(self):
         """A will of relay's own protocol waits as long as it says."""
         guest = Guest(self.all.cores[1])
         guest.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"]}, seq=0)

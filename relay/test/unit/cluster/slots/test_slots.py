@@ -142,7 +142,7 @@ class SlotTests(SynchronousTestCase):
         page = cluster.read(behind, "c", after=last.offset)
         self.assertEqual((page.error, page.last, found), (None, 3, []))
 
-    def test_minority(self):
+    def test_isolated_node_fails_writes_immediately(self):
         """A node that is cut off says that nothing was done, at once; it goes on when it is back."""
         cluster = self.cluster
         alone = cluster.leader("c")
@@ -207,7 +207,7 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(second.offset, 1)
         self.assertNotEqual(second.epoch, first.epoch)
 
-    def test_snapshot(self):
+    def test_lagging_node_receives_snapshot(self):
         """A node that lacks more than the log has gets the file of another."""
         cluster = self.cluster
         away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
@@ -302,7 +302,7 @@ class FullDiskTests(SynchronousTestCase):
         cluster.groups.run(4.5)
         self.assertEqual([each.group.term for each in cluster.nodes[1].slots], terms)
 
-    def test_log(self):
+    def test_follower_with_full_log_refuses_immediately(self):
         """A follower whose log takes nothing refuses at once."""
         cluster = self.cluster
         leader = cluster.leader("c")

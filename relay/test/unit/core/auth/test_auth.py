@@ -76,7 +76,7 @@ class AuthTestCase(SynchronousTestCase):
 class AnonymousTests(AuthTestCase):
     """Sessions without proof."""
 
-    def test_default(self):
+    def test_local_peer_is_trusted_by_default(self):
         """Without configuration a local peer is whoever it says, at once, and may do everything but bind."""
         identity = self.authentication().identify(Hello(user="ann"), self.peer)
         assert isinstance(identity, Identity)
@@ -119,7 +119,7 @@ class AnonymousTests(AuthTestCase):
         for hello in (Hello(token="x"), Hello(user="ann", password="x")):
             self.assertRaises(Unauthenticated, self.authentication().identify, hello, self.peer)
 
-    def test_disabled(self):
+    def test_hello_without_credentials_is_refused_when_disabled(self):
         """Without anonymous sessions a hello without proof is refused."""
         config = Auth(anonymous=Anonymous(enabled=False))
         self.assertRaises(Unauthenticated, self.authentication(config).identify, Hello(), self.peer)
@@ -226,7 +226,7 @@ class StaticTests(AuthTestCase):
         self.assertRaises(Unauthenticated, authentication.identify, hello, self.peer)
         self.assertEqual(self.reactor.jobs, [])
 
-    def test_surrogates(self):
+    def test_password_with_invalid_utf8_is_wrong(self):
         """A password that is no UTF-8 is wrong, not an error."""
         self.failureResultOf(self.ask(Hello(user="ann", password="\ud800")), Unauthenticated)
 
@@ -278,7 +278,7 @@ class OrderTests(AuthTestCase):
         assert isinstance(identity, Identity)
         self.assertEqual((identity.user, identity.realm), ("from the plugin", "default"))
 
-    def test_next(self):
+    def test_declining_passes_to_next_authenticator(self):
         """None and ``Declined`` ask the next one."""
         plugins = Scripted("a", None), Scripted("b", Declined("b does not know")), Scripted("c", None)
         identity = self.authentication(None, *plugins).identify(Hello(), self.peer)
@@ -286,7 +286,7 @@ class OrderTests(AuthTestCase):
         self.assertEqual(identity.method, "anonymous")
         self.assertEqual([len(each.asked) for each in plugins], [1, 1, 1])
 
-    def test_nobody(self):
+    def test_first_reason_is_reported_when_all_decline(self):
         """When nobody takes it, the first reason that was given is told."""
         plugins = Scripted("a", None), Scripted("b", Declined("first")), Scripted("c", Declined("second"))
         authentication = self.authentication(Auth(anonymous=Anonymous(enabled=False)), *plugins)
@@ -309,7 +309,7 @@ class OrderTests(AuthTestCase):
         self.assertEqual(authentication.failures, 3)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
-    def test_later(self):
+    def test_async_authenticators_run_in_sequence(self):
         """Awaitables mean what their results mean, one after the other."""
         gates: list[Deferred[Any]] = [Deferred() for _ in range(3)]
         plugins = [Scripted(str(number), later(gate)) for number, gate in enumerate(gates)]
@@ -349,7 +349,7 @@ class OrderTests(AuthTestCase):
         self.assertNotIsInstance(found, Identity)
         found.close()
 
-    def test_order(self):
+    def test_order_setting_selects_authenticators(self):
         """``order`` names kinds, or single entries; what it leaves out is not asked, a wrong name is a mistake."""
         secret = "s" * 32
         tokens = tuple(Jwt(name=name, algorithms=("HS256",), secret=secret) for name in ("one", "two"))
@@ -405,7 +405,7 @@ class RefreshTests(AuthTestCase):
 class InterfaceTests(SynchronousTestCase):
     """What is said to provide an interface does."""
 
-    def test_provides(self):
+    def test_authenticators_provide_their_interfaces(self):
         """Authenticators and fakes provide their interfaces."""
         verifyObject(IAuthenticator, AnonymousAuthenticator(Anonymous(), False, ()))
         verifyObject(IAuthenticator, StaticAuthenticator((), lambda stored, password: Deferred()))

@@ -122,7 +122,7 @@ class RemoteKeysTests(TokenTestCase):
         self.find()
         self.assertEqual(len(self.agent.asked), 1)
 
-    def test_cache(self):
+    def test_key_set_is_refetched_after_cache_expires(self):
         """The set is asked for again when it is older than ``cache_s``, and the answer waited for."""
         self.fetched("a")
         self.clock.advance(299)
@@ -149,7 +149,7 @@ class RemoteKeysTests(TokenTestCase):
         self.failureResultOf(found, AuthUnavailable)
         self.assertRaises(AuthUnavailable, self.find)
 
-    def test_withdrawn(self):
+    def test_issuer_without_keys_is_no_longer_trusted(self):
         """An issuer whose set has no key any more is trusted no longer; with new keys it is again."""
         self.fetched("a")
         self.clock.advance(301)
@@ -214,7 +214,7 @@ class RemoteKeysTests(TokenTestCase):
         self.agent.answer(500, b"")
         self.failureResultOf(found, AuthUnavailable)
 
-    def test_bounds(self):
+    def test_slow_oversized_or_invalid_key_set_fails(self):
         """No answer within the time-out, a set that is too large, an empty or broken one: all are failures."""
         for number, answer in enumerate(
             [
@@ -233,7 +233,7 @@ class RemoteKeysTests(TokenTestCase):
         self.assertEqual(self.agent.cancelled, 1)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_stop(self):
+    def test_stopping_cancels_the_fetch(self):
         """Stopping cancels the request; who waits is told that it cannot be decided."""
         found = self.find()
         self.keys.stop()
@@ -241,7 +241,7 @@ class RemoteKeysTests(TokenTestCase):
         self.assertEqual(self.agent.cancelled, 1)
         self.keys.stop()
 
-    def test_authenticator(self):
+    def test_key_is_fetched_once_and_unknown_keys_declined(self):
         """A token's key is fetched once; later tokens are decided at once, unknown keys are declined."""
         authenticator = self.authenticator(algorithms=("EdDSA",), jwks_url=URL)
         first: Any = authenticator.authenticate(Hello(token=sign({"sub": "ann"}, "EdDSA", kid="a")), self.peer)

@@ -53,7 +53,7 @@ class ClaimsTests(TokenTestCase):
         self.assertFalse(identity.permissions.allows("publish", "x"))
         self.assertFalse(identity.permissions.allows("subscribe", "room.1"))
 
-    def test_defaults(self):
+    def test_token_with_only_a_user_gets_defaults(self):
         """A token with a user only: the configured permissions, no expiry, the listener's realm."""
         identity = self.identify(sign({"sub": 17}), permissions=Permit(call=("a",)))
         self.assertEqual((identity.user, identity.realm, identity.expires_at), ("17", "", None))
@@ -128,7 +128,7 @@ class TimesTests(TokenTestCase):
         short = self.identify(sign(claims | {"iat": NOW, "expire_at": 0}), age_s_max=600)
         self.assertEqual(short.expires_at, NOW + 605)
 
-    def test_expired(self):
+    def test_token_expires_after_leeway(self):
         """A token is good until ``exp`` and ``leeway_s``, and ``Expired`` from then on."""
         token = sign({"sub": "ann", "exp": NOW + 10})
         self.assertEqual(self.identify(token).expires_at, NOW + 15)
@@ -150,7 +150,7 @@ class TimesTests(TokenTestCase):
             payload = b'{"sub":"ann","exp":' + value.encode() + b"}"
             self.refused(jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256"))
 
-    def test_milliseconds(self):
+    def test_times_in_milliseconds_are_recognized(self):
         """Some issuers write times in milliseconds: they mean what they say, and do not last for 50 000 years."""
         identity = self.identify(sign_raw({"sub": "ann", "exp": (NOW + 60) * 1000, "nbf": (NOW - 60) * 1000}))
         self.assertEqual(identity.expires_at, NOW + 65)
@@ -194,7 +194,7 @@ class TimesTests(TokenTestCase):
         for claims in ({"aud": "other"}, {"aud": ["other"]}, {}, {"aud": {"relay": 1}}, {"aud": "relay2"}):
             self.assertIn("audience", self.refused(sign_raw({"sub": "ann", **claims}), audience="relay"))
 
-    def test_issuer(self):
+    def test_token_of_other_issuer_is_declined(self):
         """A token of another issuer is left to the next authenticator."""
         self.identify(sign({"sub": "ann", "iss": "me"}), issuer="me")
         for claims in ({"iss": "you"}, {}, {"iss": ["me"]}):
@@ -220,14 +220,14 @@ class SignatureTests(TokenTestCase):
             "signature", self.declined(sign({"sub": "a"}, "ES256"), algorithms=("ES256",), public_key_file=file)
         )
 
-    def test_none(self):
+    def test_alg_none_is_rejected(self):
         """``alg`` none does not exist, in whatever spelling and with whatever signature."""
         for name in ("none", "None", "NONE", "nOnE", "", None, 5, ["HS256"]):
             for signature in (b"", b"x"):
                 self.assertIn("not", self.declined(forge({"typ": "JWT", "alg": name}, {"sub": "root"}, signature)))
         self.declined(forge({"typ": "JWT"}, {"sub": "root"}))
 
-    def test_confusion(self):
+    def test_public_key_is_never_used_as_hmac_secret(self):
         """A public key is never used as a shared secret: HS256 over its PEM is refused."""
         public = pem(private_key("RS256"))
         file = self.key_file(public)
@@ -268,7 +268,7 @@ class SignatureTests(TokenTestCase):
         self.assertIn("signature", self.declined(token, algorithms=("EdDSA",), public_key_file=file))
         self.assertEqual(self.agent.seen, [])
 
-    def test_size(self):
+    def test_oversized_token_is_not_parsed(self):
         """A token over ``token_bytes_max`` is not looked at."""
         token = sign({"sub": "ann", "x": "x" * 8192})
         self.assertIn("more than 8192", self.declined(token))
@@ -300,7 +300,7 @@ class SignatureTests(TokenTestCase):
 class ConfigurationTests(TokenTestCase):
     """Mistakes that stop the start."""
 
-    def test_mistakes(self):
+    def test_invalid_keys_are_configuration_errors(self):
         """Keys that do not fit, several or none, and short secrets are mistakes; no message shows a secret."""
         rsa_file = self.key_file(pem(private_key("RS256")))
         weak = self.key_file(pem(rsa.generate_private_key(65537, 1024)))
@@ -336,7 +336,7 @@ class ConfigurationTests(TokenTestCase):
             made = Jwt(algorithms=("RS256",), jwks_url=url)
             self.assertRaises(ConfigError, jwt_authenticator, made, agent=None, clock=self.clock, unix_time=lambda: NOW)
 
-    def test_certificate(self):
+    def test_key_can_come_from_a_certificate(self):
         """A certificate's key is as good as a bare one."""
         key = private_key("RS256")
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "issuer")])

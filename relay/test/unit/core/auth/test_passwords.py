@@ -19,7 +19,7 @@ RFC_7914 = bytes.fromhex(
 class PasswordTests(SynchronousTestCase):
     """``scrypt$N$r$p$salt$hash``."""
 
-    def test_vector(self):
+    def test_digest_matches_rfc_7914_vector(self):
         """The digest is the one of RFC 7914."""
         self.assertTrue(PasswordHash(1024, 8, 16, b"NaCl", RFC_7914).verify("password"))
         self.assertFalse(PasswordHash(1024, 8, 16, b"NaCl", RFC_7914).verify("passwore"))
@@ -39,7 +39,7 @@ class PasswordTests(SynchronousTestCase):
         self.assertTrue(parse(made.line()).verify(password))
         self.assertFalse(made.verify(password + "x"))
 
-    def test_decoy(self):
+    def test_decoy_costs_the_same_and_matches_nothing(self):
         """A decoy costs the same and has no password."""
         made = hash_password("secret", SALT, 16, 1, 1)
         decoy = made.decoy()

@@ -27,7 +27,7 @@ class Commands(SynchronousTestCase):
         self.core = QueueCore(QueueRule(pattern="jobs", backoff_s_min=0, deliveries_max=1))
         self.ann = self.core.guest("ann")
 
-    def test_peek(self):
+    def test_peek_pages_without_consuming(self):
         """What waits is shown as it is, and stays; in pages, and by size."""
         self.core.put(self.ann, body=b"one", name="job.one", ordering_key="k", ttl_ms=1000)
         self.core.put(self.ann, body=b"\xff", priority=0)
@@ -81,7 +81,7 @@ class Commands(SynchronousTestCase):
         self.core.put(self.ann)
         self.assertEqual([n for n, _ in self.core.deliveries(worker)], [5])
 
-    def test_dead(self):
+    def test_dead_letters_are_listed_requeued_and_removed(self):
         """Dead messages are listed with the reason, requeued and removed, some or all."""
         worker = self.core.worker(credits=2000)
         for _ in range(1205):
@@ -154,7 +154,7 @@ class Commands(SynchronousTestCase):
 class Targets(SynchronousTestCase):
     """Which queue a push goes to."""
 
-    def test_levels(self):
+    def test_level_decides_whether_push_is_stored(self):
         """Level 0 is told to who is there, 1 and 2 are stored; a device, a session or all have no inbox."""
         core = QueueCore()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -167,7 +167,7 @@ class Targets(SynchronousTestCase):
             seq = ann.send(kinds.PUSH, "n", level=1, **target)
             self.assertEqual(ann.answer(seq).get(kinds.ERROR_CODE), errors.Unsupported.code, target)
 
-    def test_repeated(self):
+    def test_idempotency_key_is_scoped_to_user_and_window(self):
         """A key is one user's; a repetition within the window has the first one's number, after it a new one."""
         core = QueueCore(QueueRule(pattern="jobs", idempotency_s=5))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -235,7 +235,7 @@ class Targets(SynchronousTestCase):
         self.assertEqual(core.command(eve, "info")["waiting"], 0)
         self.assertEqual(core.put(eve).get(kinds.OFFSET), 1)
 
-    def test_rules(self):
+    def test_first_matching_rule_applies(self):
         """The first that matches; a name that begins with $ only by a pattern that does, an inbox as $inbox."""
         rules = [QueueRule(pattern=each) for each in ("a.b", "**", "$inbox", "$*")]
         for name, pattern in (

@@ -39,7 +39,7 @@ class CountTests(SynchronousTestCase):
         self.assertEqual(events, {"put": 3, "delivered": 3, "acked": 1, "dead": 1})
         self.assertEqual([found[f"{each} {labels}"] for each in ("size", "dead_size", "consumers")], [1, 1, 1])
 
-    def test_bounded(self) -> None:
+    def test_queues_over_metrics_limit_are_aggregated(self) -> None:
         """Above ``metrics_max`` queues are counted together; all inboxes have one line."""
         core = QueueCore(config=Config(queue_limits=QueueLimits(metrics_max=2)))
         ann = core.guest("ann")

@@ -274,7 +274,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [])
 
-    def test_credits(self):
+    def test_added_credits_survive_leader_change(self):
         """Those that a consumer has added count at the next leader."""
         self.consume(self.bob, 0)
         self.bob.send(kinds.CREDIT, "jobs", credits=2)
@@ -389,7 +389,7 @@ class Failover(test_slot_queues.ThreeNodes):
 class SeveralGroups(SynchronousTestCase):
     """A node that leads more than one, as after the death of another."""
 
-    def test_order(self):
+    def test_puts_complete_in_order_across_groups(self):
         """A put is not reported before an earlier one into its queue, whose batch waits for a slower group."""
         cluster = SlotCluster(self.mktemp())
         self.addCleanup(cluster.close)

@@ -98,7 +98,7 @@ class Limits(SynchronousTestCase):
         errors_found = [type(put.error) for put in stored]
         self.assertEqual(errors_found, [type(None), errors.Full, *[type(None)] * 3])
 
-    def test_consumers(self):
+    def test_consumers_per_session_and_queue_are_limited(self):
         """``queue_limits.consumers_max`` of a session, ``consumers_max`` of a queue."""
         here = self.limited(QueueRule(pattern="**", consumers_max=1), consumers_max=2)
         ann, bob = here.guest("ann"), here.guest("bob")
@@ -154,7 +154,7 @@ class Limits(SynchronousTestCase):
             self.assertEqual(here.put(ann).get(kinds.ERROR_CODE), errors.Full.code)
             self.assertEqual(here.put(ann).kind, kinds.REPLY)
 
-    def test_retries(self):
+    def test_deliveries_wait_at_retry_limit(self):
         """With ``retries_max`` waiting for another delivery, others wait, too."""
         here = self.limited(msgspec.structs.replace(JOBS, retries_max=2))
         ann, worker = here.guest("ann"), here.worker(credits=1)
@@ -195,7 +195,7 @@ class Limits(SynchronousTestCase):
         worker.send(kinds.ACK, "jobs", offset=4, seq=0)
         self.assertEqual((consumer.held_bytes, consumer.held), (0, {}))
 
-    def test_memory(self):
+    def test_every_queue_progresses_at_memory_limit(self):
         """``memory_bytes_max``: with that much in memory each consumer holds one, and every queue goes on."""
         here = self.limited(QueueRule(pattern="**"), memory_bytes_max=3000)
         ann = here.guest("ann")
@@ -298,7 +298,7 @@ class Limits(SynchronousTestCase):
             ann.send(kinds.PUSH, "job", b"x" * 400, queue="jobs")
         self.assertEqual([m.get(kinds.ERROR_CODE) for m in ann.take(kinds.ERROR)], [errors.Unavailable.code])
 
-    def test_offsets(self):
+    def test_offsets_per_request_are_limited(self):
         """``offsets_max`` of one ack and of one command."""
         here = self.limited(offsets_max=2)
         ann, worker = here.guest("ann"), here.worker()
@@ -306,7 +306,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(self.error(worker, kinds.ACK, "jobs", body), errors.LimitExceeded.code)
         self.assertEqual(self.error(ann, kinds.QUEUE_KIND, "jobs", {"op": "remove", **body}), errors.LimitExceeded.code)
 
-    def test_times(self):
+    def test_delay_priority_level_and_key_are_limited(self):
         """``delay_s_max`` of deliver_at; priorities, levels and keys at their limits."""
         here = self.limited(msgspec.structs.replace(JOBS, delay_s_max=10))
         ann = here.guest("ann")

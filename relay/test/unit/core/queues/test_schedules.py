@@ -89,7 +89,7 @@ class ScheduleTests(SynchronousTestCase):
         worker = core.worker()
         self.assertEqual(core.deliveries(worker)[0], (1, b'{"what":"all"}'))
 
-    def test_restarts(self) -> None:
+    def test_restart_catches_up_without_repeating(self) -> None:
         """A node that starts again does nothing twice, and makes up for what it has just missed."""
         core = self.started()
         core.pass_time(self.wait_s + 5)
@@ -102,7 +102,7 @@ class ScheduleTests(SynchronousTestCase):
         core = self.started(before=core, away_s=3900)  # longer ago than ``missed_s``
         self.assertEqual(len(self.jobs(core)), 2)
 
-    def test_clock(self) -> None:
+    def test_clock_jumps_never_repeat_a_job(self) -> None:
         """A clock that is set back repeats nothing; one that is set forward leaves out what it jumps over."""
         core = self.started()
         core.pass_time(self.wait_s + 5)
@@ -140,7 +140,7 @@ class ScheduleTests(SynchronousTestCase):
         core.pass_time(AGAIN_S + 1)
         self.assertEqual(len(self.jobs(core)), 1)
 
-    def test_reconfigured(self) -> None:
+    def test_schedules_can_change_at_run_time(self) -> None:
         """Schedules change live: a new one begins with its next time, one that is gone does nothing more."""
         core = self.started()
         core.pass_time(self.wait_s + 5)

@@ -36,7 +36,7 @@ class PureTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None, database=None)
     @given(STATES, STATES)
-    def test_changes(self, old, new):
+    def test_applying_changes_yields_new_state(self, old, new):
         """Laid over the old state they give the new one, and leave the old one as it was."""
         before, gone = copy.deepcopy(old), list[tuple[str, ...]]()
         found = changes(old, new, gone)
@@ -44,13 +44,13 @@ class PureTests(SynchronousTestCase):
 
     @settings(max_examples=50, deadline=None, database=None)
     @given(st.lists(st.tuples(st.integers(-30, 30), st.integers(-30, 30)), min_size=1), st.integers(1, 20))
-    def test_grid(self, places, radius):
+    def test_grid_matches_brute_force_search(self, places, radius):
         """It finds what looking at everything finds."""
         things = {number: {"x": x, "y": y} for number, (x, y) in enumerate(places)}
         wanted = {number for number, place in enumerate(places) if math.dist(place, places[0]) <= radius}
         self.assertEqual(set(Grid(things, radius).around(*places[0])), wanted)
 
-    def test_pieces(self):
+    def test_fragments_reassemble_in_any_order(self):
         """In any order, from two copies; of bodies that stay unfinished only the newest are kept."""
         body, joined = bytes(range(250)), Reassembler()
         first, second, third = pieces(body, True, 100)
@@ -60,7 +60,7 @@ class PureTests(SynchronousTestCase):
             joined.add(next(pieces(bytes((number, 0)), True, 1)))
         self.assertIsNone(joined.add(third))
 
-    def test_time(self):
+    def test_room_time_follows_fastest_snapshot(self):
         """The room's time follows the fastest picture; between two states is a part of the way."""
         pictures = SnapshotBuffer()
         for tick, arrives in ((1, 101.3), (2, 102.1), (4, 104.1), (3, 104.2)):
@@ -70,7 +70,7 @@ class PureTests(SynchronousTestCase):
         found = [pictures.around(each) for each in (0, 2.5, 9)]
         self.assertEqual([(a["at"], b["at"], part) for a, b, part in found], [(1, 1, 0), (2, 4, 0.25), (4, 4, 0)])
 
-    def test_classes(self):
+    def test_invalid_room_class_aborts_startup(self):
         """A class that cannot work stops the start, with a sentence."""
         async def step(self, tick, now):
             pass
@@ -325,7 +325,7 @@ class FarMatchTests(MatchTests):
         """It cannot pass between nodes."""
         self.assertRaises(errors.BadBody, self.player("ann").join, properties={"level": 10**30})
 
-    def test_waiting(self):
+    def test_pending_joins_are_limited(self):
         """Joins that wait for their turn are limited."""
         self.start(joins_waiting_max=1)
         players = [self.player("ann"), self.player("bob")]
@@ -339,7 +339,7 @@ class FarPlayTests(PlayTests):
 
     count = 3
 
-    def test_moves(self):
+    def test_room_migrates_with_its_state_and_seats(self):
         """With state, time, seats and who is away; what is asked meanwhile is answered."""
         self.ann.say(seq=1, value=5)
         self.bob.guest.vanish()
@@ -368,7 +368,7 @@ class FarPlayTests(PlayTests):
             self.wait(0.2)
             self.assertEqual((len(self.homes()), len(cat.read()["points"])), (1, 3), moment)
 
-    def test_stays(self):
+    def test_room_stays_when_it_cannot_migrate(self):
         """A room that is too large, or that no node takes, goes on where it is."""
         for options, silent in (({"move_bytes_max": 10}, False), ({"nodes_timeout_s": 0.2}, True)):
             self.begin(**options)

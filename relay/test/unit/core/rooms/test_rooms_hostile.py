@@ -114,7 +114,7 @@ class AloneTests(RoomCase):
         bob.join("game.a")
         self.assertEqual((ann.read()["steps"], ann.told[-1][0], bob.read()["points"]), (-1, "closed", {"bob": 0}))
 
-    def test_twice(self):
+    def test_snapshot_is_repeated_only_on_lossy_transports(self):
         """A picture is repeated for the transports that may lose it, and for no others."""
         ann, bob = self.player("ann"), self.player("bob")
         ann.join(), bob.join()

@@ -71,7 +71,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.text(min_size=1, max_size=20))
     @runs(200)
-    def test_channels(self, channel: str) -> None:
+    def test_channel_names_round_trip(self, channel: str) -> None:
         """No two channels have the same name, and each comes back."""
         self.assertEqual(channel_of(name_of(channel)), channel)
 

@@ -68,7 +68,7 @@ class Deltas(SynchronousTestCase):
         changed.decode()
         self.assertEqual(applied(old, changed), new)
 
-    def test_small(self) -> None:
+    def test_delta_of_small_change_is_small(self) -> None:
         """Three prices of a hundred: as much as they take, and some bytes for each."""
         items = [{"name": f"mär{number}", "price": number * 1.5} for number in range(100)]
         old = json.dumps(items, ensure_ascii=False).encode()
@@ -99,7 +99,7 @@ class Subscriptions(SynchronousTestCase):
             found.append((changed, json.loads(base)))
         return found
 
-    def test_chain(self) -> None:
+    def test_each_client_has_its_own_delta_chain(self) -> None:
         """The first payload is whole, the next ones say what has changed; each client has its own chain."""
         for channel in ("news.a", "kept.a"):
             asked = {"channel": channel.replace(".", ":"), "delta": "fossil"}
@@ -133,7 +133,7 @@ class Subscriptions(SynchronousTestCase):
 class UserChannels(SynchronousTestCase):
     """Channels that name their users."""
 
-    def test_others(self) -> None:
+    def test_user_channels_exclude_other_users(self) -> None:
         """They are for these alone, whatever is asked; without the setting the sign means nothing."""
         node = CentrifugeNode(user_channels=True)
         token = "e30.eyJzdWIiOiAiam9lIn0.x"  # {"sub": "joe"}; the core of these tests takes nobody's word for it

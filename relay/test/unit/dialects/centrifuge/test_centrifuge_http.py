@@ -97,7 +97,7 @@ class TwoWays(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = Node()
 
-    def test_streams(self) -> None:
+    def test_clients_interoperate_over_streaming_and_sse(self) -> None:
         """Connect, subscribe, publish and call, over lines and server-sent events; clients of both hear each other."""
         lines = Stream(self.node, "/connection/http_stream", CONNECT, {"id": 2, "subscribe": {"channel": "news:a"}})
         self.assertIn(b"200 OK", lines.head)
@@ -112,7 +112,7 @@ class TwoWays(SynchronousTestCase):
         self.assertEqual((pub["push"]["pub"]["data"], reply), ({"a": 1}, {"id": 3, "publish": {}}))
         self.assertEqual(events.heard(), [pub])
 
-    def test_protobuf(self) -> None:
+    def test_protobuf_streams_are_length_prefixed(self) -> None:
         """The same with lengths."""
         connect = sized(b"\x08\x01\x22\x00")
         kind = "application/octet-stream"
@@ -189,7 +189,7 @@ class TwoWays(SynchronousTestCase):
             found = [each.get("error") or each["push"]["disconnect"] for each in stream.first]
             self.assertEqual([each["code"] for each in found], codes)
 
-    def test_silence(self) -> None:
+    def test_unanswered_ping_closes_session(self) -> None:
         """Who does not answer pings by another request is gone."""
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
         for _ in range(5):

@@ -61,14 +61,14 @@ class Parsing(SynchronousTestCase):
         wanted = list(commands.read(lines(*plain).replace(b'"MQ=="', b"1"), 10))
         self.assertEqual(msgspec.json.encode(found), msgspec.json.encode(wanted))
 
-    def test_values(self) -> None:
+    def test_json_values_are_carried_as_bytes(self) -> None:
         """What is JSON for applications is bytes here."""
         said = {"id": 1, "connect": {"subs": {"a": {"data": [1]}}}, "presence": {"presence": {"c": {"chan_info": 2}}}}
         reply = pb.Reply.FromString(protobuf.write(said)[1:])
         found = reply.connect.subs["a"].data, reply.presence.presence["c"].chan_info
         self.assertEqual(found, (b"[1]", b"2"))
 
-    def test_replies(self) -> None:
+    def test_replies_parse_with_sdk_schema(self) -> None:
         """SDKs read what was meant; data is bytes."""
         for said in REPLIES:
             data = protobuf.write(said)
@@ -95,7 +95,7 @@ class Parsing(SynchronousTestCase):
 class Listening(SynchronousTestCase):
     """Whole connections."""
 
-    def test_mutated(self) -> None:
+    def test_mutated_commands_do_not_affect_others(self) -> None:
         """Broken commands behind a good login, in both forms: others go on, nothing is logged as our mistake."""
         node = CentrifugeNode()
         witness = node.client()

@@ -59,7 +59,7 @@ class SharedLink(MajulaCase):
         self.eve.send(kinds.REPLY, "", text.encode(), codec=kinds.TEXT, seq=self.eve.take(kinds.PULL)[0].seq)
         self.assertIn("limits.frame_bytes_max", self.n1.data(frames.RESPONSE)[0]["Error"])
 
-    def test_unanswered(self) -> None:
+    def test_unanswered_call_expires_at_deadline(self) -> None:
         """A call that the node never answers is forgotten at its deadline."""
         self.eve.send(kinds.PULL, "echo", user="majula:n1", deadline_ms=500)
         self.assertEqual(len(self.member._calls), 1)
@@ -89,7 +89,7 @@ class Bounds(MajulaCase):
         self.assertIn("majula.streams_max", self.n1.result("init", "_open_file_dynamic", wanted)["error"])
         self.assertTrue(self.n1.result("init", "_close_file", wanted)["ok"])
 
-    def test_log(self) -> None:
+    def test_unknown_functions_share_one_log_line(self) -> None:
         """Functions that do not exist share one line."""
         for number in range(5):
             self.n1.result("init", f"_{number}")

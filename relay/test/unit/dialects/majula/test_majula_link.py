@@ -44,13 +44,13 @@ class Routing(MajulaCase):
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "n1", 250 * MS, 2)))
         self.assertEqual(self.hops(), {"n2": "n2", "n1": "n1"})
 
-    def test_unreachable(self) -> None:
+    def test_unreachable_nodes_and_negative_cycles_are_harmless(self) -> None:
         """Nodes that are known without a way to them, and rings that cost less than nothing, do no harm."""
         ring = ("n1", "a", -5, 1), ("a", "b", -5, 1), ("b", "n1", -5, 1)
         self.n1.send(frames.HEARTBEAT, link_set(("x", "y", 1, 1), ("relay", "x", 1, 1), *ring))
         self.assertEqual(self.relay.nodes(), ["majula:a", "majula:b", "majula:n1", "majula:n2"])
 
-    def test_zombies(self) -> None:
+    def test_stale_link_revives_only_with_higher_version(self) -> None:
         """A link that is repeated with the same version dies, is not learned anew, and lives again by a higher one."""
         for second in range(25):
             self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 7), ("a", "n1", 1, 7), ("n1", "b", 1, second)))
@@ -61,7 +61,7 @@ class Routing(MajulaCase):
         self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 8)))
         self.assertEqual(self.relay.nodes(), ["majula:a", "majula:n1"])
 
-    def test_restarts(self) -> None:
+    def test_restarted_neighbour_may_reset_versions(self) -> None:
         """A neighbour may count from 0 again; a distant node's link is used while its other direction lives."""
         routes = Routes("me", 10, 100)
         routes.own = {"n": 1}
@@ -71,7 +71,7 @@ class Routing(MajulaCase):
         routes.find(20)
         self.assertEqual(list(routes.hops), ["n", "a", "b"])
 
-    def test_forwarded(self) -> None:
+    def test_message_is_forwarded_once_with_lower_ttl(self) -> None:
         """Once, with one hop less, and only when relay is the next hop and hops are left."""
         sent = self.n1.send(23, "raft", to="n2", ttl=5, last_sender="forged")
         self.n1.write(sent)
@@ -85,7 +85,7 @@ class Routing(MajulaCase):
             ("raft", "n1", sent.version_seq, "n2", "n2", "relay", 4),
         )
 
-    def test_bundles(self) -> None:
+    def test_bundle_is_split_by_next_hop(self) -> None:
         """relay takes its own share, and sends one message for each next hop."""
         n3 = Neighbour(self.relay, "n3")
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "a", 1, 1)))
@@ -121,7 +121,7 @@ class Routing(MajulaCase):
         self.assert_logged("majula.links_max")
         self.assert_logged("majula.nodes_max")
 
-    def test_ring(self) -> None:
+    def test_ring_delivers_once_and_reroutes(self) -> None:
         """Five relays: each event comes once, also round the other way after a cut; a dead node is forgotten."""
         mesh = Mesh("ab", "bc", "cd", "de", "ea")
         a, c = mesh.relays["a"], mesh.relays["c"]
@@ -328,7 +328,7 @@ class Functions(MajulaCase):
         self.eve.send(kinds.PULL, "calc.add")
         self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.eve.take()], ["provider_lost", "no_provider"])
 
-    def test_p2p(self) -> None:
+    def test_p2p_pushes_work_both_ways(self) -> None:
         """Pushes to users, both ways."""
         self.n1.send(frames.P2P, {"target_client": "eve", "payload": [1]})
         (push,) = self.eve.take(kinds.PUSH)

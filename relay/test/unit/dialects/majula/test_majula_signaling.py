@@ -71,7 +71,7 @@ class SignalingCase(WebCase):
 class Requests(SignalingCase):
     """For a connection."""
 
-    def test_answer(self) -> None:
+    def test_response_reaches_requesting_node(self) -> None:
         """The response goes to the node that has asked, and the call is over then."""
         a, b = self.node("a"), self.node("b")
         self.assertEqual(a.send(request("b")), [])
@@ -136,7 +136,7 @@ class Requests(SignalingCase):
 class Nodes(SignalingCase):
     """Who is there."""
 
-    def test_lists(self) -> None:
+    def test_node_list_is_bounded_and_shows_offline_nodes(self) -> None:
         """Nodes are online, then offline for a while; only so many are remembered."""
         self.use({"majula_signaling": MajulaSignaling(nodes_max=2, offline_s=3)})
         self.assertEqual(self.ask("/api/nodes"), (200, {"nodes": None, "count": 0}))
@@ -195,7 +195,7 @@ class Nodes(SignalingCase):
         sent()
         self.assertEqual(len(b.send({"type": "heartbeat"})), 1)
 
-    def test_configuration(self) -> None:
+    def test_listener_needs_http_and_path(self) -> None:
         """The listener needs HTTP, and the path."""
         for protocols, words in (((NAME,), "add http"), ((NAME, "http", "websocket"), "/ws is used by")):
             listener = Listener(address="tcp:8080:interface=127.0.0.1", protocols=protocols)
@@ -213,7 +213,7 @@ class Addresses(SignalingCase):
         port.receive([(question, (host, 5000))])
         return sent
 
-    def test_answer(self) -> None:
+    def test_reply_to_unverified_address_is_limited(self) -> None:
         """An address with a connection gets all of it; a stranger, who may be forged, at most three times as much."""
         (short,) = self.told(QUESTION, "192.0.2.7")
         self.assertLessEqual(len(short), 3 * len(QUESTION))

@@ -178,7 +178,7 @@ class Files(StreamCase):
         """Of the folder's files."""
         return sorted(each.name for each in self.folder.iterdir())
 
-    def test_upload(self) -> None:
+    def test_upload_gets_its_name_on_close(self) -> None:
         """It has its name when it is closed, in either way."""
         for name in ("a", f"{self.folder}/b"):
             stub = self.open(name, "w")["peer_stub_id"]
@@ -193,7 +193,7 @@ class Files(StreamCase):
             (self.folder / name).unlink()
         self.assertEqual(self.names(), ["there"])
 
-    def test_download(self) -> None:
+    def test_download_larger_than_window_completes(self) -> None:
         """Larger than the window."""
         content, got = Random(1).randbytes(600_000), b""
         (self.folder / "large").write_bytes(content)

@@ -45,7 +45,7 @@ JSON = st.recursive(
 class Names(SynchronousTestCase):
     """The mapping is a bijection between Majula's names and those of relay that have one."""
 
-    def test_examples(self) -> None:
+    def test_names_match_manual_examples(self) -> None:
         """As the manual has them."""
         self.assertEqual(
             [names.channel_of("news.eu"), names.procedure_of("calc", "add"), names.procedure_of("init", "add")],
@@ -85,7 +85,7 @@ class Names(SynchronousTestCase):
 class Frames(MajulaCase):
     """Bytes and messages."""
 
-    def test_examples(self) -> None:
+    def test_captured_frames_round_trip(self) -> None:
         """Captured registers are read, and written byte for byte."""
         self.assertEqual(frames.write(frames.register("py1", TOKEN, 1_700_000_000, 42), 4096), REGISTER)
         self.assertEqual(frames.registered(frames.read(REGISTER[4:]), TOKEN), 1_700_000_000)
@@ -232,7 +232,7 @@ class Registers(MajulaCase):
         self.relay.door.entrance.common.clear()
         self.assertIn("majula.token is not set", self.refusal(frames.register("n2", "None", 10**9, 1)))
 
-    def test_silence(self) -> None:
+    def test_silent_or_unregistered_link_is_closed(self) -> None:
         """A silent link is closed, as is one that never registers; heartbeats keep it."""
         n2, mute = Neighbour(self.relay, "n2"), self.relay.door.connect()
         for _ in range(14):
@@ -241,13 +241,13 @@ class Registers(MajulaCase):
         self.assertEqual([bool(each.ended) for each in (self.n1.transport, n2.transport, mute)], [True, False, True])
         self.assertEqual((self.relay.nodes(), mute.take()), (["majula:n2"], b""))
 
-    def test_seen(self) -> None:
+    def test_seen_cache_is_bounded(self) -> None:
         """What is remembered is bounded in time and in number."""
         seen = DuplicateFilter(5, 4)
         self.assertEqual([seen.again("a", at) for at in (0, 4, 9, 20)], [False, True, True, False])
         self.assertEqual([seen.again(each, 20) for each in "bcdea"], [False] * 5)
 
-    def test_configuration(self) -> None:
+    def test_conflicting_settings_are_reported(self) -> None:
         """Mistakes across settings."""
         listeners = (Listener(address="tcp:0:interface=127.0.0.1", protocols=("majula",)),)
         found = problems(Config(listeners=listeners, majula=Majula(peers=("ws://localhost:1",), topics=("a|b",))))

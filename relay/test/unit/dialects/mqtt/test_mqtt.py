@@ -100,7 +100,7 @@ class Publishing(SynchronousTestCase):
             found = client.asked(subscribe(9, "mine/#", "theirs", "mine/+", level=level))
             self.assertEqual(found, [(0x90, 9, 0, denied, 0)])
 
-    def test_overlapping(self) -> None:
+    def test_overlapping_subscriptions_deliver_once(self) -> None:
         """Where several subscriptions match, a message comes once: with the highest QoS and all identifiers."""
         client = self.node.connected("a", V5)
         client.subscribe("t/+", options=1, number=300)
@@ -159,7 +159,7 @@ class Publishing(SynchronousTestCase):
         found = [each.heard()[-1] for each in (plain, other, new)]
         self.assertEqual(found, [(0xB0, 5), Published("t", b"x"), Published("t", b"x", properties={11: [7]})])
 
-    def test_trace(self) -> None:
+    def test_trace_context_properties_become_fields(self) -> None:
         """The user properties of W3C Trace Context are fields of the message; a bad one is a property like others."""
         parent, other = (f"00-{digit * 32}-{digit * 16}-00" for digit in "12")
         sender, receiver = self.node.connected("s", V5), self.node.connected("r", V5)
@@ -183,7 +183,7 @@ class Publishing(SynchronousTestCase):
         (event,) = ann.take(kinds.EVENT)
         self.assertEqual((event.get(kinds.TRACEPARENT), event.get(kinds.METADATA)), (None, {"traceparent": "x"}))
 
-    def test_properties(self) -> None:
+    def test_publish_properties_arrive_unchanged(self) -> None:
         """Those of a PUBLISH arrive unaltered and in order; subscribers without MQTT 5 get the payload."""
         new, old, sender = self.node.connected("a", V5), self.node.connected("b"), self.node.connected("c", V5)
         for each in (new, old):
@@ -197,7 +197,7 @@ class Publishing(SynchronousTestCase):
             (got,), (plain,) = new.heard(), old.heard()
             self.assertEqual((got.properties, plain.payload), (properties, b"x"))
 
-    def test_answers(self) -> None:
+    def test_response_topics_are_private(self) -> None:
         """A client that asks for it has topics for answers, to which nobody else may subscribe."""
         client = self.node.connected("a", V5, properties={wire.WANTS_RESPONSES: 1})
         topic = client.welcome[3][wire.RESPONSES]
@@ -209,7 +209,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(other.publish(f"{topic}x", b"42"), [])
         self.assertEqual(client.heard(), [Published(f"{topic}x", b"42")])
 
-    def test_calls(self) -> None:
+    def test_publish_with_response_topic_calls_procedure(self) -> None:
         """What is published to a procedure with a response topic is a call; its result, or what went wrong, comes to
         that topic, to the caller alone."""
         node = MqttNode(procedures=("com.**",))
@@ -233,7 +233,7 @@ class Publishing(SynchronousTestCase):
         client.publish("other", b"", properties=asks)
         self.assertEqual((provider.take(kinds.PULL), other.heard()), ([], []))
 
-    def test_aliases(self) -> None:
+    def test_topic_aliases_are_per_connection(self) -> None:
         """A topic alias stands for the topic that it last came with, on its connection."""
         receiver, sender = self.node.connected("a"), self.node.connected("b", V5)
         receiver.subscribe("#")
@@ -318,7 +318,7 @@ class Publishing(SynchronousTestCase):
             client.raw(wire.packet(0x82, b"\0\7", wire.text(topic), b"\0"))
             self.assertIn((0x90, 7, code), client.heard(), topic)
 
-    def test_large(self) -> None:
+    def test_message_over_client_limit_is_skipped(self) -> None:
         """A message that is larger than the client takes is left out; it hears of the next."""
         client = self.node.connected("a", V5, properties={wire.PACKET_MAX: 60})
         client.subscribe("t/#", options=1)
@@ -364,7 +364,7 @@ class Wills(SynchronousTestCase):
         self.witness = self.node.connected("w", V5)
         self.witness.subscribe("gone", options=2)
 
-    def test_when(self) -> None:
+    def test_will_is_published_only_on_abnormal_close(self) -> None:
         """Published when the connection closes without DISCONNECT, or with code 4; not after a normal one."""
         will = ("gone", b"a", 1, False)
         for level, leaving, wanted in (
@@ -381,7 +381,7 @@ class Wills(SynchronousTestCase):
         self.node.connected("a")
         self.assertEqual(len(self.witness.heard()), 1)
 
-    def test_later(self) -> None:
+    def test_will_delay_is_capped_by_session_expiry(self) -> None:
         """With a delay it waits for the client, but not longer than the session."""
         more = {"properties": {wire.SESSION_EXPIRY: 30}, "clean": False, "will": ("gone", b"a", 0, False)}
         for delay_s, away_s, wanted in ((10, 9, 0), (10, 11, 1), (100, 29, 0), (100, 31, 1)):
@@ -393,7 +393,7 @@ class Wills(SynchronousTestCase):
             self.node.connected("a", V5).raw(b"\xe0\0")
             self.witness.heard()
 
-    def test_bad(self) -> None:
+    def test_invalid_will_is_refused_at_connect(self) -> None:
         """One that could never be published is refused with CONNECT."""
         permit = Permit(publish=("mine.**",))
         self.node.core.identify = lambda hello, peer: Identity("", "default", permissions_for(permit, ""), "test")
@@ -412,7 +412,7 @@ class LastValues(SynchronousTestCase):
         self.sender = self.node.connected("s", V5)
         self.client = self.node.connected("a", V5)
 
-    def test_kept(self) -> None:
+    def test_retained_message_reaches_new_subscribers(self) -> None:
         """The last message with RETAIN is a topic's: whoever subscribes gets it, with the lower QoS and all it had."""
         self.sender.publish("home/a", b"old", retain=True)
         self.sender.publish("home/a", b"new", 2, retain=True, properties={wire.CONTENT_TYPE: "x"})
@@ -454,7 +454,7 @@ class LastValues(SynchronousTestCase):
             self.sender.publish("t", b"x", retain=retain)
             self.assertEqual([each.heard()[0].retain for each in (self.client, other)], [False, retain])
 
-    def test_resumed(self) -> None:
+    def test_resume_does_not_resend_retained_messages(self) -> None:
         """Only SUBSCRIBE brings them, not the return of a session."""
         self.sender.publish("t", b"x", retain=True)
         lasting = self.node.connected("l", clean=False)
@@ -462,7 +462,7 @@ class LastValues(SynchronousTestCase):
         lasting.lose()
         self.assertEqual(self.node.client("l", clean=False).heard(), [(0x20, 1, 0)])
 
-    def test_wills(self) -> None:
+    def test_will_can_be_retained(self) -> None:
         """A will may be one."""
         self.node.connected("w", will=("gone", b"bye", 1, True)).lose()
         self.assertEqual([each.payload for each in self.client.subscribe("gone")], [b"bye"])
@@ -474,7 +474,7 @@ class Shared(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
-    def test_turns(self) -> None:
+    def test_shared_subscription_delivers_round_robin(self) -> None:
         """One member gets each message, in turns; others with plain subscriptions get all. Members have QoS of their
         own, and may speak 3.1.1."""
         one, two, all_ = self.node.connected("1"), self.node.connected("2", V5), self.node.connected("3")
@@ -525,7 +525,7 @@ class System(SynchronousTestCase):
         hub = self.node.core.hub
         hub.topics[SYSTEM] = SystemTopics(hub, lambda: "1.2", {"heap/current": lambda: 5000}).subscribe
 
-    def test_figures(self) -> None:
+    def test_statistics_are_published_periodically(self) -> None:
         """At once as last values, then every ten seconds; only what was subscribed to."""
         self.node.core.identify = lambda hello, peer: Identity(
             "", "default", permissions_for(Permit(subscribe=("$SYS.**",)), ""), "test"

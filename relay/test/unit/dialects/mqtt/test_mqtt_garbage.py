@@ -75,7 +75,7 @@ class Parsing(SynchronousTestCase):
         TOPICS, st.binary(max_size=300), st.integers(0, 2), U16, st.booleans(), PROPERTIES, LEVELS, st.integers(1, 9)
     )  # fmt: skip
     @runs(200)
-    def test_publish(
+    def test_publish_round_trips(
         self, topic: str, payload: bytes, qos: int, id_: int, retain: bool, properties: Any, level: int, step: int
     ) -> None:
         """A PUBLISH is read as it was written, whole or in pieces."""
@@ -114,7 +114,7 @@ class Parsing(SynchronousTestCase):
         TEXTS, st.none() | st.binary(max_size=9), st.integers(1, 9),
     )  # fmt: skip
     @runs(150)
-    def test_connect(
+    def test_connect_round_trips(
         self, client: str, level: int, clean: bool, keep_alive: int, will: tuple[str, bytes] | None, user: str,
         password: bytes | None, step: int,
     ) -> None:  # fmt: skip
@@ -127,7 +127,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.lists(st.integers(0, 16), max_size=8), st.integers(1, 20))
     @runs(200)
-    def test_pieces(self, numbers: list[int], step: int) -> None:
+    def test_packets_are_independent_of_chunking(self, numbers: list[int], step: int) -> None:
         """Any pieces give the same packets."""
         seeds = mqtt_garbage.seeds(V5)
         data = b"".join(seeds[number] for number in numbers)
@@ -144,7 +144,7 @@ class Parsing(SynchronousTestCase):
         except MqttProtocolError as error:
             self.assertTrue(str(error))
 
-    def test_lengths(self) -> None:
+    def test_invalid_lengths_are_refused(self) -> None:
         """A packet that is too large is refused by its length alone; lengths have at most four bytes, and no zeros
         behind."""
         for data in (b"\x30\xff\x7f", b"\x30\x80\x80\x80\x80\x01", b"\x30\x80\x00", b"\x30\xff\xff\xff\xff"):
@@ -158,7 +158,7 @@ class Parsing(SynchronousTestCase):
 class Behind(SynchronousTestCase):
     """A valid login."""
 
-    def test_mutated(self) -> None:
+    def test_mutated_packets_do_not_affect_others(self) -> None:
         """Others go on, and nothing is logged as a mistake of ours."""
         node = MqttNode()
         witness = node.connected("witness", V5)
@@ -183,7 +183,7 @@ class Behind(SynchronousTestCase):
 class Broken5(SynchronousTestCase):
     """What MQTT 5 has a code for."""
 
-    def test_codes(self) -> None:
+    def test_only_mqtt5_clients_get_reason_codes(self) -> None:
         """The client hears what was wrong before its connection ends; one of 3.1.1 hears nothing."""
         node = MqttNode()
         for data, code in (
@@ -206,7 +206,7 @@ class Broken5(SynchronousTestCase):
         old = node.connected("b")
         self.assertEqual((old.asked(b"\x00\0"), old.ended), ([], True))
 
-    def test_flags(self) -> None:
+    def test_contradictory_connect_flags_close_connection(self) -> None:
         """A CONNECT with flags that contradict each other is closed, in either version."""
         node = MqttNode()
         for level in (V3, V5):

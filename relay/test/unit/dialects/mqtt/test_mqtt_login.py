@@ -30,7 +30,7 @@ class Connecting(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
-    def test_versions(self) -> None:
+    def test_protocol_versions_are_negotiated(self) -> None:
         """3.1.1 and 5 are spoken, 3.1 is taken for 3.1.1; to others the answer is one that they understand."""
         self.assertEqual(self.node.connected("a").welcome, (0x20, 0, 0))
         welcome = self.node.connected("b", V5).welcome
@@ -122,7 +122,7 @@ class Connecting(SynchronousTestCase):
             self.assertEqual(slow.asked(b"\xc0\0"), [(0xD0,)])
         self.assertFalse(never.ended)
 
-    def test_leaving(self) -> None:
+    def test_disconnect_closes_connection(self) -> None:
         """DISCONNECT closes the connection."""
         client = self.node.connected("a")
         self.assertEqual((client.asked(b"\xe0\0"), client.ended), ([], True))
@@ -176,7 +176,7 @@ class Authenticating(SynchronousTestCase):
         expected = base64.b64encode(hmac.digest(hmac.digest(salted, b"Server Key", "sha256"), text, "sha256")).decode()
         return client, self.asked(client, 0x18, "SCRAM-SHA-256", f"{final},p={proof}".encode()), f"v={expected}"
 
-    def test_scram(self) -> None:
+    def test_scram_authenticates_both_sides(self) -> None:
         """A password that never leaves the client; both sides prove that they know it."""
         client, welcome, expected = self.scram("pencil")
         self.assertEqual((welcome[:3], welcome[3][codec.DATA].decode()), ((0x20, 0, 0), expected))
@@ -210,7 +210,7 @@ class Authenticating(SynchronousTestCase):
         self.assertEqual(seen[3], ("", "", token))
         self.assertEqual([each[1] for each in seen[:3]], ["my.pass.word", "192.168.1", "eat.more.fish!"])
 
-    def test_misused(self) -> None:
+    def test_misused_auth_packets_are_refused(self) -> None:
         """Another method, packets that come too early, AUTH without a method."""
         self.assertEqual(self.node.client("a", V5, properties={codec.METHOD: "x"}).heard()[0][:3], (0x20, 0, 0x8C))
         first = {codec.METHOD: "SCRAM-SHA-256", codec.DATA: b"n,,n=ann,r=abc"}

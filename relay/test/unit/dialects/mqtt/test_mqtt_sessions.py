@@ -199,7 +199,7 @@ class Sessions(SynchronousTestCase):
 class Limits(SynchronousTestCase):
     """The section ``mqtt``; each limit is reached."""
 
-    def test_all(self) -> None:
+    def test_limits_are_announced_to_mqtt5_clients(self) -> None:
         """MQTT 5 clients are told of them when they connect."""
         node = MqttNode(
             levels_max=3, topic_aliases_max=2, receive_max=7, keep_alive_s_max=20, in_flight_max=2, session_s_max=9
@@ -223,7 +223,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(client.publish("x", properties={codec.ALIAS: 2}), [])
         self.assertEqual(client.publish("x", properties={codec.ALIAS: 3})[0][:2], (0xE0, 0x94))
 
-    def test_none(self) -> None:
+    def test_aliases_and_persistent_sessions_can_be_disabled(self) -> None:
         """No aliases, and sessions that end with their connection."""
         node = MqttNode(topic_aliases_max=0, session_s_max=0)
         lasting = {"clean": False, "properties": {codec.SESSION_EXPIRY: 10}}

@@ -52,7 +52,7 @@ FEATURES = {
 class Announced(SynchronousTestCase):
     """The welcome promises nothing else."""
 
-    def test_features(self) -> None:
+    def test_every_announced_feature_has_a_test(self) -> None:
         """Each has its test."""
         roles = WampNode().client().welcome["roles"]
         announced = {role: list(roles[role]["features"]) for role in roles}
@@ -201,7 +201,7 @@ class Events(SynchronousTestCase):
         who = {"publisher": self.two.session, "publisher_authid": "", "publisher_authrole": "anonymous"}
         self.assertEqual((subscription, details), (id_, who))
 
-    def test_unsubscribed(self) -> None:
+    def test_unsubscribe_stops_events(self) -> None:
         """Nothing comes after it; an unknown subscription is an error."""
         id_ = self.one.subscribe("x")
         self.assertEqual(self.one.ask(34, id_)[0], 35)
@@ -209,7 +209,7 @@ class Events(SynchronousTestCase):
         self.assertEqual(self.one.heard(), [])
         self.assertEqual(self.one.ask(34, id_)[4], "wamp.error.no_such_subscription")
 
-    def test_uris(self) -> None:
+    def test_invalid_and_reserved_uris_are_refused(self) -> None:
         """Wrong ones are answered, where an answer is wanted; those of the router are its own."""
         for uri in ("", "a..b", "a b", "a#", "a.", "wamp.x", "n" * 300):
             self.assertEqual(self.one.ask(16, ACKNOWLEDGED, uri)[4], "wamp.error.invalid_uri", uri)
@@ -221,7 +221,7 @@ class Events(SynchronousTestCase):
             self.two.say(16, 1, {}, uri)
             self.assertEqual(len(self.one.heard()), 1, uri)
 
-    def test_natives(self) -> None:
+    def test_native_publications_reach_wamp_clients(self) -> None:
         """What clients of relay's own publish, in any codec; what is no JSON is not sent on."""
         self.one.subscribe("x")
         native = self.node.core.guest("eve")
@@ -343,7 +343,7 @@ class Calls(SynchronousTestCase):
         self.node.core.pass_time(60)
         self.assertEqual(self.caller.heard(), [])
 
-    def test_unavailable(self) -> None:
+    def test_unavailable_callee_is_skipped(self) -> None:
         """A callee that cannot answer now leaves the call to the next, but not one that it has begun to answer."""
         other = self.node.client()
         for each in (self.callee, other):
@@ -393,7 +393,7 @@ class Calls(SynchronousTestCase):
             caller.say(49, 1, {})
             self.assertEqual(len(caller.heard()), said)
 
-    def test_lost(self) -> None:
+    def test_lost_callee_fails_call_immediately(self) -> None:
         """The caller of a callee that is gone hears so at once."""
         self.callee.register("p")
         self.caller.say(48, 1, {}, "p")
@@ -402,7 +402,7 @@ class Calls(SynchronousTestCase):
         self.assertEqual(self.caller.heard()[0][4], "wamp.error.canceled")
         self.assertEqual(self.caller.ask(48, {}, "p")[4], "wamp.error.no_such_procedure")
 
-    def test_unregistered(self) -> None:
+    def test_unregister_frees_the_name(self) -> None:
         """No further calls; the name is free."""
         id_ = self.callee.register("p")
         self.assertEqual(self.caller.ask(64, {}, "p")[4], "wamp.error.procedure_already_exists")

@@ -34,7 +34,7 @@ ERIN = "argon2id$2$512$AAECAwQFBgcICQoLDA0ODw==$%s$%s"
 class Vectors(SynchronousTestCase):
     """What other implementations make."""
 
-    def test_cra(self) -> None:
+    def test_cra_matches_vectors(self) -> None:
         """With a secret, and with a password."""
         self.assertEqual(
             challenge_auth.cra_signature("secret1", CHALLENGE), "t1JwnxmHjfztk639D1TWs6oR51Qgkyr8z0CnLCwlVVc="
@@ -43,14 +43,14 @@ class Vectors(SynchronousTestCase):
         self.assertEqual(key, "nythvFZ7EuM5sPCQrrgnz1oJiZXUNcZZFlDIdGSiNUs=")
         self.assertEqual(challenge_auth.cra_signature(key, CHALLENGE), "t2hgsy5edE6a/xOrIih1U7hV2Na3BB+vcK1kr7//ND0=")
 
-    def test_cryptosign(self) -> None:
+    def test_cryptosign_checks_signature_and_challenge(self) -> None:
         """Both parts of the answer count."""
         challenge = b"\xff" * 32
         self.assertTrue(challenge_auth.signed(KEY, challenge, SIGNED + "ff" * 32))
         for wrong in (SIGNED + "fe" * 32, SIGNED, "00" * 96, "x", ""):
             self.assertFalse(challenge_auth.signed(KEY, challenge, wrong))
 
-    def test_scram(self) -> None:
+    def test_scram_matches_autobahn(self) -> None:
         """As autobahn-python has it."""
         raw = Argon2id(salt=bytes(range(16)), length=32, iterations=2, lanes=1, memory_cost=512).derive(b"secret3")
         stored, server = challenge_auth.scram_keys(base64.b64encode(raw).rstrip(b"="))
@@ -99,7 +99,7 @@ class Signing(SynchronousTestCase):
         ((code, _, *rest),) = client.heard()
         return rest[0] if code == 3 else (rest[0]["authid"], rest[0]["authextra"])
 
-    def test_cra(self) -> None:
+    def test_cra_login_challenges_every_user(self) -> None:
         """With a secret or a password; unknown users are challenged, too."""
         for user, secret, wanted in (
             ("ann", "shared", ("ann", {})), ("ann", "wrong", "wamp.error.authentication_failed"),
@@ -111,14 +111,14 @@ class Signing(SynchronousTestCase):
                 secret = challenge_auth.salted_key(secret, question["salt"], question["iterations"], question["keylen"])
             self.assertEqual(self.answered(client, challenge_auth.cra_signature(secret, question["challenge"])), wanted)
 
-    def test_cryptosign(self) -> None:
+    def test_cryptosign_login_by_name_or_key(self) -> None:
         """With a user's name, or by the key alone."""
         for user, wanted in (("eve", ("eve", {})), (None, ("eve", {})), ("ann", "wamp.error.authentication_failed")):
             client, question = self.challenged("cryptosign", user, pubkey=self.public)
             challenge = bytes.fromhex(question["challenge"])
             self.assertEqual(self.answered(client, (self.key.sign(challenge) + challenge).hex()), wanted)
 
-    def test_scram(self) -> None:
+    def test_scram_authenticates_both_sides(self) -> None:
         """The server proves that it knows the user, too."""
         for user, password, right in (("bob", "correct horse", True), ("bob", "wrong", False), ("nobody", "", False)):
             mine = base64.b64encode(b"0123456789abcdef").decode()

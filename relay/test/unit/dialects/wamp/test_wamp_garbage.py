@@ -68,7 +68,7 @@ class Parsing(SynchronousTestCase):
 class Again(SynchronousTestCase):
     """What has just come is written as it came."""
 
-    def test_again(self) -> None:
+    def test_arguments_are_rebuilt_from_body(self) -> None:
         """Later it is made of the body, and says the same."""
         for args, kwargs in (
             (b"[1]", b""), (b'["\\u0000eA=="]', b"{}"), (b'[1, "a"]', b"{}"), (b"[ ]", b""), (b"null", b'{"a":1}'),
@@ -93,7 +93,7 @@ class Keys(SynchronousTestCase):
 class Behind(SynchronousTestCase):
     """A valid login."""
 
-    def test_mutated(self) -> None:
+    def test_mutated_messages_do_not_affect_others(self) -> None:
         """Others go on, and nothing is logged as a mistake of ours."""
         node = WampNode()
         witness = node.client()

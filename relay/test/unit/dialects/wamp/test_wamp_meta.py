@@ -24,7 +24,7 @@ class Meta(SynchronousTestCase):
         answer = self.one.ask(48, {}, f"wamp.{name}", list(args))
         return answer[3][0] if answer[0] == 50 else answer[4]
 
-    def test_sessions(self) -> None:
+    def test_session_list_includes_native_clients(self) -> None:
         """Native ones, too."""
         self.node.core.guest("eve")
         ids = self.asked("session.list")
@@ -129,7 +129,7 @@ class Told(SynchronousTestCase):
         """Of procedures."""
         self.check("registration", ("on_register", "on_unregister"), 64, 66)
 
-    def test_oneself(self) -> None:
+    def test_own_meta_events_follow_the_reply(self) -> None:
         """Behind the answer, and of other protocols, too; nothing of the router's own topics."""
         id_ = self.one.subscribe("wamp.subscription.on_subscribe")
         self.assertEqual(self.one.heard(), [])

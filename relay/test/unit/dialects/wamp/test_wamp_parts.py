@@ -47,7 +47,7 @@ class Parts(SynchronousTestCase):
         self.caller.say(48, 7, {}, "p.x", ["anew"])
         self.assertEqual(self.callee.heard()[0][4], ["anew"])
 
-    def test_ended(self) -> None:
+    def test_late_parts_are_dropped(self) -> None:
         """What comes too late is dropped, and is no call of its own."""
         self.caller.say(48, 7, {"progress": True}, "p")
         self.callee.say(8, 68, self.callee.heard()[0][1], {}, "com.enough")
@@ -72,7 +72,7 @@ class Parts(SynchronousTestCase):
         self.caller.say(48, 99, {"progress": True}, "wampy")
         self.assertEqual(self.caller.heard(), [])
 
-    def test_many(self) -> None:
+    def test_unfinished_calls_are_evicted_at_limit(self) -> None:
         """Calls that have ended without their last part are forgotten at the limit."""
         most = self.node.core.config.limits.pending_pulls_max
         for request in range(1, most + 2):

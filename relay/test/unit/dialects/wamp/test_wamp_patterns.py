@@ -23,7 +23,7 @@ class Topics(SynchronousTestCase):
             found += [event[3]["topic"] for event in self.one.heard()]
         return found
 
-    def test_prefix(self) -> None:
+    def test_prefix_matches_by_character(self) -> None:
         """By characters; the last component may be empty, the whole, too."""
         for prefix, wanted in (
             ("a.fo", ["a.fo", "a.foo", "a.fo.x"]), ("a.", ["a.f", "a.fo", "a.foo", "a.fo.x"]),
@@ -34,7 +34,7 @@ class Topics(SynchronousTestCase):
             self.assertEqual(self.topics("a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"), wanted, prefix)
             self.one.ask(34, id_)
 
-    def test_wildcard(self) -> None:
+    def test_empty_component_matches_any(self) -> None:
         """An empty component is any one."""
         for pattern, wanted in (("a..c", ["a.b.c", "a.x.c"]), ("a.", ["a.b"]), ("..", ["a.b.c", "a.x.c", "b.b.c"])):
             id_ = self.one.subscribe(pattern, match="wildcard")
@@ -55,7 +55,7 @@ class Topics(SynchronousTestCase):
         self.one.ask(34, ids[1])
         self.assertEqual(self.topics("a.bc"), ["a.bc", "a.bc"])
 
-    def test_wrong(self) -> None:
+    def test_invalid_pattern_gets_error(self) -> None:
         """Answered."""
         for uri, match, error in (
             ("a b", "prefix", "invalid_uri"), ("", "wildcard", "invalid_uri"), ("wamp.", "prefix", "invalid_uri"),
@@ -142,7 +142,7 @@ class Procedures(SynchronousTestCase):
         self.assertEqual(self.caller.ask(64, {"invoke": "x"}, "p")[4], "wamp.error.invalid_argument")
 
 
-    def test_concurrency(self) -> None:
+    def test_concurrency_limits_calls_per_callee(self) -> None:
         """Who answers as many calls as it takes gets no further one until then."""
         callees = [self.node.client() for _ in range(2)]
         for each in callees:
@@ -178,7 +178,7 @@ class Procedures(SynchronousTestCase):
 class Cancelling(SynchronousTestCase):
     """Who hears what, by mode."""
 
-    def test_modes(self) -> None:
+    def test_cancel_works_without_callee_support(self) -> None:
         """A callee that takes no INTERRUPT is left alone; its caller is answered all the same."""
         node = WampNode()
         caller = node.client(agent="test")
@@ -198,7 +198,7 @@ class Cancelling(SynchronousTestCase):
             callee.say(8, 68, request, {}, "com.stopped")
             self.assertEqual(caller.heard(), [] if at_once else [[8, 48, 1, {}, "com.stopped"]])
 
-    def test_natives(self) -> None:
+    def test_cancel_reaches_native_provider(self) -> None:
         """A client of relay's own is told to stop, and its caller answered."""
         node = WampNode()
         caller, native = node.client(agent="test"), node.core.guest("eve")

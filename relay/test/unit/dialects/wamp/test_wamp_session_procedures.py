@@ -124,7 +124,7 @@ class Testaments(SynchronousTestCase):
             client.ask(48, {}, "wamp.session.add_testament", ["x", [], {}])
         self.assertIn("testaments_max", client.ask(48, {}, "wamp.session.add_testament", ["x", [], {}])[5][0])
 
-    def test_size(self) -> None:
+    def test_total_testament_size_is_limited(self) -> None:
         """All of a session's together have a limit; what is flushed makes room."""
         client = WampNode(wamp=Wamp(testament_bytes_max=1000)).client()
 

@@ -43,7 +43,7 @@ class RawSockets(SynchronousTestCase):
         self.node.door.turn()
         return transport.take()
 
-    def test_handshakes(self) -> None:
+    def test_handshake_negotiates_limit_and_serializer(self) -> None:
         """The server's limit and the client's form; what is refused has a number."""
         for shake, answer in (
             ("7ff10000", "7fb10000"), ("7f120000", "7fb20000"), ("7ff30000", "7fb30000"), ("7ff40000", "7f100000"),
@@ -53,7 +53,7 @@ class RawSockets(SynchronousTestCase):
             self.assertEqual(self.said(transport).hex(), answer, shake)
             self.assertEqual(bool(transport.ended), answer[2] != "b", shake)
 
-    def test_pings(self) -> None:
+    def test_pings_are_answered_and_sent(self) -> None:
         """Answered with the same payload; asked for when it is silent, but of who hangs up then."""
         transport = self.connect()
         transport.feed(frame(HELLO))
@@ -109,7 +109,7 @@ class RawSockets(SynchronousTestCase):
 class Batches(SynchronousTestCase):
     """Several messages in one frame."""
 
-    def test_json(self) -> None:
+    def test_json_batch_keeps_its_separator(self) -> None:
         """With either separator, which the answers have, too; an unfinished batch ends the connection."""
         for separator in (b"\x18", b"\x1e"):
             node = WampNode()
@@ -126,7 +126,7 @@ class Batches(SynchronousTestCase):
             node.door.turn()
             self.assertTrue(transport.ended)
 
-    def test_many(self) -> None:
+    def test_oversized_batch_closes_connection(self) -> None:
         """So many that everybody else would wait for them end the connection."""
         for more in (0, 1):
             transport = WampNode().door.connect()
@@ -135,7 +135,7 @@ class Batches(SynchronousTestCase):
             transport.feed(client_frame(TEXT, b'[16,1,{},"x"]\x18' * (BATCH_MAX + more), MASK))
             self.assertEqual(transport.ended != "", more > 0)
 
-    def test_lengths(self) -> None:
+    def test_binary_batches_are_length_prefixed(self) -> None:
         """The binary forms have them before each message."""
         for broken in (b"", b"\0\0", struct.pack(">I", 9) + b"12345678"):
             node = WampNode()

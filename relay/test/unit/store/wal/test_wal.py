@@ -249,7 +249,7 @@ class LimitTests(unittest.TestCase):
             self.log.submit([GroupWrite(1, hard_state=HardState(1, 1, 0))])
         self.assertRaises(LogFull, self.log.submit, [GroupWrite(1, hard_state=HardState(1, 1, 0))])
 
-    def test_sizes(self):
+    def test_oversized_writes_are_refused(self):
         """An entry, a submission and a configuration that are too large are refused for good."""
         self.refused(GroupWrite(1, entries(1, 1, SMALL.record_bytes_max + 1)))
         self.refused(GroupWrite(1, entries(1, 3, SMALL.record_bytes_max - 1)))
@@ -274,7 +274,7 @@ class LimitTests(unittest.TestCase):
         self.log.run_once()
         self.log.submit([GroupWrite(99, entries(1, 1))])
 
-    def test_options(self):
+    def test_inconsistent_options_are_refused(self):
         """Options that could not be kept are refused."""
         for change in (
             {"segment_bytes": 1000},
@@ -478,7 +478,7 @@ class ThreadTests(unittest.TestCase):
 class FatalTests(unittest.TestCase):
     """What on_fatal does by default."""
 
-    def test_default(self):
+    def test_default_handler_exits_with_status_70(self):
         """One line to standard error and exit status 70."""
         said: list[tuple[int, bytes]] = []
         left: list[int] = []

@@ -230,7 +230,7 @@ class MissingTests(unittest.TestCase):
             self.assertIn("segment 1 is missing before it: it is still needed", self.refuses(self.paths[:1], hint=hint))
             self.refuses(self.paths[:4], hint=hint)
 
-    def test_all(self):
+    def test_emptied_directory_is_not_a_new_log(self):
         """An emptied directory is not a new log while the hint says that there was one."""
         self.assertIn("segment 4 is missing: it was in use", self.refuses(self.paths))
 
@@ -299,26 +299,26 @@ class FlipTests(unittest.TestCase):
     def setUp(self):
         self.disk, self.places, self.state = small_log()
 
-    def test_header(self):
+    def test_flipped_header_bit_is_refused(self):
         """A flipped bit of a segment's header refuses, of the segment in use as of the spare one."""
         for number in (1, 2):
             path = f"{DIRECTORY}/{segment_name(number)}"
             self.assertEqual(flip_matrix(self.disk, self.state, path, range(44 * 8)), {"refused": 44 * 8})
 
-    def test_records(self):
+    def test_flipped_record_bit_is_refused(self):
         """A flipped bit of any record refuses: all of them were acknowledged."""
         path = f"{DIRECTORY}/{segment_name(1)}"
         bits = range(HEADER_BYTES * 8, self.places[-1] * 8)
         self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"refused": len(bits)})
 
-    def test_zeros(self):
+    def test_flipped_bit_in_unused_space_is_harmless(self):
         """A flipped bit behind the last record, behind a header, or in the segment made ahead loses nothing."""
         for number, end in ((1, self.places[-1]), (2, HEADER_BYTES)):
             path = f"{DIRECTORY}/{segment_name(number)}"
             for bits in (range(45 * 8, HEADER_BYTES * 8, 97), range(end * 8, SMALL.segment_bytes * 8, 97)):
                 self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"recovered": len(bits)})
 
-    def test_hint(self):
+    def test_flipped_hint_bit_loses_no_data(self):
         """A flipped bit of the hint takes away its evidence and nothing else."""
         path = f"{DIRECTORY}/synced"
         bits = range(len(self.disk.content(path)) * 8)
@@ -406,7 +406,7 @@ class CrashTests(unittest.TestCase):
         for name in ("submissions", "copied_entries", "segments_begun", "segments_removed"):
             self.assertGreater(total[name], 0, f"the load never got to {name}")
 
-    def test_killed(self):
+    def test_kill_loses_no_written_data(self):
         """After a kill nothing at all is lost that was written, synced or not."""
         for seed in range(20):
             disk = SimulatedFiles()

@@ -51,7 +51,7 @@ class LogMarkTests(TestCase):
             marks.close()
         return not told
 
-    def test_restarts(self) -> None:
+    def test_restart_or_crash_is_not_a_rollback(self) -> None:
         """Restarts and crashes are none of that."""
         self.assertEqual([self.run_member(5), self.run_member(0), self.run_member(3, crash=True)], [True] * 3)
         self.assertTrue(self.run_member(1))
@@ -69,7 +69,7 @@ class LogMarkTests(TestCase):
                 self.run_member(1)
             shutil.rmtree(self.data)
 
-    def test_moved(self) -> None:
+    def test_copied_directory_starts_with_warning(self) -> None:
         """A directory that was copied as a whole may be the only one: it starts, and says so once."""
         self.run_member(5)
         shutil.copytree(self.data, f"{self.data}.copy")
@@ -77,7 +77,7 @@ class LogMarkTests(TestCase):
         os.rename(f"{self.data}.copy", self.data)
         self.assertEqual([self.run_member(1), self.run_member(1)], [False, True])
 
-    def test_emptied(self) -> None:
+    def test_replacement_member_ignores_old_markers(self) -> None:
         """A new member in the place of an old one has nothing to do with its marks."""
         self.run_member(5)
         shutil.rmtree(self.directory)
