@@ -329,13 +329,13 @@ class Format1Tests(SingleNodeChecks, FixtureCase):
     archive, record = DATA / "format1" / "node.tar.xz", DATA / "format1" / "written.json"
     keys_have_digests = False
 
-    def test_log(self) -> None:
+    def test_write_ahead_log_is_intact(self) -> None:
         """The cluster's write-ahead log is sound, with nothing torn."""
         report = json.loads(relay("wal", "check", str(self.folder / "data" / "cluster" / "log"), "--json"))
         self.assertEqual((report["sound"], report["torn_bytes"]), (True, 0))
         self.assertGreater(report["records"], 10)
 
-    def test_node(self) -> None:
+    def test_node_has_all_data(self) -> None:
         """A node that starts on the data has everything."""
         config, port = self.configuration(), free_port()
         config["cluster"]["listen"] = f"tcp:{port}:interface=127.0.0.1"
@@ -351,7 +351,7 @@ class Format2NodeTests(SingleNodeChecks, FixtureCase):
 
     archive, record = DATA / "format2" / "node.tar.xz", DATA / "format2" / "written.json"
 
-    def test_node(self) -> None:
+    def test_node_has_all_data(self) -> None:
         """A node that starts on the data has everything."""
         self.start_node(self.configuration())
         self.check_messages()
@@ -366,7 +366,7 @@ class Format2ClusterTests(FixtureCase):
 
     archive, record = DATA / "format2" / "cluster.tar.xz", DATA / "format2" / "cluster.json"
 
-    def test_cluster(self) -> None:
+    def test_cluster_has_all_data(self) -> None:
         """Three nodes that start on the data form the same cluster and have everything."""
         rows = dump(self.folder / "n1") + dump(self.folder / "n3")  # Each node queues its own webhook events.
         cluster = ClusterProcesses(3, **self.configuration())

@@ -99,13 +99,13 @@ class WordTests(SampleCase):
                     headings = re.findall(r"^#+ (.*)", target.read_text("utf-8").lower(), re.MULTILINE)
                     self.assertIn(anchor, [re.sub(r"[^\w -]", "", each).replace(" ", "-") for each in headings], name)
 
-    def test_plugins(self) -> None:
+    def test_plugin_samples_import(self) -> None:
         """The modules in the plugin guide can be imported."""
         for sample in self.of("python", "guides/plugins.md"):
             if not sample.runs:
                 exec(compile(sample.code, sample.place, "exec"), {"__name__": "sample"})
 
-    def test_types(self) -> None:
+    def test_browser_samples_type_check(self) -> None:
         """The browser samples pass ``tsc --strict`` with relay's type declarations."""
         require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
@@ -141,14 +141,14 @@ class ReadmeTests(SampleCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout.splitlines()
 
-    def test_shell(self) -> None:
+    def test_shell_example_reads_its_message(self) -> None:
         """The first example reads back the message that it publishes."""
         require("curl")
         published, read = map(json.loads, self.output("sh", "sh"))
         events = [(event["offset"], event["body"]) for event in read["events"]]
         self.assertEqual(events, [(published["offset"], {"text": "hello"})])
 
-    def test_python(self) -> None:
+    def test_python_example_prints_its_comments(self) -> None:
         """The program prints what its comments say."""
         self.assertEqual(self.output("python", sys.executable), ["room.1 {'text': 'hello'}", "6"])
 

@@ -77,7 +77,7 @@ class ChatModerationTests(ExampleTestCase):
     def publish(self, guest: Guest, body: Any, name: str = "room.1", **more: Any) -> Message:
         return guest.answer(guest.send(kinds.PUBLISH, name, body, **more))
 
-    def test_rewritten(self):
+    def test_listed_words_are_filtered(self):
         """Words of the list reach nobody; other publications are as they were."""
         self.publish(self.ann, {"text": "what the Heck"})
         self.publish(self.ann, b"fine", codec=kinds.TEXT)
@@ -97,7 +97,7 @@ class ChatModerationTests(ExampleTestCase):
         seq = self.root.send(kinds.SUBSCRIBE, "room.staff")
         self.assertEqual(self.root.answer(seq).kind, kinds.REPLY)
 
-    def test_mute(self):
+    def test_muted_user_cannot_publish(self):
         """A moderator mutes a user, who is told; until it ends the user's publications are refused."""
         seq = self.eve.send(kinds.PULL, "moderation.rooms.mute", {"user": "ann"})
         self.assertEqual(self.code(self.eve.answer(seq)), 1403)
@@ -127,7 +127,7 @@ class TokenEchoTests(ExampleTestCase):
     def pull(self, name: str, body: Any = None, **more: Any) -> int:
         return self.ann.send(kinds.PULL, name, body, **more)
 
-    def test_authenticates(self):
+    def test_forged_token_is_refused(self):
         """The token names the user; a forged one is refused, and not taken for anonymous."""
         self.assertEqual(self.ann.connection.session.user, "ann")
         self.assertEqual(self.ann.connection.session.identity.method, "token_echo")
@@ -136,7 +136,7 @@ class TokenEchoTests(ExampleTestCase):
         self.assertEqual(forged.goodbye().reason, kinds.UNAUTHORIZED)
         self.assertRaises(Unauthenticated, self.plugin.user_of, "echo")
 
-    def test_echo(self):
+    def test_echo_returns_body_codec_and_metadata(self):
         """Body, codec and metadata come back as they went."""
         answer = self.ann.answer(self.pull("demo.say", b"\x00\x01", codec=99, metadata={"k": "v"}))
         self.assertEqual((answer.body, answer.codec, answer.get(kinds.METADATA)), (b"\x00\x01", 99, {"k": "v"}))
@@ -166,7 +166,7 @@ class TokenEchoTests(ExampleTestCase):
         self.core.pass_time(40)
         self.assertEqual((self.application.running, len(self.core.hub.sessions)), (0, 0))
 
-    def test_countdown(self):
+    def test_countdown_streams_and_cancels(self):
         """Several replies, the last without ``more``; cancelling ends them."""
         self.pull("demo.countdown", {"start": 2, "every_s": 0.1})
         self.core.pass_time(1)
@@ -179,7 +179,7 @@ class TokenEchoTests(ExampleTestCase):
         self.assertEqual(self.application.running, 0)
         self.assertEqual(self.ann.take()[-1].kind, kinds.ERROR)
 
-    def test_login(self):
+    def test_login_rebinds_caller(self):
         """A handler binds its caller to another user."""
         answer = self.ann.answer(self.pull("demo.login", self.plugin.token_for("bob").encode(), codec=kinds.TEXT))
         self.assertEqual((self.body(answer), self.ann.connection.session.user), ("bob", "bob"))

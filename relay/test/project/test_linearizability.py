@@ -180,11 +180,11 @@ class CommandTests(SynchronousTestCase):
             status = main([str(folder)])
         return status, output.getvalue()
 
-    def test_agreement(self) -> None:
+    def test_agreement_prints_only_count(self) -> None:
         """Only the count is printed."""
         self.assertEqual(self.run_main("etcd_000.log true\netcd_001.log false\n"), (0, "2 of 2\n"))
 
-    def test_disagreement(self) -> None:
+    def test_disagreement_names_history_and_fails(self) -> None:
         """The history is named and the status is 1."""
         self.assertEqual(
             self.run_main("etcd_000.log true\netcd_001.log true\n"),

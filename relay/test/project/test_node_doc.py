@@ -51,7 +51,7 @@ class Page(SynchronousTestCase):
         """The newest that somebody got."""
         return json.loads(guest.take(kinds.EVENT)[-1].body)
 
-    def test_arena(self) -> None:
+    def test_arena_sample_works(self) -> None:
         """Twenty states a second, input without an answer, and who is cut off is gone at once."""
         ann, bob = self.core.guest("ann", features=["resume"]), self.core.guest("bob")
         ann.send(kinds.SUBSCRIBE, "arena.state")

@@ -41,7 +41,7 @@ class CopyCase(SynchronousTestCase):
 class CopiedTests(CopyCase):
     """Unit, rotation, containers."""
 
-    def test_unit(self) -> None:
+    def test_systemd_accepts_unit(self) -> None:
         """systemd has nothing against it, once the programs are where they are installed."""
         analyze = require("systemd-analyze")
         text = self.block("systemd.md", "[Unit]").replace("/opt/relay/bin", os.path.dirname(sys.executable))
@@ -51,7 +51,7 @@ class CopiedTests(CopyCase):
         said = [line for line in done.stderr.splitlines() if "relay.service" in line]
         self.assertEqual((done.returncode, said), (0, []), done.stderr)
 
-    def test_rotation(self) -> None:
+    def test_logrotate_rules_rotate_log(self) -> None:
         """logrotate takes the rules, and moves a log away that the node then begins anew."""
         logrotate = require("logrotate")
         log = self.folder / "relay.log"
@@ -63,7 +63,7 @@ class CopiedTests(CopyCase):
         subprocess.run(command, check=True, capture_output=True)
         self.assertEqual((log.exists(), (self.folder / "relay.log.1").read_text()), (False, "a line\n"))
 
-    def test_containers(self) -> None:
+    def test_container_files_are_valid(self) -> None:
         """The compose file's variables make the configuration of ``relay init`` one that others reach; the Dockerfile
         starts the node by options that there are."""
         compose = yaml.safe_load(self.block("docker.md", "services:"))["services"]["relay"]
@@ -82,7 +82,7 @@ class CopiedTests(CopyCase):
 class InitTests(CopyCase):
     """``relay init`` and the token that is made from it."""
 
-    def test_init(self) -> None:
+    def test_init_writes_private_valid_configuration(self) -> None:
         """A configuration without a mistake, that nobody else may read, each time with another secret."""
         runner = CliRunner()
         secrets = set()

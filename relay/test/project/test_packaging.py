@@ -83,7 +83,7 @@ def build_wheel(**environment: str) -> Path:
 class SourceDistributionTests(SynchronousTestCase):
     """The contents of the source distribution."""
 
-    def test_contents(self) -> None:
+    def test_sdist_has_all_sources_and_no_leftovers(self) -> None:
         """It has every source file, including tests, docs, scripts and C headers, and none of the leftovers."""
         sdist, sources = build_sdist()
         with tarfile.open(sdist) as archive:
@@ -104,7 +104,7 @@ class WheelTests(SynchronousTestCase):
         run("-m", "pip", "install", "--no-deps", "--no-compile", f"--target={target}", str(wheel))
         return target
 
-    def test_contents(self) -> None:
+    def test_wheel_omits_tests_and_c_sources(self) -> None:
         """It has all of the package except the tests and the C sources."""
         with zipfile.ZipFile(build_wheel(CC="false")) as archive:
             found = {name for name in archive.namelist() if ".dist-info/" not in name}

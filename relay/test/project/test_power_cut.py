@@ -93,7 +93,7 @@ os.pwrite(f, b"B" * 1536, 512)
             seen.add(tuple(each[:1] for each in sectors))
         self.assertGreater(len(seen), 3)
 
-    def test_sqlite(self):
+    def test_sqlite_needs_sync_to_survive(self):
         """SQLite with ``synchronous=FULL`` keeps what it committed; with OFF it does not: the model has teeth."""
         kept = {}
         for level in ("FULL", "OFF"):

@@ -86,7 +86,7 @@ class Production(SynchronousTestCase):
         asyncio.run(asyncio.wait_for(talk(), 60))
         self.assertIn('"ann"', (self.folder / "relay.log").read_text().replace("'", '"'))
 
-    def test_alerts(self) -> None:
+    def test_alerts_use_existing_metrics(self) -> None:
         """Every metric that an alert looks at is one of a node or of a cluster."""
         node = self.node()
         groups = yaml.safe_load((PRODUCTION / "alerts.yaml").read_text())["groups"]
@@ -96,7 +96,7 @@ class Production(SynchronousTestCase):
                 names = set(re.findall(r"\b(?:relay|process)_\w+", rule["expr"]))
                 self.assertEqual({name for name in names if name not in there}, set(), rule["alert"])
 
-    def test_dashboard(self) -> None:
+    def test_dashboard_uses_existing_metrics(self) -> None:
         """Every metric and label that the dashboard of Grafana asks for is one of a node in a cluster, and Prometheus
         understands what it asks."""
         port = free_port()
@@ -132,7 +132,7 @@ class Production(SynchronousTestCase):
         done = subprocess.run([require("promtool"), "check", "rules", str(file)], capture_output=True, text=True)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
-    def test_promtool(self) -> None:
+    def test_promtool_accepts_rules_and_alerts_fire(self) -> None:
         """Prometheus takes rules and configuration, and the alerts come and go as they should on one node."""
         promtool = require("promtool")
         for name in ("alerts.yaml", "prometheus.yaml"):
@@ -142,7 +142,7 @@ class Production(SynchronousTestCase):
             done = subprocess.run([promtool, *words.split()], cwd=self.folder, capture_output=True, text=True)
             self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
-    def test_systemd(self) -> None:
+    def test_systemd_accepts_unit(self) -> None:
         """systemd takes the unit."""
         analyze = require("systemd-analyze")
         text = (PRODUCTION / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
@@ -152,7 +152,7 @@ class Production(SynchronousTestCase):
         about = [line for line in done.stderr.splitlines() if "relay.service" in line]
         self.assertEqual((done.returncode, about), (0, []))
 
-    def test_logrotate(self) -> None:
+    def test_logrotate_rules_rotate_log(self) -> None:
         """logrotate takes its file, and relay begins a new log with its next line."""
         logrotate = require("logrotate")
         log = self.folder / "relay.log"

@@ -207,7 +207,7 @@ class AliasTests(SynchronousTestCase):
 class RuleTests(SynchronousTestCase):
     """What is noticed."""
 
-    def test_arguments(self) -> None:
+    def test_only_optional_arguments_may_be_added(self) -> None:
         """Optional arguments may come; none may go, change its place or become required."""
         was = "(self a b= * c= **more)"
         for fine in (was, "(self a b= x= * c= d= **more)", "(self a= b= *rest c= **more)", "(self a b= c= **more)"):

@@ -40,7 +40,7 @@ class SentTests(ReviewCase):
         except ConfigError as error:
             return str(error)
 
-    def test_lines(self) -> None:
+    def test_every_error_has_its_line_number(self) -> None:
         """All mistakes, each with its line: in YAML, and in JSON, however it is indented."""
         told = self.sent("limits:\n  frame_byte_max: 1\ntiming:\n  drain_s: soon\n")
         self.assertEqual([each.split(": ")[0] for each in told.splitlines()], ["configuration:2", "configuration:4"])
@@ -63,7 +63,7 @@ class SentTests(ReviewCase):
 class CorrectionTests(ReviewCase):
     """Each common mistake is told with the line that was meant."""
 
-    def test_lines(self) -> None:
+    def test_each_kind_of_error_gets_a_correction(self) -> None:
         """One of each kind."""
         for text, line in (
             ("listeners: [{address: '127.0.0.1:8080'}]", "address: tcp:8080:interface=127.0.0.1"),
@@ -104,7 +104,7 @@ class CorrectionTests(ReviewCase):
 class AllAtOnceTests(ReviewCase):
     """One run tells them all."""
 
-    def test_everything(self) -> None:
+    def test_all_errors_are_reported_together(self) -> None:
         """Wrong names, values, addresses and what does not fit together, with their lines; and no more."""
         text = (
             "limits:\n  frame_byte_max: 1\n  channels_max: many\n"
@@ -121,7 +121,7 @@ class AllAtOnceTests(ReviewCase):
             self.assertTrue(any(words in each for each in sentences), (words, sentences))
         self.assertLessEqual(len(sentences), 9, sentences)
 
-    def test_tabs(self) -> None:
+    def test_tab_indentation_is_reported_and_tolerated(self) -> None:
         """Lines that begin with a tab are told with spaces, and the file is read on."""
         sentences = self.told("limits:\n\tchannels_max: 5\n\tframe_byte_max: 5\n")
         self.assertEqual(len(sentences), 3, sentences)
@@ -129,12 +129,12 @@ class AllAtOnceTests(ReviewCase):
         self.assertIn("did you mean frame_bytes_max?", sentences[2])
         self.assertIn("begins with a tab", self.sentence("limits:\n\tchannels_max: 5\n"))
 
-    def test_utf16(self) -> None:
+    def test_utf16_file_is_read(self) -> None:
         """What Windows calls Unicode is read."""
         for encoding in ("utf-16", "utf-8-sig"):
             self.assertEqual(self.load("data: ä\n".encode(encoding)).data, "ä")
 
-    def test_plugins(self) -> None:
+    def test_plugin_import_errors_are_reported(self) -> None:
         """They are imported, also from beside the file; each that cannot be is told."""
         path = Path(self.file("handlers: {plugins: ['beside_it:Plugin', 'nowhere_at_all:x', 'beside_it:Plugn']}"))
         (path.parent / "beside_it.py").write_text("class Plugin:\n    name = 'beside'\n")
@@ -160,7 +160,7 @@ class AllAtOnceTests(ReviewCase):
 class PortTests(ConfigCase):
     """Ports that others have, and ``--port``."""
 
-    def test_moved(self) -> None:
+    def test_listener_port_can_be_changed(self) -> None:
         """The page's by itself, another one by its name."""
         config = moved(Config(), ["8081", "stream=8001"])
         addresses = ["tcp:8081:interface=127.0.0.1", "tcp:8001:interface=127.0.0.1"]
@@ -191,7 +191,7 @@ class PortTests(ConfigCase):
 class PathTests(ConfigCase):
     """Paths as a shell has them."""
 
-    def test_found(self) -> None:
+    def test_paths_are_expanded_and_resolved(self) -> None:
         """Home, variables and files beside the configuration; what exists as it is written stays."""
         folder = Path(self.mktemp()).absolute()
         folder.mkdir()

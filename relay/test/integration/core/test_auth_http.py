@@ -45,7 +45,7 @@ class CallOutTests(SynchronousTestCase):
         found: Any = self.authenticator(**config).authenticate(hello, self.peer)
         return Deferred.fromCoroutine(found)
 
-    def test_question(self):
+    def test_request_has_hello_but_no_resume_secret(self):
         """The URL gets the hello, and where it came from; not the secret of a session that is to be resumed."""
         hello = Hello(
             user="ann", token="t", password="p", device="phone", realm="r", client="c/1", info={"a": [1]},
@@ -65,7 +65,7 @@ class CallOutTests(SynchronousTestCase):
             },
         )  # fmt: skip
 
-    def test_identity(self):
+    def test_identity_is_taken_from_response(self):
         """200: user, realm, device, permissions, subscriptions, expiry and token id are taken from the answer."""
         waiting = self.ask(Hello(token="t"))
         answer = {
@@ -80,7 +80,7 @@ class CallOutTests(SynchronousTestCase):
         self.assertTrue(identity.permissions.allows("call", "42.x"))
         self.assertFalse(identity.permissions.allows("publish", "x"))
 
-    def test_defaults(self):
+    def test_response_with_only_user_gets_defaults(self):
         """A user is enough: the configured permissions, the listener's realm, no expiry; "" stays unbound."""
         for user in ("ann", ""):
             waiting = self.ask(Hello(), permissions=Permit(publish=("a",)))
@@ -102,7 +102,7 @@ class CallOutTests(SynchronousTestCase):
             self.agent.answer(code, body)
             self.assertEqual(str(self.failureResultOf(waiting, Unauthenticated).value), text)
 
-    def test_undecided(self):
+    def test_bad_response_leaves_login_undecided(self):
         """Everything else cannot be told now: other statuses, no or a broken answer, one that makes no sense."""
         answers: list[Any] = [
             lambda: self.agent.answer(500, b"{}"),
@@ -162,7 +162,7 @@ class CallOutTests(SynchronousTestCase):
         found = authenticator.authenticate(Hello(), self.peer)
         found.close()
 
-    def test_configuration(self):
+    def test_invalid_settings_abort_startup(self):
         """A URL of another kind, an unread secret or a bad pattern stops the start."""
         verifyObject(IAuthenticator, self.authenticator())
         wrong: list[dict[str, Any]] = [

@@ -108,7 +108,7 @@ class Moving(SynchronousTestCase):
 class MovingNodes(Moving):
     """Real processes; one start for all."""
 
-    def test_nodes(self):
+    def test_sessions_migrate_between_real_nodes(self):
         """Everything that clients see."""
         channels = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
         with cluster(channels=channels) as nodes:

@@ -82,7 +82,7 @@ class Stalled(TestCase):
         self.assertEqual(arrived, sorted(set(arrived)))
         return arrived, sum(gaps)
 
-    async def test_newest(self) -> None:
+    async def test_stalled_client_gets_newest_state(self) -> None:
         """By the key alone, whatever the policy: over TCP, TLS, WebSocket, both, and the secure channel."""
         for scheme in ("tcp", "tls", "ws", "wss", "secure"):
             arrived, _ = await self.stall(scheme, conflation_key="state")

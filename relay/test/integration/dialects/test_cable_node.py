@@ -95,7 +95,7 @@ class BackEnds(SynchronousTestCase):
             client.sendall(PING)
         self.assert_got(PONG)
 
-    def test_grpc(self) -> None:
+    def test_grpc_back_end_methods_work(self) -> None:
         """So does each method."""
         channel = grpc.insecure_channel(f"127.0.0.1:{self.port}", [("grpc.enable_http_proxy", 0)])
         self.addCleanup(channel.close)

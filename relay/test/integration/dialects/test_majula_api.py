@@ -57,7 +57,7 @@ class Requests(WebCase):
         self.pass_time(16)
         self.assertEqual(self.taken(stream), b": ping\n\n")
 
-    def test_send(self) -> None:
+    def test_send_reaches_clients_users_and_nodes(self) -> None:
         """To a client that listens, to a user of relay, and to another node."""
         stream, far = self.begin("/majula/h/bob"), self.core.guest("majula:node2")
         self.taken(stream)
@@ -68,7 +68,7 @@ class Requests(WebCase):
         self.ask("/majula/send?target_node=node2&target_client=bob&msg=m")
         self.assertEqual([(each.name, each.body) for each in far.take()], [("bob", b'"m"')])
 
-    def test_rpc(self) -> None:
+    def test_rpc_replies_match_their_requests(self) -> None:
         """The answer comes when the provider has given it, each to its own request."""
         eve = self.core.guest("eve")
         eve.send(kinds.REGISTER, "calc.add")
@@ -183,14 +183,14 @@ class Admitted(WebCase):
 class Packages(WebCase):
     """Over WebSocket."""
 
-    def test_example(self) -> None:
+    def test_captured_call_gives_captured_result(self) -> None:
         """The captured call has the captured result."""
         said = b'{"method":"RPC","fun":"add","invokeid":3,'
         said += b'"args":{"_target_node":"node1","_provider":"init","a":5,"b":6}}'
         result = {"method": "RPC_RESULT", "fun": "add", "invokeid": 3, "result": {"sum": 11}}
         self.assertEqual(self.socket("/majula/ws").send(said), [result])
 
-    def test_topics(self) -> None:
+    def test_publisher_receives_own_publication(self) -> None:
         """One's own subscription gets a publication, too; methods that are unknown are passed over."""
         ann, said = self.socket("/majula/ws/ann"), {"method": "PUBLISH", "topic": "a.*", "args": {"n": 1}}
         for method in ("REGISTER_CLIENT", "HEARTBEAT", "SUBSCRIBE"):
@@ -211,7 +211,7 @@ class Packages(WebCase):
         expected = [{"source_node": "node1", "message": "text"}, {"source_node": "node2", "message": [1]}]
         self.assertEqual(ann.take(), [{"method": "PRIVATE_MESSAGE", "args": each} for each in expected])
 
-    def test_provider(self) -> None:
+    def test_client_function_becomes_procedure(self) -> None:
         """A client's function is a procedure until it is unregistered; an error in a result is a failure."""
         calc, ann, eve = self.socket("/majula/ws/calc"), self.socket("/majula/ws/ann"), self.core.guest("eve")
         calc.send({"method": "REGISTER_RPC", "fun": "add", "args": {"note": "adds"}})
@@ -239,7 +239,7 @@ class Packages(WebCase):
         far.send(kinds.REPLY, "", {"id": "node2"}, seq=far.take(kinds.PULL)[0].seq)
         self.assertEqual(ann.take()[0]["result"], {"id": "node2"})
 
-    def test_deep(self) -> None:
+    def test_deep_json_does_not_harm_receivers(self) -> None:
         """JSON that is nested as deep as can just be read costs its receivers nothing."""
         ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
@@ -312,7 +312,7 @@ class Groups(WebCase):
         self.assertEqual(self.done("raft/delete", key="k"), written)
         self.assertEqual(self.done("raft/get", key="k"), (500, {"error": "leveldb: not found"}))
 
-    def test_packages(self) -> None:
+    def test_groups_work_over_websocket(self) -> None:
         """The same by WebSocket, for so many at a time."""
         ann, said = self.socket("/majula/ws/ann"), {"invokeid": 7, "args": {"group": "g", "key": "k", "value": 1}}
         ann.send(said | {"method": "PUT_IN_GROUP"})
@@ -340,7 +340,7 @@ class Groups(WebCase):
 class Running(SynchronousTestCase):
     """A node with all of it, which is a cluster of its own."""
 
-    def test_node(self) -> None:
+    def test_node_serves_api_and_signaling(self) -> None:
         """The API, the signaling server and its port for datagrams are served."""
         port, link = free_port(), free_port()
         peers = [{"node": 1, "address": f"tcp:127.0.0.1:{link}"}]

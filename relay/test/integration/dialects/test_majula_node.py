@@ -196,7 +196,7 @@ class Process(Scene):
     """A node that runs."""
 
     @scene
-    async def test_dialled(self) -> None:
+    async def test_dialled_link_reconnects_and_carries_streams(self) -> None:
         """relay dials again after a lost link; the node reaches a client's tunnel, and uploads a file."""
         links: asyncio.Queue[tuple[Reader, Writer]] = asyncio.Queue()
         server = await asyncio.start_server(lambda *ends: links.put_nowait(ends), "127.0.0.1", 0)

@@ -49,7 +49,7 @@ class Backend(SynchronousTestCase):
         self.addCleanup(service.stdout.close)
         self.assertEqual(service.stdout.readline(), "ready\n")
 
-    def test_decisions(self) -> None:
+    def test_back_end_authenticates_and_authorizes(self) -> None:
         """Who comes in, and what they may do."""
         # Nobody can be asked yet: clients are told nothing, so that they come back by themselves.
         self.assertRaises(ConnectionError, self.client().with_ticket, "joe", "secret!!!")

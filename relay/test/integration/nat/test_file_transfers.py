@@ -77,7 +77,7 @@ class BetweenClients(Transfers):
     """Both are there."""
 
     @scene
-    async def test_sizes(self) -> None:
+    async def test_files_of_any_size_transfer(self) -> None:
         """Empty, one chunk exactly, several; sent again, a file is there at once; another is never put in its place."""
         asked: list[Incoming] = []
         await self.receiver("r1", lambda incoming: not asked.append(incoming))  # type: ignore[func-returns-value]
@@ -101,7 +101,7 @@ class BetweenClients(Transfers):
         self.assertEqual(self.names(), [])
 
     @scene
-    async def test_direct(self) -> None:
+    async def test_chunks_use_direct_path(self) -> None:
         """Chunks take the direct path once it stands; the user's client that takes files is found among others."""
         receiver = await self.receiver("r3")
         await self.client("r3")
@@ -209,7 +209,7 @@ class Liars(Transfers):
         self.assertEqual((self.names(), os.listdir(self.out)), ([], []))
 
     @scene
-    async def test_size(self) -> None:
+    async def test_wrong_size_is_rejected(self) -> None:
         """More than was offered, less, and more than the disk has."""
         say = await self.offer("a", 5, root_of(sha(b"12345")), "l2")
         await self.refused(errors.BadBody, "more than the 5 bytes", say(0, 0, sha(b"123456"), b"123456"))
@@ -220,7 +220,7 @@ class Liars(Transfers):
         await self.refused(errors.LimitExceeded, "no room", self.offer("b", 100, root_of(b""), "l2"))
 
     @scene
-    async def test_hashes(self) -> None:
+    async def test_wrong_hashes_are_rejected(self) -> None:
         """A chunk against its hash; hashes against the root, which deletes all; a piece from another user."""
         say = await self.offer("a", 5, root_of(sha(b"12345")), "l3")
         await self.refused(errors.BadBody, "does not match its hash", say(0, 0, sha(b"12345"), b"54321"))
@@ -346,7 +346,7 @@ class Shelves(SynchronousTestCase):
         """The coroutine of a new file."""
         return shelf.begin(Identity(user, "default", Permissions(EVERYTHING), "test"), "bob", name, size, root, keep_s)
 
-    def test_quotas(self) -> None:
+    def test_each_quota_is_enforced(self) -> None:
         """Each is reached, and named."""
         shelf = self.shelf(user_bytes_max=100, bytes_max=150, user_files_max=2, files_max=3, uploads_max=1)
         steps = [
@@ -453,7 +453,7 @@ class Parts(SynchronousTestCase):
         for name in ("a..b", "console.txt", "報告 (1).pdf", "a" * 200):
             check_file_name(name)
 
-    def test_bar(self) -> None:
+    def test_progress_bar_fits_terminal(self) -> None:
         """It has part, size, rate, time left and path, fits the terminal, and shows no control character."""
         line = line_of(Progress("a.bin", 500_000_000, 2_000_000_000, "direct"), 20e6, 100)
         self.assertEqual(line, "a.bin  [###---------]  25% of 2.0 GB  20.0 MB/s  1:15 left  directly")

@@ -278,7 +278,7 @@ class Names(Scene):
             await self.refused(errors.Denied, "ports of its quota", self.expose(tunnels, port=port))
 
     @scene
-    async def test_quota(self) -> None:
+    async def test_quota_spans_all_clients_of_user(self) -> None:
         """Tunnels and connections of a user count over all of its clients."""
         tunnel = await self.expose(await self.tunnels("few"), saying(b"!"))
         await self.refused(errors.LimitExceeded, "tunnels_max", self.expose(await self.tunnels("few")))
@@ -293,7 +293,7 @@ class Names(Scene):
             self.assertEqual(await exchange(*await self.visit(tunnel), bytes(200_000)), b"")
 
     @scene
-    async def test_operators(self) -> None:
+    async def test_operator_opens_only_allowed_tunnels(self) -> None:
         """They open what the client allows and nothing else, and close it; other clients cannot ask."""
         target, admin = await self.service(saying(b"!")), await self.client("admin")
         client = await self.client("device")
@@ -320,7 +320,7 @@ class Balancing(Scene):
         return await self.expose(await self.tunnels("ann"), saying(b"b"), name=name, balance=balance)
 
     @scene
-    async def test_policies(self) -> None:
+    async def test_each_balancing_policy_works(self) -> None:
         """In turn, by weight, and by the visitor's address."""
         turns, weighted = await self.two("turns", "round_robin", 3), await self.two("weights", "weighted", 3)
         self.assertEqual(b"".join([await self.first(turns) for _ in range(4)]), b"abab")
@@ -417,7 +417,7 @@ class Forwarding(Scene):
     """From client to client."""
 
     @scene
-    async def test_direct(self) -> None:
+    async def test_streams_continue_on_direct_path(self) -> None:
         """Streams begin at once, and go on when the direct path stands."""
         paths: list[str] = []
         bob = await self.stack.enter_async_context(Forwards(await self.client("bob")))

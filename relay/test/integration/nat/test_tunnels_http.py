@@ -57,7 +57,7 @@ class Web(Scene):
         return await asyncio.to_thread(ask)
 
     @scene
-    async def test_command(self) -> None:
+    async def test_command_prints_url_and_requests(self) -> None:
         """It prints the URL and each request; after SIGTERM it ends well, and the name is gone."""
         command = await self.command("expose", "http", str(await self.service(site(b"!"))), "--name", "demo")
         self.assertEqual((await command.event("open"))["url"], f"http://demo.localhost:{self.node.edge}")

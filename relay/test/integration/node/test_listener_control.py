@@ -64,7 +64,7 @@ class DrainTests(ApiCase):
             again.send(kinds.HELLO, "", {"user": "eve", "features": ("operate", "resume"), "resume": resume}, seq=0)
             self.assertEqual((len(again.got), again.goodbye().reason), (1, kinds.UNAVAILABLE))
 
-    def test_drain(self):
+    def test_drain_disconnects_clients_gradually(self):
         """Clients are asked to leave one after the other, with the address to prefer; nobody else comes in, but who
         operates the node."""
         guests = [self.core.guest(f"u{number}") for number in range(4)]
@@ -106,7 +106,7 @@ class DrainTests(ApiCase):
         states = [json.loads(line[6:])["state"] for line in said.splitlines() if line.startswith("data: ")]
         self.assertEqual((states[0], states[-1]), ("draining", "drained"))
 
-    def test_mistakes(self):
+    def test_invalid_address_is_refused(self):
         """An address that is none."""
         for body in (b'{"to":"b.example"}', b'{"over_s":-1}', b'{"over_s":1e99}'):
             self.problem(422, "drain.start", body)
@@ -122,7 +122,7 @@ class LoggerTests(ApiCase):
         LoggerOperations(self.desk, self.levels, self.clock, lambda: 1000.0 + self.clock.seconds())
         self.use(ApiConfig(this_machine="admin"))
 
-    def test_levels(self):
+    def test_log_level_applies_until_reset(self):
         """A level holds for the names below, for a while or until it is reset, and over a reload."""
         self.levels({"log_namespace": "relay.core.gate", "log_level": LogLevel.info})
         found = self.json("logger.set", b'{"logger":"relay.core.gate","level":"debug","for_s":60}')
@@ -141,7 +141,7 @@ class LoggerTests(ApiCase):
         self.json("logger.reset")
         self.assertIs(self.levels.level("anything"), LogLevel.info)
 
-    def test_mistakes(self):
+    def test_invalid_level_or_name_is_refused(self):
         """Levels that there are not, names that are none."""
         for body in (b"{}", b'{"level":"loud"}', b'{"level":"info","logger":"a..b"}', b'{"level":"info","for_s":-1}'):
             self.problem(422, "logger.set", body)
@@ -150,13 +150,13 @@ class LoggerTests(ApiCase):
 class DeclaredTests(SynchronousTestCase):
     """Settings of a new listener."""
 
-    def test_forms(self):
+    def test_listener_is_given_as_object_or_yaml(self):
         """An object, or the same as YAML."""
         wanted = Listener(name="extra", address="tcp:9000", protocols=("relay",))
         for settings in ({"address": "tcp:9000", "protocols": ["relay"]}, "{address: tcp:9000, protocols: [relay]}"):
             self.assertEqual(read_listener("extra", settings, {}), wanted)
 
-    def test_mistakes(self):
+    def test_errors_suggest_a_fix(self):
         """Each with what would be right."""
         for settings, words in (
             ({"adress": "tcp:1"}, "did you mean address"), ({"address": "tcp:1", "protocols": ["rely"]}, "relay"),
@@ -165,7 +165,7 @@ class DeclaredTests(SynchronousTestCase):
         ):  # fmt: skip
             self.assertIn(words, str(self.assertRaises(RelayError, read_listener, "extra", settings, {})))
 
-    def test_secrets(self):
+    def test_log_omits_listener_secrets(self):
         """The log shows which listener it is, and no key: not of settings, of a text, or of one that cannot be read."""
         settings = {"address": "udp:9000", "kcp": {"key": "hidden"}}
         shown = StartListener(listener="a", settings=settings).shown()
@@ -176,7 +176,7 @@ class DeclaredTests(SynchronousTestCase):
             self.assertIn("(line 1, column", str(error))
             self.assertNotIn("hidden", str(error))
 
-    def test_over(self):
+    def test_runtime_changes_survive_reload(self):
         """What was started and stopped holds over a reload; what the file has, too, is the file's."""
         web, stream, extra = (Listener(name=name, address="tcp:0") for name in ("web", "stream", "extra"))
         switched = ListenerOverrides()
@@ -209,7 +209,7 @@ class NodeTests(SynchronousTestCase):
         """Of the listeners, by name."""
         return {each["listener"]: each["state"] for each in operate(self.node, "listener.list", {})["listeners"]}
 
-    def test_listeners(self) -> None:
+    def test_listeners_start_and_stop_at_run_time(self) -> None:
         """A new one with any free port works at once, is named, and goes; its client is told; one of the file stops
         and starts, over a reload; mistakes are told as for the file."""
         settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["relay"]}

@@ -76,11 +76,11 @@ class PassedSocketTests(SynchronousTestCase):
             self.assertEqual(node.stop(), 0)
             self.assertEqual(path.stat().st_mode & 0o777, 0o600)
 
-    def test_uv(self) -> None:
+    def test_passed_socket_works_on_uv(self) -> None:
         """On relay's reactor."""
         self.check("auto")
 
-    def test_epoll(self) -> None:
+    def test_passed_socket_works_on_epoll(self) -> None:
         """On Twisted's."""
         self.check("epoll")
 
@@ -88,7 +88,7 @@ class PassedSocketTests(SynchronousTestCase):
 class LogTests(SynchronousTestCase):
     """A log file that is moved away."""
 
-    def test_rotation(self) -> None:
+    def test_sigusr1_reopens_log_file(self) -> None:
         """SIGUSR1, as rules for twistd's logs send it: the node goes on, in a new file."""
         node = NodeProcess()
         self.addCleanup(node.close)
@@ -126,10 +126,10 @@ class FailedStartTests(SynchronousTestCase):
             self.assertNotIn("Traceback", node.log)
             self.assertFalse(path.exists())
 
-    def test_uv(self) -> None:
+    def test_failed_start_on_uv(self) -> None:
         """On relay's reactor."""
         self.check("auto")
 
-    def test_epoll(self) -> None:
+    def test_failed_start_on_epoll(self) -> None:
         """On Twisted's."""
         self.check("epoll")

@@ -243,7 +243,7 @@ class WorkerTests(SynchronousTestCase):
 
         tried(body)
 
-    def test_metrics(self):
+    def test_metrics_cover_all_workers(self):
         """They are those of all workers."""
 
         def counts() -> list[float | None]:
@@ -260,7 +260,7 @@ class WorkerTests(SynchronousTestCase):
         with running({"workers": WORKERS}) as own:  # at the shared one, sessions of other tests end at any time
             tried(body)
 
-    def test_operators(self):
+    def test_admin_operations_cover_all_workers(self):
         """Lists, levels of the log, listeners and a drain are about all workers, whichever is asked."""
         operate = ClientOptions(operates=True)
 
@@ -313,7 +313,7 @@ class WorkerTests(SynchronousTestCase):
         node()
         tried(body)
 
-    def test_histories(self):
+    def test_histories_are_shared_by_workers(self):
         """One for all workers, on the disk and in memory: each event once and in order, and what was missed."""
 
         async def body(stack: AsyncExitStack, channel: str) -> None:
@@ -364,7 +364,7 @@ class WorkerTests(SynchronousTestCase):
 
         tried(body)
 
-    def test_killed(self):
+    def test_killed_worker_is_replaced(self):
         """A worker that dies costs its clients a reconnect, the others nothing, and there is another one."""
 
         async def body(stack: AsyncExitStack) -> None:
@@ -402,7 +402,7 @@ class WorkerTests(SynchronousTestCase):
 
         tried(body)
 
-    def test_reload(self):
+    def test_sighup_reloads_all_workers(self):
         """SIGHUP is for all of them."""
 
         async def body(stack: AsyncExitStack) -> None:
@@ -424,7 +424,7 @@ class WorkerTests(SynchronousTestCase):
 class MovingTests(Moving):
     """Sessions whose clients come back at another worker."""
 
-    def test_moves(self):
+    def test_sessions_migrate_between_workers(self):
         """They go on there."""
 
         async def body(stack: AsyncExitStack) -> None:
@@ -527,7 +527,7 @@ class DatagramTests(SynchronousTestCase):
         """By the id that the server gave the connection."""
         self.check("udp")
 
-    def test_kcp(self):
+    def test_kcp_session_is_found_across_workers(self):
         """By asking everybody."""
         self.check("kcp", f"?cipher=aes-256-gcm&key={KCP_KEY}")
 
@@ -548,7 +548,7 @@ class DatagramTests(SynchronousTestCase):
 class StopTests(SynchronousTestCase):
     """The end of all."""
 
-    def test_stop(self):
+    def test_sigterm_stops_all_workers(self):
         """SIGTERM ends all processes in order, and leaves nothing."""
         made = NodeProcess({"workers": WORKERS})
         self.addCleanup(made.close)
@@ -558,7 +558,7 @@ class StopTests(SynchronousTestCase):
         self.assertFalse(Path(f"/proc/{other}").exists())
         self.assertNotIn("Traceback", made.log)
 
-    def test_alone(self):
+    def test_workers_exit_when_first_is_killed(self):
         """When the first is killed, the others end."""
         made = NodeProcess({"workers": WORKERS})
         self.addCleanup(made.close)
@@ -571,7 +571,7 @@ class StopTests(SynchronousTestCase):
 class ConfigTests(SynchronousTestCase):
     """The setting."""
 
-    def test_number(self):
+    def test_worker_count_is_number_or_per_core(self):
         """A number, or one for each core; in the environment, too."""
         self.assertEqual(count_of(Config()), 1)
         self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "3"})), 3)
@@ -580,14 +580,14 @@ class ConfigTests(SynchronousTestCase):
             with self.assertRaisesRegex(ConfigError, "workers: expected a whole number"):
                 load(None, {"RELAY_WORKERS": wrong})
 
-    def test_system(self):
+    def test_missing_port_sharing_is_reported(self):
         """Where the system cannot share ports, a sentence says so."""
         self.patch(identity, "can_share", lambda: False)
         self.assertEqual((problems(Config()), problems(Config(workers="auto"))), ([], []))
         (problem,) = problems(Config(workers=2))
         self.assertIn("this system does not spread", problem)
 
-    def test_nodes(self):
+    def test_several_nodes_get_one_process_each(self):
         """Several nodes have one process each."""
         (problem,) = problems(Config(workers=2, mesh=Mesh(secret="s" * 16)))
         self.assertIn("cannot be combined with the mesh section", problem)

@@ -50,7 +50,7 @@ async def surely(ask: Callable[[], Awaitable[T]]) -> T:
 class WorkerNodes(SynchronousTestCase):
     """One cluster for all of it, as five processes take a while to start."""
 
-    def test_nodes(self):
+    def test_all_features_work_across_workers(self):
         """Messages, histories, queues, keys, operators and wills."""
         with cluster(before=with_workers, channels=CHANNELS, cluster={"profile": "wan"}) as self.nodes:
             asyncio.run(self.all())

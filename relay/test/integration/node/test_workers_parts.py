@@ -67,7 +67,7 @@ class WorkTests(SynchronousTestCase):
         """One question."""
         self.other.ask(0, what, number, int, self.heard)
 
-    def test_answers(self) -> None:
+    def test_replies_and_errors_return_in_order(self) -> None:
         """Answers and errors come back in order; what nobody does is an error, too."""
         self.cluster.settle()
         self.ask(21)
@@ -89,7 +89,7 @@ class WorkTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(self.heard[1:], [0, 2])
 
-    def test_lost(self) -> None:
+    def test_lost_worker_gives_unknown_outcome(self) -> None:
         """What was asked of a worker that is gone may have been done."""
         self.cluster.settle()
         self.ask(1)
@@ -176,7 +176,7 @@ class TellingTests(SynchronousTestCase):
 class TableTests(SynchronousTestCase):
     """What all workers have, as revoked tokens."""
 
-    def test_put(self) -> None:
+    def test_changes_reach_every_worker(self) -> None:
         """Each hears of each change, wherever it was made; one that comes later hears what is so then."""
         cluster = MessageCluster(2)
         heard: tuple[list[Any], list[Any]] = ([], [])
@@ -206,7 +206,7 @@ class TableTests(SynchronousTestCase):
 class LineTests(SynchronousTestCase):
     """What worker 0 tells a process that it has started."""
 
-    def test_configuration(self) -> None:
+    def test_long_configuration_arrives_whole(self) -> None:
         """It comes whole, with its secrets, however long it is."""
         key = "k" * 100_000
         config = Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret=key),)))
@@ -230,7 +230,7 @@ class LineTests(SynchronousTestCase):
 class SocketTests(SynchronousTestCase):
     """The listening sockets of all workers."""
 
-    def test_port(self) -> None:
+    def test_workers_share_the_chosen_port(self) -> None:
         """All have the port that the system chose for the first; the copies are closed with the listener."""
         for transport, address in (("stream", "tcp:0:interface=127.0.0.1"), ("udp", "udp:127.0.0.1:0")):
             listener = Listener(name="a", address=address, transport=transport)  # type: ignore[arg-type]  # as above
@@ -280,7 +280,7 @@ class SocketTests(SynchronousTestCase):
 class MqttTests(SynchronousTestCase):
     """Which sessions are the first worker's."""
 
-    def test_outlives(self) -> None:
+    def test_persistent_sessions_are_announced(self) -> None:
         """Those that are to be found again, as soon as that is known."""
         old = b"\x00\x04MQTT\x04%b\x00\x00" + codec.text("me")
         new = b"\x00\x04MQTT\x05%b\x00\x00%b" + codec.text("me")

@@ -81,7 +81,7 @@ def remove(path: str) -> None:
 class AddressTests(SynchronousTestCase):
     """What is made of the address in the configuration."""
 
-    def test_completed(self):
+    def test_missing_options_get_defaults(self):
         """Backlog, and for Unix sockets mode and lock, are added where they are not given."""
         for address, expected in (
             ("tcp:80", "tcp:80:backlog=4096"),
@@ -93,7 +93,7 @@ class AddressTests(SynchronousTestCase):
         ):
             self.assertEqual(completed(Listener(address=address)), expected)
 
-    def test_words(self):
+    def test_backslash_escapes_are_parsed(self):
         """A quoted colon does not part, a quoted backslash does not quote."""
         self.assertEqual(endpoint_words("a:b\\:c:d\\\\:e"), ["a", "b\\:c", "d\\\\", "e"])
 
@@ -169,13 +169,13 @@ class KindsOfAddressTests(ListenCase):
             Path(name).write_bytes(data)
         return Tls(certificate=names[0], key=names[1])
 
-    async def test_tcp(self):
+    async def test_listens_on_tcp(self):
         """TCP, at a port that the system chooses."""
         service = self.start()
         self.assertEqual(await self.served(f"tcp:127.0.0.1:{service.port()}"), "tcp")
         self.assertEqual(self.gate.asked, [("127.0.0.1", ANYWHERE)])
 
-    async def test_tcp6(self):
+    async def test_listens_on_tcp_over_ipv6(self):
         """TCP over IPv6."""
         service = self.start("tcp6:0:interface=\\:\\:1")
         self.assertEqual(await self.served(f"tcp:\\:\\:1:{service.port()}"), "tcp")
@@ -266,7 +266,7 @@ class InTheWayTests(ListenCase):
         self.assertIn("not a socket", self.refusal(self.service(f"unix:{path}")))
         self.assertTrue(os.path.exists(path))
 
-    def test_certificate(self):
+    def test_unreadable_certificate_fails_early(self):
         """A certificate that cannot be read, already when the service is made."""
         self.assertRaises(ConfigError, self.service, tls=Tls(certificate="/nowhere", key="/nowhere"))
 
@@ -295,7 +295,7 @@ class LiveTests(ListenCase):
         service.startService()
         await self.served(f"tcp:127.0.0.1:{service.port()}")
 
-    async def test_privileged(self):
+    async def test_privileged_port_is_bound_once(self):
         """What listens before privileges are dropped does not listen again afterwards."""
         service = self.service()
         service.privilegedStartService()

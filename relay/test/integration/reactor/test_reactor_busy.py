@@ -96,7 +96,7 @@ class BusyPeerTests(ReactorTestCase):
         """Listen on a free port of loopback."""
         return self.reactor.listenTCP(0, servers, interface="127.0.0.1")
 
-    def test_tcp(self) -> None:
+    def test_busy_tcp_peer_does_not_starve_others(self) -> None:
         """The others have a turn after each portion."""
         protocol = Slow()
         self.flood(protocol, self.listen_tcp, _connect)
@@ -117,7 +117,7 @@ class BusyPeerTests(ReactorTestCase):
         self.flood(protocol, lambda servers: self.reactor.listenUNIX("busy", servers), _connect_unix)
         self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
 
-    def test_paused(self) -> None:
+    def test_paused_protocol_gets_data_after_resume(self) -> None:
         """A protocol that paused hears nothing until it resumes, and then all."""
         protocol = Pausing()
         self.flood(protocol, self.listen_tcp, _connect)

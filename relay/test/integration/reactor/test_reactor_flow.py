@@ -67,7 +67,7 @@ class Puller(Producer):
 class ProducerTests(ReactorTestCase):
     """Back-pressure through ``registerProducer``."""
 
-    def test_push(self) -> None:
+    def test_push_producer_is_paused_and_resumed(self) -> None:
         """A push producer is paused while the peer does not read, and resumed; all its data arrives."""
 
         async def body() -> None:
@@ -86,7 +86,7 @@ class ProducerTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_pull(self) -> None:
+    def test_pull_producer_is_asked_for_more(self) -> None:
         """A pull producer is asked for more each time all is sent, and the close waits for it."""
 
         async def body() -> None:
@@ -98,7 +98,7 @@ class ProducerTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_stopped(self) -> None:
+    def test_producer_is_stopped_on_connection_loss(self) -> None:
         """A producer is told when the connection is lost, before the protocol, and one that comes later at once."""
 
         async def body() -> None:
@@ -152,7 +152,7 @@ def make_certificate() -> PrivateCertificate:
 class TlsTests(ReactorTestCase):
     """TLS through Twisted's protocol."""
 
-    def test_ssl(self) -> None:
+    def test_ssl_carries_data_and_closes_cleanly(self) -> None:
         """listenSSL and connectSSL carry data and producers, and end in order."""
         certificate = make_certificate()
 

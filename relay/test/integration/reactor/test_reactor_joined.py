@@ -172,11 +172,11 @@ class JoinedOutputTests(SynchronousTestCase):
 class TurnTests(ReactorTestCase):
     """The end of a turn on a running reactor."""
 
-    def test_interface(self) -> None:
+    def test_reactor_provides_turn_end_interface(self) -> None:
         """The reactor says that it can run a callable at the end of the turn."""
         verifyObject(IReactorTurn, self.reactor)
 
-    def test_order(self) -> None:
+    def test_callables_run_in_order_at_turn_end(self) -> None:
         """Callables run at the end of the turn in the order given, and one that they ask for, a turn later."""
         seen: list[str] = []
 
@@ -225,7 +225,7 @@ class TurnTests(ReactorTestCase):
         send = TcpServer._send
         self.drive(body)
 
-    def test_clock(self) -> None:
+    def test_tls_clock_runs_calls_at_turn_end(self) -> None:
         """The clock for TLS runs a call without delay at the end of the turn, can cancel it, and passes others on."""
         seen: list[str] = []
 

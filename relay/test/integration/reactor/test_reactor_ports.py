@@ -33,7 +33,7 @@ from relay.test.support.requirements import require
 class PortTests(ReactorTestCase):
     """Listening."""
 
-    def test_interface(self) -> None:
+    def test_port_provides_interface_and_frees_address(self) -> None:
         """A port provides IListeningPort, and its address can be taken again when stopListening has fired."""
 
         async def body() -> None:
@@ -48,7 +48,7 @@ class PortTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_backlog(self) -> None:
+    def test_backlog_is_passed_to_kernel(self) -> None:
         """The system gets the backlog that the caller gave, and an adopted port keeps the one that it has."""
 
         async def body() -> None:
@@ -126,7 +126,7 @@ class PortTests(ReactorTestCase):
         self.drive(body)
         self.assertEqual(len([text for text in seen if "lost its listener" in text]), 1)
 
-    def test_wave(self) -> None:
+    def test_connection_burst_is_accepted_in_batches(self) -> None:
         """A wave of connections after a long turn is accepted in few turns, not one in each."""
 
         async def body() -> None:
@@ -174,7 +174,7 @@ class AdoptTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_connection(self) -> None:
+    def test_adopted_connection_is_served_immediately(self) -> None:
         """An adopted connection is served at once, and writes and a close before uvloop has it are not lost."""
 
         async def body() -> None:
@@ -208,7 +208,7 @@ class AdoptTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_datagrams(self) -> None:
+    def test_adopted_udp_socket_works(self) -> None:
         """An adopted UDP socket receives and sends."""
 
         async def body() -> None:
@@ -244,7 +244,7 @@ class ConnectorTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_timeout(self) -> None:
+    def test_timeout_leaves_no_socket(self) -> None:
         """An attempt that takes too long fails, and leaves no socket behind."""
 
         async def body() -> None:
@@ -266,7 +266,7 @@ class ConnectorTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_stopped(self) -> None:
+    def test_attempt_can_be_stopped(self) -> None:
         """An attempt can be given up."""
 
         async def body() -> None:
@@ -299,7 +299,7 @@ class ConnectorTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_name(self) -> None:
+    def test_name_is_resolved_by_reactor_resolver(self) -> None:
         """A name is looked up with the resolver that the reactor has."""
 
         @implementer(IResolverSimple)
@@ -320,7 +320,7 @@ class ConnectorTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_ipv6(self) -> None:
+    def test_ipv6_listen_and_connect(self) -> None:
         """Addresses of IPv6 are listened on and connected to."""
 
         async def body() -> None:

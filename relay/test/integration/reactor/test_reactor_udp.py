@@ -21,7 +21,7 @@ class UdpTests(ReactorTestCase):
         self.reactor.listenUDP(0, second, interface="127.0.0.1")
         return first, second
 
-    def test_datagrams(self) -> None:
+    def test_datagrams_arrive_whole_with_address(self) -> None:
         """Datagrams arrive whole, also empty ones, with the sender's address, over uvloop's transport."""
 
         async def body() -> None:
@@ -36,7 +36,7 @@ class UdpTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_cut(self) -> None:
+    def test_oversized_datagram_is_truncated(self) -> None:
         """A datagram longer than maxPacketSize is cut to it."""
 
         async def body() -> None:
@@ -46,7 +46,7 @@ class UdpTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_connected(self) -> None:
+    def test_connected_port_reports_refusal(self) -> None:
         """A connected port sends without an address and hears when nobody listens."""
 
         async def body() -> None:
@@ -75,7 +75,7 @@ class UdpTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_error(self) -> None:
+    def test_handler_error_is_logged(self) -> None:
         """An error of datagramReceived is logged, and the port goes on."""
 
         class Fails(Datagrams):
@@ -95,7 +95,7 @@ class UdpTests(ReactorTestCase):
         self.drive(body)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)
 
-    def test_stop(self) -> None:
+    def test_stop_frees_address(self) -> None:
         """When stopListening has fired the address can be taken again, and nothing is delivered any more."""
 
         async def body() -> None:

@@ -55,7 +55,7 @@ class UnixTests(ReactorTestCase):
         self.reactor.connectUNIX(self.path, clients)
         return await servers.next(), await clients.next()
 
-    def test_echo(self) -> None:
+    def test_bytes_flow_both_ways(self) -> None:
         """Bytes go both ways over native transports, which provide IUNIXTransport."""
 
         async def body() -> None:
@@ -70,7 +70,7 @@ class UnixTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_large(self) -> None:
+    def test_large_write_survives_close(self) -> None:
         """8 MiB arrive, when the connection is closed right after the write."""
 
         async def body() -> None:
@@ -105,7 +105,7 @@ class UnixTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_descriptors(self) -> None:
+    def test_descriptors_arrive_before_their_data(self) -> None:
         """Descriptors arrive in order, and each before the bytes that were sent with it."""
         self.descriptors_pass(DescriptorRecorder)
 

@@ -34,7 +34,7 @@ INTERFACES: tuple[Any, ...] = (ITCPTransport, ITLSTransport, ISystemHandle, ILog
 class StreamTests(ReactorTestCase):
     """A TCP connection between two protocols on one reactor."""
 
-    def test_interfaces(self) -> None:
+    def test_transports_provide_twisted_interfaces(self) -> None:
         """Both ends provide what Twisted's TCP transports provide, on a native transport."""
 
         async def body() -> None:
@@ -46,7 +46,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_echo(self) -> None:
+    def test_bytes_flow_both_ways(self) -> None:
         """Bytes go both ways, in order."""
 
         async def body() -> None:
@@ -57,7 +57,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_addresses(self) -> None:
+    def test_addresses_match_and_outlive_connection(self) -> None:
         """Each end's host is the other's peer, also after the connection was lost."""
 
         async def body() -> None:
@@ -73,7 +73,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_options(self) -> None:
+    def test_tcp_options_can_be_read_and_set(self) -> None:
         """The TCP options can be read and set, and the handle is a socket that does not close the connection."""
 
         async def body() -> None:
@@ -92,7 +92,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_large(self) -> None:
+    def test_large_write_survives_close(self) -> None:
         """16 MiB arrive as they were written, when the connection is closed right after the write."""
         sent = os.urandom(MIB) * 16
 
@@ -225,7 +225,7 @@ class StreamTests(ReactorTestCase):
 class ClosingTests(ReactorTestCase):
     """How connections end, and with what reason."""
 
-    def test_abort(self) -> None:
+    def test_abort_resets_without_reentrant_callback(self) -> None:
         """Aborting drops what is not sent, resets the connection and never calls back from inside."""
 
         async def body() -> None:
@@ -341,7 +341,7 @@ class ClosingTests(ReactorTestCase):
         self.addCleanup(gc.enable)
         self.drive(body)
 
-    def test_shutdown(self) -> None:
+    def test_reactor_stop_closes_connections(self) -> None:
         """When the reactor stops, open connections are lost and their protocols hear of it."""
         ends: list[Recorder] = []
 
@@ -366,7 +366,7 @@ class PluginTests(SynchronousTestCase):
         done = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True)
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
-    def test_install(self) -> None:
+    def test_install_sets_reactor_and_event_loop(self) -> None:
         """install makes it Twisted's reactor and its loop asyncio's."""
         script = (
             "import asyncio\n"

@@ -71,7 +71,7 @@ class RoomTests(SynchronousTestCase):
             strace.terminate()
             strace.communicate()
 
-    def test_quota(self) -> None:
+    def test_disk_quota_refuses_writes_until_freed(self) -> None:
         """A quota that is reached refuses what is new, as a full disk does; the node goes on when there is room."""
         self.assertEqual(self.publish(10), "1 NoneType None")
         with self.failing("EDQUOT", "-wal", ".room"):

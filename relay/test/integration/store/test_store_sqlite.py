@@ -133,7 +133,7 @@ class RestartTests(FileCase):
         self.assertEqual((await self.load(store), await self.load(store, dead=True), await self.states(store)), before)
         self.assertEqual(await self.put(store, self.message()), [5])
 
-    async def test_budget(self) -> None:
+    async def test_realm_usage_is_recounted_at_start(self) -> None:
         """What a realm holds is counted again at the start."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(10), retained=True) for _ in range(3)])
@@ -244,7 +244,7 @@ class FullTests(FileCase):
         Faulty.fault = None
         self.assertEqual(await self.append(store, self.publication()), [2])
 
-    async def test_busy(self) -> None:
+    async def test_locked_file_fails_temporarily(self) -> None:
         """While another program holds the file, nothing is stored, temporarily."""
         self.faulty()
         store = self.store()
@@ -260,7 +260,7 @@ class FullTests(FileCase):
         Faulty.fault = None
         self.assertEqual(await self.append(store, self.publication()), [1])
 
-    async def test_unfit(self) -> None:
+    async def test_out_of_range_number_fails_only_its_batch(self) -> None:
         """A number that no file takes costs its own batch and no other."""
         store = self.store()
         batches = [
@@ -348,7 +348,7 @@ class TrimmingTests(FileCase):
         retention = Retention(messages_max=most)
         return [self.publication(bytes(n % 7), channel, retention=retention) for n in range(count)]
 
-    async def test_shares(self) -> None:
+    async def test_trimming_is_shared_by_surplus(self) -> None:
         """When one is beyond its slack they share ``trim_rows`` by their surplus; a small surplus waits for a tick."""
         store = self.store(trim_rows=200)
         await self.append(store, *self.filled("a", 900), *self.filled("b", 890), *self.filled("c", 810))
@@ -368,7 +368,7 @@ class TrimmingTests(FileCase):
             self.assertEqual(self.kept(store), expected)
             store.writer.run([])
 
-    async def test_gaps(self) -> None:
+    async def test_expired_rows_do_not_count_as_trimmed(self) -> None:
         """Publications that have expired and are gone do not count as trimmed."""
         store = self.store()
         batch = self.filled("c", 800)

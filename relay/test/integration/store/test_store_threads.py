@@ -53,7 +53,7 @@ class ThreadTests(Contract, TestCase):
         assert stores._sqlite is not None
         self.assertTrue(stores._sqlite.writer.counters.commits < 300)
 
-    async def test_concurrent(self) -> None:
+    async def test_concurrent_operations_lose_nothing(self) -> None:
         """Appends, puts, settlements and reads all at once, while the log is copied, with nothing lost."""
         stores = self.stores(wal_bytes=65_536, trim_interval_s=0.01)
         history, queues, presence = stores.history_durable, stores.queue_store, stores.presence

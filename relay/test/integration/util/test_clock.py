@@ -99,7 +99,7 @@ class TimerTests(SynchronousTestCase):
         """And an hour forward."""
         self.check("epoll", HOUR_S)
 
-    def test_client(self) -> None:
+    def test_client_timeout_ignores_clock_change(self) -> None:
         """A client on Twisted's own reactor gives up when it should, though the clock is an hour back."""
         self.check("epoll", -HOUR_S, CLIENT)
 
@@ -107,7 +107,7 @@ class TimerTests(SynchronousTestCase):
 class ClockTests(SynchronousTestCase):
     """The parts."""
 
-    def test_steady(self) -> None:
+    def test_steady_clock_starts_at_given_time(self) -> None:
         """It begins where it is told, and goes on."""
         clock = steady_clock(1000.0)
         first = clock()
@@ -128,7 +128,7 @@ class ClockTests(SynchronousTestCase):
         make_steady(clock)
         self.assertEqual(clock.seconds(), 0.0)
 
-    def test_asleep(self) -> None:
+    def test_running_host_is_not_seen_as_suspended(self) -> None:
         """A machine that runs was not suspended meanwhile."""
         before = asleep()
         self.assertGreaterEqual(before, -0.001)

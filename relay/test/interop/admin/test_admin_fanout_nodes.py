@@ -88,7 +88,7 @@ class NodesTests(SynchronousTestCase):
         for each in self.world.clients.values():
             each.tell(kind="ping")  # who says nothing for long is taken to be gone
 
-    def test_faces(self):
+    def test_all_front_ends_give_same_list(self):
         """The same list over HTTP, by command and as a client, from any node."""
         found = self.world.ask(1, "session.list")
         listed = {each["node"]: each["user"] for each in found["sessions"]}
@@ -103,7 +103,7 @@ class NodesTests(SynchronousTestCase):
         self.assertEqual((room["members"], sorted(room["nodes"])), (3, ["1", "2", "3"]))
         self.assertEqual(self.world.ask(1, "node.config", node="2")["file"], str(self.world.nodes.nodes[2].file))
 
-    def test_queue(self):
+    def test_queue_is_managed_from_any_node(self):
         """It is one row, whichever node leads it, and can be looked into and emptied from each."""
         for number in range(3):
             self.world.ask(number + 1, "push", name="job", queue="jobs", text=str(number))
@@ -113,7 +113,7 @@ class NodesTests(SynchronousTestCase):
             self.assertEqual(len(self.world.ask(node, "queue.peek", queue="jobs")["messages"]), 3)
         self.world.ask(2, "queue.purge", queue="jobs")
 
-    def test_trace(self):
+    def test_trace_spans_all_nodes(self):
         """A publication is one trace with its steps on all nodes: also where its log brings it there."""
         with self.follow(3, channel="**") as traces:
             until(partial(self.followed_everywhere, traces))
@@ -148,7 +148,7 @@ class NodesTests(SynchronousTestCase):
             os.kill(self.world.nodes.nodes[3].pid, signal.SIGCONT)
         until(lambda: self.world.ask(1, "user.list")["answered"] == 3)
 
-    def test_voters(self) -> None:
+    def test_console_changes_cluster_membership(self) -> None:
         """A node is added, gets a vote and is removed on the console of one that does not lead; each dialog says what
         it means, and each change has its line in the log."""
         require("chromium")

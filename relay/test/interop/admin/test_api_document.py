@@ -18,7 +18,7 @@ SHARE = "^/(channel|publish)"
 class DocumentTests(SynchronousTestCase):
     """All checks of schemathesis."""
 
-    def test_agrees(self):
+    def test_api_agrees_with_document(self):
         """Good requests are answered as described, bad ones refused; nothing makes the node fail."""
         command = program(SCHEMATHESIS)
         with running(CONFIG) as node, tempfile.TemporaryDirectory() as folder:

@@ -37,14 +37,14 @@ STRANGE = "<img src=x onerror=alert(1)> שרה"
 class Files(SynchronousTestCase):
     """What the console is made of."""
 
-    def test_small(self):
+    def test_console_is_small_and_self_contained(self):
         """All of it is small, and names no other server."""
         written = [each.read_text("utf-8") for each in CONSOLE.iterdir()]
         self.assertLess(sum(len(each.encode()) for each in written), BYTES_MAX)
         links = {link for each in written for link in re.findall(r"https?://[^\s\"']+", each)}
         self.assertEqual(links, {"http://www.w3.org/2000/svg"})
 
-    def test_types(self):
+    def test_console_type_checks(self):
         """They fit together, and to the table of operations."""
         require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
@@ -139,7 +139,7 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: "is read-only" in tab.one(".detail").text)
         self.assertFalse(tab.one(".actions .bad").is_enabled())
 
-    def test_drain(self):
+    def test_drain_asks_for_confirmation(self):
         """Clients are sent away after a confirmation that says how many; then others are let in again."""
         tab, client = self.tab, self.client("ann", "phone")
         sign_in(tab, self.node, "maintenance")
@@ -163,7 +163,7 @@ class Console(SynchronousTestCase):
         self.assertEqual(cells, wanted, "no name may become a formula")
         self.assertEqual(tab.complaints(), [])
 
-    def test_key(self):
+    def test_wrong_key_is_reported_and_sign_out_clears(self):
         """A wrong key is told so; who signs out leaves nothing behind."""
         tab = self.tab
         tab.driver.get(self.node.page + "console#/sessions")
@@ -176,7 +176,7 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: tab.texts("h1") == ["relay console"])
         self.assertIsNone(tab.driver.execute_script("return localStorage.getItem('relay-console')"))
 
-    def test_configuration(self):
+    def test_unsaved_configuration_is_checked(self):
         """One that is not saved yet is checked: all mistakes with their lines, in what somebody pastes, without its
         secrets."""
         tab = self.tab
@@ -195,7 +195,7 @@ class Console(SynchronousTestCase):
         tab.one("details .main").click()
         tab.wait(lambda: "limits.frame_bytes_max" in "".join(tab.texts("[role=status] code")))
 
-    def test_work(self):
+    def test_operator_tasks_work_on_every_page(self):
         """A dead letter is requeued; a message that another page publishes is followed; a token is made; every page has
         something to show and nothing to complain of."""
         tab, node = self.tab, self.node

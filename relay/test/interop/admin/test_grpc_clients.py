@@ -354,7 +354,7 @@ class Clients(SynchronousTestCase):
 class DocsTests(SynchronousTestCase):
     """The programs of docs/grpc.md, as they stand there."""
 
-    def test_samples(self):
+    def test_samples_publish_and_subscribe(self):
         """One publishes, one subscribes and hears it."""
         page = PROTO.parent / "integrations" / "grpc.md"
         require("docs")
@@ -385,7 +385,7 @@ class DocsTests(SynchronousTestCase):
 class ProxyTests(SynchronousTestCase):
     """docs/examples/proxies/nginx-grpc.conf, with nginx itself."""
 
-    def test_nginx(self):
+    def test_client_address_survives_nginx(self):
         """A session and the API through it: the client keeps its address, and is not taken to be on this machine."""
         messages, services = generated()
         node, port = NodeProcess(CONFIG), free_port()

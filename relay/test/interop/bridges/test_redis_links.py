@@ -87,7 +87,7 @@ class RedisLinkTests(LinksTestCase):
     """What links promise, and what they cost when they fail."""
 
     @inlineCallbacks
-    def test_frames(self):
+    def test_frames_arrive_whole_and_in_order(self):
         """Nodes find each other; frames arrive whole, in order, at the one that they are for."""
         (a, at_a), (b, at_b), (_, at_c) = (self.node(number) for number in (1, 2, 3))
         verifyObject(IRaftTransport, a)
@@ -162,7 +162,7 @@ class RedisLinkTests(LinksTestCase):
         yield self.until(lambda: not at_a.up)
 
     @inlineCallbacks
-    def test_login(self):
+    def test_documented_acl_is_sufficient(self):
         """An ACL user with no more than the documentation says; a password that is corrected later."""
         self.redis.ask(
             "ACL", "SETUSER", "relay", "on", ">secret", "resetchannels", "&test:*", "+publish", "+subscribe", "+auth",

@@ -55,7 +55,7 @@ class Reader:
 class SharedRedisTests(SynchronousTestCase):
     """Real processes; one start for all, as it takes most of the time."""
 
-    def test_nodes(self):
+    def test_messages_cross_nodes_despite_redis_faults(self):
         """What one client says reaches those on the other node, and Redis may fail. The nodes may do there what the
         documentation says, and no more."""
         page = (DOCS / "integrations/redis.md").read_text()

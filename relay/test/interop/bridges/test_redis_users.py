@@ -23,7 +23,7 @@ from relay.test.support.servers.redis_process import RedisProcess, sharing
 class UserTests(SynchronousTestCase):
     """One node, one start."""
 
-    def test_users(self):
+    def test_back_end_controls_logins_and_channels(self):
         """The back end decides who is let in, and who is where; also while the user is here."""
         users = {"auth_prefix": "cable-user-auth:", "follow_s": 0.1}
         config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
@@ -68,7 +68,7 @@ class SentinelTests(LinksTestCase):
     """A primary with a replica, and a Sentinel."""
 
     @inlineCallbacks
-    def test_failover(self):
+    def test_links_recover_after_sentinel_failover(self):
         """The primary dies: links are there again on the replica that was promoted."""
         replica = RedisProcess("--replicaof", "127.0.0.1", str(self.redis.port)).start()
         self.addCleanup(replica.close)

@@ -42,7 +42,7 @@ SECOND = Instance("[2001:db8::2]:7400")
 class Entries(SynchronousTestCase):
     """What other programs write."""
 
-    def test_read(self):
+    def test_all_entry_formats_are_read(self):
         """Relay's form, an address alone, gRPC's and Curator's."""
         for value, wanted in (
             (b'{"address": "h:1", "weight": 0, "draining": true, "more": 1}', Instance("h:1", 0, draining=True)),
@@ -59,7 +59,7 @@ class Entries(SynchronousTestCase):
         ):  # fmt: skip
             self.assertIsNone(instance_in(value), value[:40])
 
-    def test_mistakes(self):
+    def test_invalid_settings_are_reported(self):
         """Of the section."""
         own = OutsideService(name="s", procedures=(ServiceProcedure(name="$raft.put", path="/"),))
         for settings, part in (
@@ -140,7 +140,7 @@ class Real(WithServers):
 
         self.drive(body)
 
-    def test_etcd(self):
+    def test_etcd_registry_works(self):
         """And with a user, whose password is checked; a long answer is refused."""
         self.begin(EtcdServer())
 
@@ -163,7 +163,7 @@ class Real(WithServers):
 
         self.run_all(self.life, more)
 
-    def test_consul(self):
+    def test_consul_registry_works(self):
         """And services of others, with weights and maintenance; the configuration at a start."""
         self.begin(ConsulServer())
 
@@ -196,7 +196,7 @@ class Real(WithServers):
         timing = load(str(file), {}).timing
         self.assertEqual((timing.drain_s, timing.unready_s), (1, 3))
 
-    def test_zookeeper(self):
+    def test_zookeeper_registry_works(self):
         """And a node takes the place of the one before it at its address, with a user."""
         self.begin(ZooKeeperServer())
 
@@ -214,7 +214,7 @@ class Real(WithServers):
 class KubernetesMock(WithServers):
     """No Kubernetes runs here: the answer is made from the reference of its API."""
 
-    def test_slices(self):
+    def test_endpoint_slices_are_followed(self):
         """With a pod's certificate, namespace and token, which is renewed; ports by name; pods that go."""
         account, authority = Path(tempfile.mkdtemp(prefix="relay-pod-")), Authority("cluster")
         self.addCleanup(shutil.rmtree, account)
@@ -272,7 +272,7 @@ class Whoami(BaseHTTPRequestHandler):
 class Nodes(SynchronousTestCase):
     """Real processes, and etcd."""
 
-    def test_nodes(self):
+    def test_nodes_bootstrap_from_etcd(self):
         """Two files name only etcd: the nodes get their configuration there, find each other, call a service, follow
         a change and refuse a mistake; one that stops leaves, and they go on without etcd."""
         etcd = EtcdServer()

@@ -56,22 +56,22 @@ class BrowserModule(TestCase):
         """Handlers, keys, the inbox, a lost connection and a lost session."""
         await self.check("queues.mjs", timing=Timing(resume_window_s=1.5))
 
-    async def test_clock(self) -> None:
+    async def test_heartbeats_ignore_clock_changes(self) -> None:
         """The machine's clock is set: a connection that lives stays, one that is dead is given up."""
         await self.check("clock.mjs", timing=Timing(heartbeat_s=0.1, heartbeat_s_min=0.1))
 
-    async def test_positions(self) -> None:
+    async def test_position_counts_handled_events(self) -> None:
         """A position counts what callbacks are done with."""
         await self.check("positions.mjs")
 
-    async def test_fresh(self) -> None:
+    async def test_stale_messages_are_dropped_after_reconnect(self) -> None:
         """Messages without an answer, what is worth nothing after a break, and subscriptions that the server made."""
         await self.check("fresh.mjs", channels=(ChannelRule(pattern="news", subscribe_for=("ann",)),))
 
-    async def test_comebacks(self) -> None:
+    async def test_client_survives_transient_failures(self) -> None:
         """Wrong arguments, failing token services, silent servers and lost networks end no client."""
         await self.check("comebacks.mjs")
 
-    async def test_channels(self) -> None:
+    async def test_last_values_groups_wills_and_members_work(self) -> None:
         """Last values, groups, wills, and who is there after a new session."""
         await self.check("channels.mjs", timing=Timing(resume_window_s=1.0))

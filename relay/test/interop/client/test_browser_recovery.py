@@ -33,7 +33,7 @@ class Recovery(SynchronousTestCase):
     def setUp(self):
         require("chromium")
 
-    def test_module(self):
+    def test_module_recovers_history(self):
         """Options, pages, a lost session, a lost frame, tags, what cannot be had, and a repeated publish."""
         config: dict[str, Any] = {
             "channels": [{"pattern": "mem.**", "history": {"messages_max": 50}}],

@@ -192,7 +192,7 @@ class PageTests(SynchronousTestCase):
         tab.wait(lambda: tab.texts("#messages .note .text") == ["You may not join lobby; join one of room.**."])
         self.assertEqual(tab.one("#join-name").get_attribute("placeholder"), "such as room.1")
 
-    def test_silence(self) -> None:
+    def test_silent_node_is_noticed(self) -> None:
         """A node that is silent is noticed within seconds, and what may have been sent is not called unsent."""
         node = self.node({})
         tab = self.tab

@@ -88,7 +88,7 @@ class MeshTests(SynchronousTestCase):
             self.assertEqual((await bob.pull("add", [1, 2])).value, 3)
             self.assertEqual([await events.get(), await pushes.get()], ["hello", "see you"])
 
-    def test_multicast(self) -> None:
+    def test_nodes_find_each_other_by_multicast(self) -> None:
         """With nothing but a secret; on one machine, in one network."""
         require("namespaces")
         network = faults_network.Network()

@@ -56,7 +56,7 @@ class ArenaCase(SynchronousTestCase):
 class NodesTests(ArenaCase):
     """Two nodes."""
 
-    def test_drain(self):
+    def test_room_survives_drain_of_its_node(self):
         """Players of both are in one room, one of them by UDP. It outlives the node that it was made on."""
         ports = [free_port(), free_port()]
         mesh = {
@@ -117,7 +117,7 @@ class NodesTests(ArenaCase):
 class PageTests(ArenaCase):
     """The example as its configuration has it."""
 
-    def test_plays(self):
+    def test_page_plays_and_keeps_seat_on_reload(self):
         """With a bot; a reload keeps the seat; a name stays text; no state breaks the drawing."""
         require("chromium")
         node = self.node()

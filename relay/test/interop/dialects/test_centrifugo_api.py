@@ -141,7 +141,7 @@ class BackEnds(SynchronousTestCase):
             self.history("kept:cent", limit=1, since=cent.StreamPosition(offset=1, epoch="another"))
         self.assertEqual(caught.exception.code, 112)
 
-    def test_users(self) -> None:
+    def test_user_operations_work(self) -> None:
         """Subscribed, seen, told to bring a new token, and sent away."""
         stream = self.listen("joe")
         client = self.next(stream)["connect"]["client"]
@@ -173,7 +173,7 @@ class BackEnds(SynchronousTestCase):
             self.back.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=1, reason="")))
         self.assertEqual(caught.exception.code, 107)
 
-    def test_others(self) -> None:
+    def test_batches_node_info_and_errors_work(self) -> None:
         """Batches, the node, and what is refused."""
         batch = self.back.batch(cent.BatchRequest(requests=[
             cent.PublishRequest(channel="news:batch", data=1), cent.HistoryRequest(channel="kept:batch", limit=1),
@@ -210,7 +210,7 @@ class BackEnds(SynchronousTestCase):
         denied = self.raw("api/publish", {"channel": "a", "data": 1}, X_API_Key=READER)
         self.assertEqual(denied[1]["error"]["code"], 103)
 
-    def test_npm(self) -> None:
+    def test_npm_library_works(self) -> None:
         """The library for Node."""
         require("npm")
         program = str(JS / "centrifugo_back_end.mjs")
@@ -224,7 +224,7 @@ class Garbage(ApiCase):
 
     @given(st.sampled_from(tuple(METHODS)), st.integers(0, 2**32))
     @runs(300)
-    def test_mutated(self, method: str, seed: int) -> None:
+    def test_mutated_requests_cause_no_internal_error(self, method: str, seed: int) -> None:
         """Each has a result or an error, and none of our own."""
         rng = random.Random(seed)
         body = mutated(json.dumps(rng.choice(SEEDS)).encode(), rng)

@@ -90,7 +90,7 @@ class CapturedBytesTests(SynchronousTestCase):
             b'"frag_count":0,"frag_index":0}',
         )
 
-    def test_janus(self) -> None:
+    def test_janus_client_matches_derived_bytes(self) -> None:
         """Token, handshake and a sealed heartbeat; these were derived from Janus' definitions, not captured."""
         ours, theirs = (X25519PrivateKey.from_private_bytes(each * 32) for each in (b"\1", b"\2"))
         public = "a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209"
@@ -111,7 +111,7 @@ class CapturedBytesTests(SynchronousTestCase):
             b"\6" * 12 + spelled("e55202c8794ed3aa7e5c84fb213388b40a9d6e4aeff6bc09366249e2ac37"),
         )
 
-    def test_majula(self) -> None:
+    def test_majula_client_matches_captured_bytes(self) -> None:
         """A register with its signature."""
         self.assertEqual(
             majula.pack(majula.register("py1", "default_token", 1_700_000_000, 42)),
@@ -124,7 +124,7 @@ class CapturedBytesTests(SynchronousTestCase):
 class NodeTests(SynchronousTestCase):
     """One node with a listener for each dialect, transport and variant."""
 
-    def test_scenarios(self) -> None:
+    def test_all_scenarios_pass(self) -> None:
         """The rows of ``python -m relay.test.interop five`` that need neither Go nor a second node are right, and
         the node logs no failure."""
         with table.serving() as node:

@@ -83,7 +83,7 @@ def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:
 class FrameTests(SynchronousTestCase):
     """Of the links."""
 
-    def test_layouts(self) -> None:
+    def test_each_route_matches_its_bytes(self) -> None:
         """Each route has its bytes, in both directions."""
         self.assertEqual({each.route for each, _ in BODIES}, set(link.LAYOUTS))
         for request, body in BODIES:
@@ -110,7 +110,7 @@ class FrameTests(SynchronousTestCase):
             return
         self.assertEqual(link.read(link.write(request)), request)
 
-    def test_bounds(self) -> None:
+    def test_frame_size_is_checked_early(self) -> None:
         """A frame is refused by its size alone; so is one without room for its head."""
         self.assertRaises(errors.FrameTooLarge, list, link.LinkFrameDecoder(100).receive(bytes.fromhex("00000061")))
         self.assertRaises(
@@ -143,7 +143,7 @@ class ChoiceTests(SynchronousTestCase):
         for bound in (None, {}, {"game": "c"}):
             self.assertRaises(errors.NoProvider, nodes.choose, 3, 7, bound)
 
-    def test_registered(self) -> None:
+    def test_unusable_registry_entries_are_skipped(self) -> None:
         """What cannot be connected to is left out."""
         found = instance_in(REGISTERED)
         assert found is not None
@@ -256,7 +256,7 @@ class GateTests(LinkedCase):
         refusal = self.native.answer(self.native.send(kinds.PULL, "due.1"))
         self.assertEqual(refusal.get(kinds.ERROR_CODE), errors.Unsupported.code)
 
-    def test_questions(self) -> None:
+    def test_gate_answers_queries_about_clients(self) -> None:
         """About clients that are there, and others; a total of none is left out."""
         self.door.connect()
         self.assertEqual((self.ask(link.STAT, link.USER), self.ask(link.IS_ONLINE, link.USER, 7)), ("0000", "000000"))
@@ -272,7 +272,7 @@ class GateTests(LinkedCase):
             self.assertEqual(self.ask(route, **wrong), "0002")
         self.assertEqual(self.ask(link.PUSH, link.CONNECTION, 1, frame=HI[:-1]), "0002")
 
-    def test_many(self) -> None:
+    def test_multicast_reports_recipients(self) -> None:
         """Some, all, users, the members of a channel; each with how many it reached."""
         clients = [self.door.connect() for _ in range(3)]
         self.ask(link.BIND, target=3, uid=7)
@@ -333,7 +333,7 @@ class GateTests(LinkedCase):
         self.theirs.feed(link.write(Request(link.STAT, 1, link.USER)) * 7)
         self.assertEqual(self.theirs.ended, "aborted")
 
-    def test_heartbeats(self) -> None:
+    def test_silent_links_are_closed(self) -> None:
         """relay sends them on its links, and closes those of others that are silent or never say who they are."""
         self.join(heartbeat_s=2)
         self.door.connect()
@@ -367,7 +367,7 @@ class NodeTests(LinkedCase):
         """A frame of that client."""
         return self.ask(link.DELIVER, target=cid, uid=uid, frame=frame)
 
-    def test_calls(self) -> None:
+    def test_remote_clients_can_call(self) -> None:
         """Each client is a session from elsewhere, which needs no heartbeats; each answer is a push of its own."""
         self.join(heartbeat_s=100, clients=Due(routes=(DueRoute(route=1, name="shop.buy"),), heartbeat_s=1))
         self.provide("shop.buy")
@@ -382,7 +382,7 @@ class NodeTests(LinkedCase):
         self.ask(link.TRIGGER, link.DISCONNECTED, 3)
         self.assertEqual((session.ended, self.heard()), (True, []))
 
-    def test_users(self) -> None:
+    def test_user_binding_is_shared_with_gate(self) -> None:
         """Whoever binds a client, both know; a frame that was under way does not undo it."""
         self.deliver(3, 7)
         session = self.core.hub.sessions[self.session()]
@@ -420,7 +420,7 @@ class NodeTests(LinkedCase):
         self.assertEqual(self.reply().body, b"hi")
         self.assert_logged("limits.connections_max")
 
-    def test_configuration(self) -> None:
+    def test_unsafe_or_unused_settings_are_rejected(self) -> None:
         """What would be unsafe or have no effect is a mistake."""
         section = DueCluster(role="node", address="10.0.0.5:4000", locator=DueLocator(address="redis"))
         found = "\n".join(problems(Config(due_cluster=section, workers=2)))
@@ -431,7 +431,7 @@ class NodeTests(LinkedCase):
 class ServerTests(WithServers):
     """With the servers by which due's instances find each other and their users."""
 
-    def test_locator(self) -> None:
+    def test_locator_finds_gate_of_user(self) -> None:
         """Nodes find the gate of a user, unless another has taken over; the gate follows the user's nodes."""
         redis = RedisProcess()
         self.addCleanup(redis.close)
@@ -463,7 +463,7 @@ class ServerTests(WithServers):
         channel = "due:locate:cluster:node:event"
         self.drive(run)
 
-    def test_registry(self) -> None:
+    def test_gate_uses_and_joins_registry(self) -> None:
         """A gate provides the routes of registered nodes, and is registered with its state until it stops."""
         etcd = EtcdServer()
         self.addCleanup(etcd.close)

@@ -56,7 +56,7 @@ class MqttClients(SynchronousTestCase):
         done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
 
-    def test_paho(self) -> None:
+    def test_paho_interoperates(self) -> None:
         """Every QoS, a burst, sessions, wills, tokens and properties, over TCP, WebSocket and TLS."""
         places = (f"tcp:{node().stream}", f"ws:{node().web}", f"tls:{TLS}")
         self.program(sys.executable, "-m", "relay.test.interop.peers.mqtt_paho", node().tcp, ticket(), *places)
@@ -70,7 +70,7 @@ class MqttClients(SynchronousTestCase):
             f"ws://127.0.0.1:{node().web}/mqtt",
         )  # fmt: skip
 
-    def test_mosquitto(self) -> None:
+    def test_mosquitto_clients_interoperate(self) -> None:
         """The commands that everybody types, in each version and with each QoS."""
         require("mosquitto-clients")
         self.program(sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node().stream))

@@ -58,7 +58,7 @@ class WampClients(SynchronousTestCase):
         """Events, calls, errors, progress, cancel and tickets."""
         self.node_program("wamp_node.mjs", npm.AUTOBAHN, str(self.node.stream))
 
-    def test_wampy(self) -> None:
+    def test_wampy_interoperates(self) -> None:
         """Events, calls and tickets, in each form."""
         self.node_program("wamp_wampy.mjs", npm.WAMPY)
 

@@ -90,7 +90,7 @@ class Http(Transfers):
         self.assertEqual(json.loads((self.node.folder / f"data{path}.json").read_bytes())["offset"], 2)
 
     @scene
-    async def test_downloads(self) -> None:
+    async def test_downloads_check_access_and_support_ranges(self) -> None:
         """For sender, receiver and who has the key; ranges as RFC 9110 has them; never as a page."""
         stored = await send(await self.client("ann"), self.file("a b.html"), "w2", store="always")
         assert stored is not None

@@ -163,7 +163,7 @@ class ProxyNode(SynchronousTestCase):
 class DriverTests(ProxyNode):
     """One node for each driver goes through everything."""
 
-    def test_builtin(self):
+    def test_builtin_driver_drops_no_request(self):
         """No request fails while the table changes, nor one that is under way when the node stops."""
         self.everything("builtin")
         self.changes()
@@ -178,7 +178,7 @@ class DriverTests(ProxyNode):
         assert self.node.process is not None
         self.assertEqual(self.node.process.wait(WAIT_S), 0)
 
-    def test_haproxy(self):
+    def test_haproxy_driver_drops_no_request(self):
         """Neither here, where HAProxy is the same process all along; for a new kind of pool it reloads."""
         require("haproxy")
         self.everything("haproxy")
@@ -189,7 +189,7 @@ class DriverTests(ProxyNode):
         self.until("b")
         self.killed_and_stopped()
 
-    def test_nginx(self):
+    def test_nginx_driver_follows_table(self):
         """nginx goes by the same table."""
         require("nginx")
         self.everything("nginx")
@@ -298,7 +298,7 @@ class OperatorTests(ProxyNode):
         with caught.exception as answer:
             return f"{answer.code} {json.load(answer)['detail']}"
 
-    def test_versions(self):
+    def test_table_changes_survive_restart_and_reload(self):
         """Changes outlive a restart, here into two workers, and a reload, until the file's table changes."""
         node = self.prepare("builtin").start()
         said = CliRunner().invoke(
@@ -329,7 +329,7 @@ class OperatorTests(ProxyNode):
         newest = [(each["version"], each["what"]) for each in self.do("versions")["versions"][:2]]
         self.assertEqual(newest, [(5, "read"), (4, "back to version 1")])
 
-    def test_certificates(self):
+    def test_each_name_gets_its_certificate(self):
         """Each name has its own; the hook is run for one that has none, and what it leaves is used."""
         node = self.prepare("builtin")
         named = self.folder / "named"

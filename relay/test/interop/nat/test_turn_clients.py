@@ -166,7 +166,7 @@ class Descriptors(SynchronousTestCase):
 class Benchmark(SynchronousTestCase):
     """``relay bench turn`` works; its figures are not judged here."""
 
-    def test_runs(self):
+    def test_benchmark_runs(self):
         """For relay, and coturn if it is there."""
         command = [str(Path(sys.executable).with_name("relay")), "bench", "turn", "--seconds=1", "--connections=20"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)

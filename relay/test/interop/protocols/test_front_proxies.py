@@ -138,14 +138,14 @@ class ProxyTests(SynchronousTestCase):
         self.assertEqual((self.status(port, "/metrics"), self.status(port, "/healthz")), (b"403", b"200"))
         self.assertTrue(self.node.metrics())
 
-    def test_nginx(self):
+    def test_nginx_configuration_works(self):
         """nginx, which has to be told everything."""
         port = free_port()
         ports = {"listen 80;": f"listen 127.0.0.1:{port};", "127.0.0.1:8080": f"127.0.0.1:{self.node.web}"}
         self.proxy("nginx", "nginx.conf", ports, "-c {file}", port)
         self.check(port)
 
-    def test_haproxy(self):
+    def test_haproxy_configuration_works(self):
         """HAProxy; also for relay's own protocol, with the PROXY protocol."""
         port, programs = free_port(), free_port()
         ports = {
@@ -157,7 +157,7 @@ class ProxyTests(SynchronousTestCase):
         stranger = self.send(programs, b'{"kind":"hello","body":{"user":"admin"}}\n')
         self.assertIn(b'"goodbye"', stranger.recv(4096))
 
-    def test_caddy(self):
+    def test_caddy_configuration_works(self):
         """Caddy."""
         port = free_port()
         # The site as plain HTTP, and no interface for changing the configuration.

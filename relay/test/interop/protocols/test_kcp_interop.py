@@ -48,7 +48,7 @@ class PeerTests(SynchronousTestCase):
             ]
         )
 
-    def test_kcptun(self):
+    def test_kcptun_interoperates_both_ways(self):
         """kcptun's client to relay's server and relay's client to kcptun's server."""
         require("kcptun")
         self.check(
@@ -75,7 +75,7 @@ class NodeTests(SynchronousTestCase):
         node.config["listeners"].append({"address": f"udp:127.0.0.1:{port}", "transport": "kcp", "kcp": kcp})
         return node.start(), f"kcp://127.0.0.1:{port}"
 
-    def test_shells(self):
+    def test_asyncio_and_twisted_clients_publish(self):
         """A publication over asyncio and over Twisted; a client with another key gets no answer at all."""
         node, url = self.node()
 
@@ -92,7 +92,7 @@ class NodeTests(SynchronousTestCase):
         self.assertEqual(self.twisted(url), "room.1\n")
         self.assertNotIn("Traceback", node.log)
 
-    def test_command(self):
+    def test_pub_command_works_over_kcp(self):
         """``relay pub``: the cipher and profile by the URL, the key by the environment; with another key and --prefer
         the next way is gone."""
         node, url = self.node()

@@ -23,7 +23,7 @@ class PeerTests(SynchronousTestCase):
 class SpoofedTests(SynchronousTestCase):
     """A share of ``python -m relay.test.campaigns.quic_spoofed``."""
 
-    def test_spoofed(self):
+    def test_spoofed_datagrams_create_no_session(self):
         """Made-up addresses get no session, little state, and no more than three times what came from them."""
         for retry in ("load", "always"):
             figures = campaign(5000, retry)

@@ -119,7 +119,7 @@ class FastPaths(SynchronousTestCase):
 
     @given(st.binary(max_size=3), st.text(max_size=3), st.integers(0, 255), st.binary(max_size=3), st.data())
     @runs(300)
-    def test_plain(self, seq: bytes, route: str, codec: int, body: bytes, more: st.DataObject) -> None:
+    def test_fast_codec_agrees(self, seq: bytes, route: str, codec: int, body: bytes, more: st.DataObject) -> None:
         """Plain frames are read and written alike; an injured one is read alike, or left to the twin."""
         reply = frames.write(V6, Frame(REPLY, seq, "", codec, body))
         self.assertEqual(frames.plain_reply(seq, codec, len(body)) + body, reply)

@@ -120,7 +120,7 @@ class KeptEventsTests(TestCase):
         st.sampled_from([0, 3000]),
         st.sampled_from([1, 3000, 1 << 20]),
     )
-    def test_twin(self, steps: Any, retention: Retention, realm_bytes_max: int, memory_bytes_max: int) -> None:
+    def test_matches_model(self, steps: Any, retention: Retention, realm_bytes_max: int, memory_bytes_max: int) -> None:
         """Whatever is published where and when, under whatever limits: the same offsets, refusals and pages, and in the
         end the same is counted."""
         self.now_ms = NOW_MS
