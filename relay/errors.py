@@ -6,7 +6,7 @@ Every error that can be sent to a peer has three attributes:
     temporary   whether the same request may succeed later
     outcome     ``not_done`` if the request had no effect, ``unknown`` if it may have had one
 
-The codes are part of the protocol (``docs/protocol.md``, "Errors") and are never reused. Codes from
+The codes are part of the protocol (``docs/reference/protocol.md``, "Errors") and are never reused. Codes from
 :data:`APPLICATION_CODE_MIN` upwards belong to applications.
 """
 

@@ -4,7 +4,7 @@
                           away ⇄ back        the seat is held for ``hold_s``
 
 After each step, ``state`` is sent to the members. All methods run in the reactor thread and must not block. See
-``docs/rooms.md``.
+``docs/guides/games.md``.
 """
 
 from __future__ import annotations

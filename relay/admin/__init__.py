@@ -17,7 +17,7 @@ console, static  the operator console (plain, type-checked JavaScript modules th
 ===============  ======================================================================================================
 
 To add an operation, declare it in ``schema`` and register a handler with the dispatcher. The front ends, the command
-line's help and the OpenAPI document pick it up automatically. Then list it in ``docs/http-api.md`` and regenerate the
+line's help and the OpenAPI document pick it up automatically. Then run ``bin/docs --generate``, and regenerate the
 gRPC definition with ``python -m relay.test.tools.make_proto``.
 """
 

@@ -11,7 +11,7 @@
 
 A coroutine starts immediately, and a Deferred is created only if it suspends. A ``RelayError`` reaches the caller with
 its code; use ``ApplicationError`` for your own errors. Any other exception is logged with its traceback and reported as
-``internal``. See ``docs/handlers.md``.
+``internal``. See ``docs/guides/plugins.md``.
 """
 
 from __future__ import annotations

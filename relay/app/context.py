@@ -1,6 +1,6 @@
 """The ``Context`` argument of application handlers: access to the caller and to other clients.
 
-See ``docs/handlers.md``.
+See ``docs/guides/plugins.md``.
 """
 
 from __future__ import annotations

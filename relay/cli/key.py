@@ -1,4 +1,5 @@
-"""``relay key``: manages node and client keys for the secure channel (docs/secure.md), and HTTP API keys."""
+"""``relay key``: manages node and client keys for the secure channel (docs/integrations/secure-channel.md), and HTTP
+API keys."""
 
 from __future__ import annotations
 

@@ -504,7 +504,8 @@ class Client(QueueCalls):
 
     @cached_property
     def rooms(self) -> Rooms:
-        """The API for game rooms, as in ``await client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``."""
+        """The API for game rooms, as in ``await client.rooms.join_or_create("arena.*")``. See
+        ``docs/guides/games.md``."""
         return Rooms(self._driver, self._call_node)
 
     # --- the session ----------------------------------------------------------------------------------------------

@@ -83,7 +83,7 @@ class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings for each peer-to-peer conversation (``docs/nat.md``)."""
+    """Settings for each peer-to-peer conversation (``docs/guides/peer-to-peer.md``)."""
 
     attempts: bool = True
     """Whether to try to open a direct path. If False, the node relays everything and no socket is opened."""

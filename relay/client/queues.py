@@ -158,7 +158,7 @@ class QueueCalls:
             keys: The operation's arguments.
 
         Returns:
-            The operation's result. Arguments and results are listed in ``docs/protocol.md`` section 9.
+            The operation's result. Arguments and results are listed in ``docs/reference/protocol.md`` section 9.
         """
         message = handshake.write(kinds.QUEUE_KIND, {"op": op, **keys}, name=name)
         reply = await self._ask_queue(message, timeout_s, op in ("info", "peek", "dead"))

@@ -1,4 +1,4 @@
-"""The client API for game rooms, as in ``client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``.
+"""The client API for game rooms, as in ``client.rooms.join_or_create("arena.*")``. See ``docs/guides/games.md``.
 
 A room's first snapshot and events can arrive before the response to the join, so ``Rooms`` buffers them.
 """

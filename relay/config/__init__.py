@@ -4,8 +4,8 @@
 they share. ``loader`` builds a ``Config`` from a file and the environment, and ``imports`` converts the files of other
 servers.
 
-Checks across settings are in ``relay.node.checks.config``. ``docs/configuration.md`` and the JSON Schema are generated
-from the structs.
+Checks across settings are in ``relay.node.checks.config``. ``docs/reference/configuration.md`` and the JSON Schema are
+generated from the structs.
 """
 
 from relay.config.api import Api

@@ -49,7 +49,7 @@ class ApiCertificate(Section, frozen=True, kw_only=True):
 
 
 class Api(Section, frozen=True, kw_only=True):
-    """The HTTP API at `/api/v1` (docs/http-api.md), on listeners with `http`."""
+    """The HTTP API at `/api/v1` (docs/guides/http-api.md), on listeners with `http`."""
 
     keys: Annotated[tuple[ApiKey, ...], Meta(description="keys that may use the API")] = ()
     certificates: Annotated[

@@ -123,7 +123,7 @@ class KeyUser(Section, frozen=True, kw_only=True):
 
 
 class WampUser(Section, frozen=True, kw_only=True):
-    """A WAMP user who logs in with `wampcra`, `scram` or `cryptosign`. See docs/wamp.md."""
+    """A WAMP user who logs in with `wampcra`, `scram` or `cryptosign`. See docs/integrations/wamp.md."""
 
     name: Annotated[Name, Meta(description="user name (WAMP's authid)")]
     secret: Annotated[
@@ -208,7 +208,7 @@ class CallOut(Section, frozen=True, kw_only=True):
 
 
 class JanusTokens(Section, frozen=True, kw_only=True):
-    """Authentication with the tokens of Janus clients. See docs/fabrica.md."""
+    """Authentication with the tokens of Janus clients. See docs/integrations/fabrica.md."""
 
     key: Annotated[Secret, Meta(description="AES key that encrypts the tokens (Janus' `account_aes_key`)")]
     permissions: Annotated[Permit, Meta(description="permissions of sessions with these tokens")] = EVERYTHING
@@ -225,7 +225,7 @@ class Role(Section, frozen=True, kw_only=True):
 
 
 class Procedures(Section, frozen=True, kw_only=True):
-    """Crossbar.io-style dynamic authentication and authorization by WAMP procedures. See docs/wamp.md."""
+    """Crossbar.io-style dynamic authentication and authorization by WAMP procedures. See docs/integrations/wamp.md."""
 
     authenticator: Annotated[
         str,

@@ -71,7 +71,7 @@ class Route(Section, frozen=True, kw_only=True):
 class Source(Route, frozen=True, kw_only=True):
     """Forwards messages from the broker into relay.
 
-    Set one of `channel`, `queue` and `user`, which are templates. See docs/bridges.md.
+    Set one of `channel`, `queue` and `user`, which are templates. See docs/integrations/brokers.md.
     """
 
     topic: Annotated[Text, Meta(description="topic, subject or queue in the broker, with the broker's wildcards")]
@@ -128,7 +128,7 @@ class Sink(Route, frozen=True, kw_only=True):
 
 
 class Bridge(Broker, frozen=True, kw_only=True):
-    """A broker with which relay exchanges messages. See `docs/bridges.md`."""
+    """A broker with which relay exchanges messages. See `docs/integrations/brokers.md`."""
 
     kind: Annotated[Literal["kafka", "nats", "rabbitmq", "mqtt"], Meta(description="type of broker")]
     sources: Annotated[tuple[Source, ...], Meta(description="routes from the broker into relay")] = ()
@@ -136,7 +136,7 @@ class Bridge(Broker, frozen=True, kw_only=True):
 
 
 class Bus(Broker, frozen=True, kw_only=True):
-    """A broker that carries messages between nodes that are not in a cluster. See `docs/bridges.md`."""
+    """A broker that carries messages between nodes that are not in a cluster. See `docs/integrations/brokers.md`."""
 
     kind: Annotated[Literal["nats", "kafka", "rabbitmq", "redis"], Meta(description="type of broker")]
     silent_s: Annotated[

@@ -25,7 +25,7 @@ class CableKind(Section, frozen=True, kw_only=True):
 
 
 class Cable(Section, frozen=True, kw_only=True):
-    """Options for Cable clients and back ends. See docs/cable.md."""
+    """Options for Cable clients and back ends. See docs/integrations/cable.md."""
 
     kinds: Annotated[
         tuple[CableKind, ...],

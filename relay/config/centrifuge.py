@@ -10,7 +10,7 @@ from relay.config.types import Name, Positive, Section
 
 
 class Centrifuge(Section, frozen=True, kw_only=True):
-    """Options for Centrifuge clients. See docs/centrifuge.md."""
+    """Options for Centrifuge clients. See docs/integrations/centrifuge.md."""
 
     commands_max: Annotated[Positive, Meta(description="commands that a client may send in one frame")] = 4000
     history_max: Annotated[Positive, Meta(description="publications in a `history` response")] = 300

@@ -16,7 +16,7 @@ _LIMITS = Limits()
 
 
 class ClusterKeys(Section, frozen=True, kw_only=True):
-    """Limits for the cluster's key-value store, leases, elections and client sessions. See `docs/cluster-kv.md`.
+    """Limits for the cluster's key-value store, leases, elections and client sessions. See `docs/guides/key-value.md`.
 
     The last five settings apply to each node. For the others, the leader's values apply to the whole cluster.
     """
@@ -150,7 +150,7 @@ class ClusterPeer(Section, frozen=True, kw_only=True):
 
 
 class Cluster(Section, frozen=True, kw_only=True):
-    """A cluster of nodes that replicate state with Raft. See `docs/cluster.md`."""
+    """A cluster of nodes that replicate state with Raft. See `docs/deployment/cluster.md`."""
 
     name: Annotated[Name, Meta(description="the cluster's name, the same on all nodes")] = "relay"
     node: Annotated[

@@ -33,7 +33,8 @@ class DueRoute(Section, frozen=True, kw_only=True):
 
 
 class Due(Section, frozen=True, kw_only=True):
-    """Options for due clients. Clients must use the same settings, as nothing is negotiated. See docs/due.md."""
+    """Options for due clients. Clients must use the same settings, as nothing is negotiated. See
+    docs/integrations/due.md."""
 
     byte_order: Annotated[
         Literal["big", "little"], Meta(description="byte order of a frame's size, route and seq")
@@ -79,7 +80,7 @@ class DueLocator(Section, frozen=True, kw_only=True):
 
 
 class DueCluster(Section, frozen=True, kw_only=True):
-    """Runs relay as a gate or a node in a due cluster. See docs/due.md."""
+    """Runs relay as a gate or a node in a due cluster. See docs/integrations/due.md."""
 
     role: Annotated[
         Literal["gate", "node"],

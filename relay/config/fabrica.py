@@ -33,7 +33,7 @@ class Packs(Section, frozen=True, kw_only=True):
 
 
 class Fabrica(Packs, frozen=True, kw_only=True):
-    """Options for Fabrica Net clients. See docs/fabrica.md."""
+    """Options for Fabrica Net clients. See docs/integrations/fabrica.md."""
 
     packets: Annotated[
         Literal["json", "raw"],
@@ -49,7 +49,8 @@ class Fabrica(Packs, frozen=True, kw_only=True):
 
 
 class Janus(Packs, frozen=True, kw_only=True):
-    """Options for clients of the Janus gateway, whose tokens `auth.janus` verifies. See docs/fabrica.md."""
+    """Options for clients of the Janus gateway, whose tokens `auth.janus` verifies. See
+    docs/integrations/fabrica.md."""
 
     encrypted: Annotated[bool, Meta(description="false: skip the key exchange and send packs unencrypted")] = True
     client_key: Annotated[

@@ -10,7 +10,7 @@ from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 
 class FileStore(Section, frozen=True, kw_only=True):
-    """Stores files in the data directory for users who are offline. See docs/files.md."""
+    """Stores files in the data directory for users who are offline. See docs/guides/files.md."""
 
     bytes_max: Annotated[Positive, Meta(description="total size of all files")] = 10_737_418_240
     user_bytes_max: Annotated[

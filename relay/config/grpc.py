@@ -22,7 +22,7 @@ INSTALLED: Final = _installed()
 
 
 class Grpc(Section, frozen=True, kw_only=True):
-    """Options for gRPC clients. See docs/grpc.md."""
+    """Options for gRPC clients. See docs/integrations/grpc.md."""
 
     api: Annotated[
         bool,

@@ -10,7 +10,7 @@ from relay.config.types import Count, Positive, PositiveSeconds, Secret, Section
 
 
 class Kcp(Section, frozen=True, kw_only=True):
-    """Options for a listener with `transport: kcp`. `docs/kcp.md` explains how to choose them."""
+    """Options for a listener with `transport: kcp`. `docs/integrations/kcp.md` explains how to choose them."""
 
     profile: Annotated[
         Literal["default", "game", "bulk"],

@@ -35,7 +35,7 @@ Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
 
 
 class Secure(Section, frozen=True, kw_only=True):
-    """The secure channel, which encrypts connections without TLS. See docs/secure.md."""
+    """The secure channel, which encrypts connections without TLS. See docs/integrations/secure-channel.md."""
 
     plain: Annotated[bool, Meta(description="also accept connections without the secure channel on the same port")] = (
         False
@@ -84,7 +84,8 @@ class Http(Section, frozen=True, kw_only=True):
     ] = ()
     api: Annotated[bool, Meta(description="serve the HTTP API at /api/v1; the `api` section controls access")] = True
     events: Annotated[
-        bool, Meta(description="serve channels to clients without a library at /events (docs/events.md)")
+        bool,
+        Meta(description="serve channels to clients without a library at /events (docs/guides/server-sent-events.md)")
     ] = True
     event_channels_max: Annotated[Positive, Meta(description="channels and patterns in one request for /events")] = 50
     poll_s_max: Annotated[
@@ -101,7 +102,8 @@ class Http(Section, frozen=True, kw_only=True):
 
 
 class Proxies(Section, frozen=True, kw_only=True):
-    """The trusted HTTP proxies in front of a listener, which report client addresses. See docs/proxies.md."""
+    """The trusted HTTP proxies in front of a listener, which report client addresses. See
+    docs/deployment/load-balancers.md."""
 
     trusted: Annotated[
         tuple[Text, ...],

@@ -42,7 +42,7 @@ class MajulaFiles(Section, frozen=True, kw_only=True):
 
 
 class Majula(Section, frozen=True, kw_only=True):
-    """Runs relay as a node in a Majula network. See docs/majula.md."""
+    """Runs relay as a node in a Majula network. See docs/integrations/majula.md."""
 
     node: Annotated[NodeId, Meta(description="relay's id among Majula's nodes")] = "relay"
     token: Annotated[
@@ -98,7 +98,7 @@ class Majula(Section, frozen=True, kw_only=True):
 
 
 class MajulaSignaling(Section, frozen=True, kw_only=True):
-    """Options for the Majula signaling server. See docs/majula.md."""
+    """Options for the Majula signaling server. See docs/integrations/majula.md."""
 
     nodes_max: Annotated[Positive, Meta(description="nodes that `/api/nodes` lists, and that are remembered")] = 10_000
     offline_s: Annotated[Seconds, Meta(description="how long a node that has left is listed as offline")] = 300.0

@@ -15,7 +15,7 @@ MULTICAST = "multicast"
 class Mesh(Section, frozen=True, kw_only=True):
     """A mesh: nodes that discover each other and exchange messages, with no quorum or peer list.
 
-    See `docs/mesh.md`.
+    See `docs/deployment/mesh.md`.
     """
 
     secret: Annotated[

@@ -12,7 +12,7 @@ U16: Final = 65_535
 
 
 class Mqtt(Section, frozen=True, kw_only=True):
-    """Options for MQTT clients. See docs/mqtt.md."""
+    """Options for MQTT clients. See docs/integrations/mqtt.md."""
 
     session_s_max: Annotated[
         Seconds,

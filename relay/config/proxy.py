@@ -67,7 +67,8 @@ class Pool(Section, frozen=True, kw_only=True):
     backends: Annotated[
         tuple[Backend, ...], Meta(description="the pool's servers; an empty pool responds with 503")
     ] = ()
-    policy: Annotated[Policy, Meta(description="how a backend is chosen; docs/proxy.md")] = "round_robin"
+    policy: Annotated[Policy,
+    Meta(description="how a backend is chosen; docs/integrations/reverse-proxy.md")] = "round_robin"
     hash_by: Annotated[
         str,
         Meta(
@@ -150,7 +151,7 @@ class Outside(Section, frozen=True, kw_only=True):
 
 
 class Proxy(Table, frozen=True, kw_only=True):
-    """The reverse proxy, which serves listeners with the `proxy` protocol. See docs/proxy.md."""
+    """The reverse proxy, which serves listeners with the `proxy` protocol. See docs/integrations/reverse-proxy.md."""
 
     driver: Annotated[
         Literal["builtin", "haproxy", "nginx"], Meta(description="the proxy implementation that forwards requests")

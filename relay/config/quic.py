@@ -10,7 +10,8 @@ from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 
 class Quic(Section, frozen=True, kw_only=True):
-    """Options for a listener with `transport: quic`, which needs `tls` and the `aioquic` package. See docs/quic.md."""
+    """Options for a listener with `transport: quic`, which needs `tls` and the `aioquic` package. See
+    docs/integrations/quic.md."""
 
     mtu_bytes: Annotated[
         int, Meta(ge=1200, le=65_507, description="largest datagram that relay sends; there is no path MTU discovery")

@@ -38,7 +38,7 @@ class RedisUsers(Section, frozen=True, kw_only=True):
 
 
 class Redis(Section, frozen=True, kw_only=True):
-    """A Redis server, version 6.2 or newer. See `docs/bridges.md`.
+    """A Redis server, version 6.2 or newer. See `docs/integrations/redis.md`.
 
     Nodes without a `cluster` section exchange messages through it. Cluster nodes can still read `users` from it.
     """

@@ -58,7 +58,8 @@ class OutsideService(Section, frozen=True, kw_only=True):
 
 
 class Registry(Section, frozen=True, kw_only=True):
-    """A service registry, used to discover nodes and services and to hold configuration. See `docs/bridges.md`."""
+    """A service registry, used to discover nodes and services and to hold configuration. See
+    `docs/integrations/service-discovery.md`."""
 
     kind: Annotated[Literal["etcd", "consul", "zookeeper", "kubernetes"], Meta(description="type of registry")]
     servers: Annotated[

@@ -10,7 +10,7 @@ from relay.config.types import Positive, PositiveSeconds, Section, Text
 
 
 class Rooms(Section, frozen=True, kw_only=True):
-    """Game rooms. Options for one kind of room are attributes of its class. See docs/rooms.md."""
+    """Game rooms. Options for one kind of room are attributes of its class. See docs/guides/games.md."""
 
     classes: Annotated[
         tuple[Text, ...], Meta(description="subclasses of `Room`, as `module:attribute`; the same on all nodes")

@@ -13,7 +13,7 @@ Naming = Literal["http", "rpc"]
 
 
 class Teleport(Section, frozen=True, kw_only=True):
-    """Options for Teleport and erpc peers. See docs/teleport.md."""
+    """Options for Teleport and erpc peers. See docs/integrations/teleport.md."""
 
     version: Annotated[
         Version,

@@ -48,7 +48,8 @@ class OwnQuota(Quota, frozen=True, kw_only=True):
 
 
 class Tunnels(Section, frozen=True, kw_only=True):
-    """Lets clients with the `expose` permission publish their services through this node. See docs/tunnels.md."""
+    """Lets clients with the `expose` permission publish their services through this node. See
+    docs/guides/tunnels.md."""
 
     interface: Annotated[
         Text, Meta(description="IP address on which the ports of tunnels listen; `0.0.0.0` or `::`: all")

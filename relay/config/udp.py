@@ -10,7 +10,7 @@ from relay.config.types import Positive, PositiveSeconds, Section
 
 
 class Udp(Section, frozen=True, kw_only=True):
-    """Options for a listener with `transport: udp`. See docs/udp.md."""
+    """Options for a listener with `transport: udp`. See docs/integrations/udp.md."""
 
     mtu_bytes: Annotated[int, Meta(ge=512, le=65_507, description="largest datagram that relay sends")] = 1200
     window_max: Annotated[int, Meta(ge=8, le=1024, description="unacknowledged frames to one client")] = 256

@@ -10,7 +10,7 @@ from relay.config.types import Name, Positive, Section
 
 
 class Wamp(Section, frozen=True, kw_only=True):
-    """Options for WAMP clients. See docs/wamp.md."""
+    """Options for WAMP clients. See docs/integrations/wamp.md."""
 
     realms: Annotated[
         tuple[Name, ...],

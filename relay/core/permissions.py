@@ -19,7 +19,7 @@ segments of the raw name, and the bare pattern ``{user}`` matches the session's 
 The server makes its decisions in ``relay.core.authorization``; ``Permissions.allows`` and its siblings are for
 plugins and handlers.
 
-The grammar is specified in ``docs/protocol.md`` section 4.
+The grammar is specified in ``docs/reference/protocol.md`` section 4.
 """
 
 from __future__ import annotations

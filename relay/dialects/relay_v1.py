@@ -1,6 +1,6 @@
 """Version 1 of relay's native protocol as dialects: binary or JSON, over streams or message transports.
 
-The protocol is specified in ``docs/protocol.md``. These classes add names and encodings to the codecs in
+The protocol is specified in ``docs/reference/protocol.md``. These classes add names and encodings to the codecs in
 ``relay.wire``::
 
     BinaryStream     length-prefixed frames             TCP, TLS, Unix sockets; client and server

@@ -10,7 +10,7 @@ if all of these conditions hold:
   page of another origin caused the request, for example through an image.
 
 A local proxy that passes on neither the client's Host nor one of those headers, like nginx by default, cannot be
-detected. ``docs/proxies.md`` shows how to configure such a proxy.
+detected. ``docs/deployment/load-balancers.md`` shows how to configure such a proxy.
 
 A client's address is that of its connection, unless the connection comes from a trusted proxy (``Proxies``). In that
 case, the forwarding header is read from right to left, up to the first address that is not a trusted proxy. Anything

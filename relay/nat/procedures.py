@@ -1,4 +1,5 @@
-"""The ``$direct.…`` and ``$turn.credentials`` procedures for peer-to-peer calls. See ``docs/nat.md``, "Signaling"."""
+"""The ``$direct.…`` and ``$turn.credentials`` procedures for peer-to-peer calls. See ``docs/guides/peer-to-peer.md``,
+"Signaling"."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@
 
 Each side is a ``CallLeg`` on its session's node. Between nodes or workers, each step is a request with the target
 ``DIRECT``. Both sides need the ``direct`` permission for each other, because each learns the other's address. The node
-reads only the call ID of a forwarded body. See ``docs/nat.md``.
+reads only the call ID of a forwarded body. See ``docs/guides/peer-to-peer.md``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds a node from its configuration, as an ordered list of Twisted services.
 
 ``relay.tap`` calls ``process.main``, which creates the services that ``assembly`` lists. ``service`` defines their base
-class and container, and ``docs/architecture.md`` describes their order.
+class and container, and ``docs/internals/architecture.md`` describes their order.
 
 Modules:
     storage, core, auth, handlers, rooms, admission, admin, listeners: One service each.

@@ -1,4 +1,5 @@
-"""Key files for the secure channel (docs/secure.md): private identity keys and known server fingerprints."""
+"""Key files for the secure channel (docs/integrations/secure-channel.md): private identity keys and known server
+fingerprints."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ REJECTION_TIMEOUT_S: Final = 2.0
 
 HELP: Final = (
     b'this is relay: type {"kind":"hello"}, then {"kind":"subscribe","seq":1,"name":"lobby"} or '
-    b'{"kind":"publish","seq":2,"name":"lobby","text":"hi"}, a line each; docs/protocol.md has the rest\n'
+    b'{"kind":"publish","seq":2,"name":"lobby","text":"hi"}, a line each; docs/reference/protocol.md has the rest\n'
 )
 
 _TYPED: Final = re.compile(rb"[a-zA-Z ?]{0,60}\r?\n")

@@ -2,8 +2,8 @@
 
     TCP ─▶ SecureHandshakeProtocol ─▶ SecureTransport ─▶ protocol detection, as on any other transport
 
-``docs/secure.md`` specifies the channel, and ``relay.wire.secure`` implements it. Late, reordered or modified data
-closes the connection without a reason, because there is no authenticated peer to send one to.
+``docs/integrations/secure-channel.md`` specifies the channel, and ``relay.wire.secure`` implements it. Late, reordered
+or modified data closes the connection without a reason, because there is no authenticated peer to send one to.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Encodes and decodes the binary form of relay's protocol.
 
-``docs/protocol.md`` section 2 specifies it. A frame consists of a 12-byte header, a name, a field section and a body.
-On a stream it has a length prefix, so that one 16-byte ``Struct`` reads the length and the header::
+``docs/reference/protocol.md`` section 2 specifies it. A frame consists of a 12-byte header, a name, a field section and
+a body. On a stream it has a length prefix, so that one 16-byte ``Struct`` reads the length and the header::
 
     length u32 | kind u8 · codec u8 · flags u16 · seq u32 · name_bytes u8 · reserved u8 · field_bytes u16
                | name · fields · body
@@ -30,7 +30,7 @@ HEADER_BYTES: Final = 12
 LENGTH_BYTES: Final = 4
 NAME_BYTES_MAX: Final = 255
 FIELD_SECTION_BYTES_MAX: Final = 0xFFFF
-# The limit until the welcome frame sets another (docs/protocol.md section 1).
+# The limit until the welcome frame sets another (docs/reference/protocol.md section 1).
 FRAME_BYTES_MAX_AT_FIRST: Final = 65_536
 
 _WRONG: Final = (struct_error, ValueError, TypeError, AttributeError, OverflowError)

@@ -1,7 +1,7 @@
 """Converts between Python values and message bodies, for the codecs that relay understands.
 
-Handlers, clients and the command line use this; bodies that are only forwarded are never decoded. ``docs/protocol.md``
-section 4, "Bodies", lists the codec numbers.
+Handlers, clients and the command line use this; bodies that are only forwarded are never decoded.
+``docs/reference/protocol.md`` section 4, "Bodies", lists the codec numbers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Bodies of the control requests and their replies: subscribe, history, last values, register and presence.
 
-``docs/protocol.md`` specifies them. ``read`` and ``write`` in ``relay.wire.handshake`` decode and encode them.
+``docs/reference/protocol.md`` specifies them. ``read`` and ``write`` in ``relay.wire.handshake`` decode and encode
+them.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ _UNREAD: Any = object()
 
 
 class Extras(TypedDict, total=False):
-    """Optional message fields, named as in ``docs/protocol.md`` section 3."""
+    """Optional message fields, named as in ``docs/reference/protocol.md`` section 3."""
 
     ttl_ms: int
     idempotency_key: str

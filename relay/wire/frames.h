@@ -1,4 +1,4 @@
-/* Framing helpers shared by the C extensions: binary frames (docs/protocol.md section 2) and the WebSocket frames that
+/* Framing helpers shared by the C extensions: binary frames (docs/reference/protocol.md) and the WebSocket frames that
  * carry them (RFC 6455 section 5.2). They do not use Python objects.
  *
  *     length u32 | kind u8 | codec u8 | flags u16 | seq u32 | name_bytes u8 | reserved u8 | field_bytes u16 | name | …

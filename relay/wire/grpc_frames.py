@@ -1,7 +1,7 @@
 """Encodes relay's frames as Protocol Buffers messages, for sessions over gRPC.
 
-See ``docs/grpc.md``, "Sessions". Every frame of ``docs/protocol.md`` has one equivalent. The field numbers are derived
-from the protocol's own, so they never change::
+See ``docs/integrations/grpc.md``, "Sessions". Every frame of ``docs/reference/protocol.md`` has one equivalent. The
+field numbers are derived from the protocol's own, so they never change::
 
     1 kind · 2 seq · 3 name · 4 body (JSON) · 5 text · 6 data · 7 codec     16 + bit: flags     100 + id: fields
 """

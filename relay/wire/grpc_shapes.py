@@ -39,7 +39,7 @@ def _fields() -> Iterator[Field]:
 FRAME: Final = MessageDefinition(
     "Frame",
     tuple(_fields()),
-    "A frame of relay's protocol (docs/protocol.md), in a session. The first is HELLO.",
+    "A frame of relay's protocol (docs/reference/protocol.md), in a session. The first is HELLO.",
     (
         Enumeration("Kind", {"UNKNOWN": 0, **{name.upper(): number for number, name in KINDS.items()}}),
         Enumeration("Codec", {name.upper(): number for number, name in CODECS.items()}),

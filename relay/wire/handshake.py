@@ -1,7 +1,7 @@
 """Bodies of the frames that open, authenticate and close a session: hello, welcome, bind, refresh and goodbye.
 
-``docs/protocol.md`` specifies them in sections 3, 5 and 8. They are JSON or MessagePack objects. Unknown keys are
-ignored, so that newer peers can add fields. The bodies in ``relay.wire.control`` are re-exported here.
+``docs/reference/protocol.md`` specifies them in sections 3, 5 and 8. They are JSON or MessagePack objects. Unknown keys
+are ignored, so that newer peers can add fields. The bodies in ``relay.wire.control`` are re-exported here.
 """
 
 from __future__ import annotations

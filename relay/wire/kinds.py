@@ -1,7 +1,7 @@
 """Protocol constants: frame kinds, flags, fields, codecs, filters and close reasons.
 
-A test compares these tables with those in ``docs/protocol.md``. Numbers are never reused and never change their
-meaning. They are plain integers rather than enums because they are compared for every frame.
+A test compares these tables with those in ``docs/reference/protocol.md``. Numbers are never reused and never change
+their meaning. They are plain integers rather than enums because they are compared for every frame.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Validates and matches channel names and wildcard patterns.
 
-See ``docs/protocol.md`` section 4. A name is 1-255 bytes of UTF-8 without control characters, made of segments
-(possibly empty) joined by ``.``. In a pattern, the segment ``*`` matches exactly one segment and a final ``**`` matches
-one or more. Names contain neither.
+See ``docs/reference/protocol.md`` section 4. A name is 1-255 bytes of UTF-8 without control characters, made of
+segments (possibly empty) joined by ``.``. In a pattern, the segment ``*`` matches exactly one segment and a final
+``**`` matches one or more. Names contain neither.
 
 ``to_name`` and ``to_text`` convert to and from the topic syntax of other protocols::
 

@@ -9,7 +9,7 @@ Out-of-band frames are never counted for resume, even if they fall back to anoth
 not fit in a packet gets its own stream. If no stream can be opened or the frame exceeds the peer's limit, it uses the
 session stream.
 
-See ``docs/quic.md``.
+See ``docs/integrations/quic.md``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The JSON messages between clients and game rooms, and the state deltas that they carry. See ``docs/rooms.md``.
+"""The JSON messages between clients and game rooms, and the state deltas that they carry. See ``docs/guides/games.md``.
 
     client ── call $room.join ─▶ Seat        ── push $room.input ─▶  lossy: repeated until an update confirms it
            ◀─ push $room.state: StateUpdate  lossy: each is based on a state that the client has confirmed

@@ -1,6 +1,7 @@
 """The handshake of the secure channel, which establishes authenticated keys for connections without TLS.
 
-``docs/secure.md`` specifies the format. Three messages are followed by records (``secure_records``)::
+``docs/integrations/secure-channel.md`` specifies the format. Three messages are followed by records
+(``secure_records``)::
 
     client                                                server
       hello  version, suites, ephemeral ───────────────▶

@@ -1,7 +1,7 @@
 """The record layer of the secure channel, which encrypts streams and datagrams after the handshake.
 
-See ``docs/secure.md``. Each direction has a secret, from which its key, its IV and the next secret are derived. Thanks
-to rekeying, a stolen key cannot decrypt records sent under earlier keys::
+See ``docs/integrations/secure-channel.md``. Each direction has a secret, from which its key, its IV and the next secret
+are derived. Thanks to rekeying, a stolen key cannot decrypt records sent under earlier keys::
 
     stream     length u16 | ciphertext                  top bit of length: a control record (1 rekey, 2 end)
     datagram   epoch u8 · number u56 | ciphertext       epoch: the number of key changes, modulo 256

@@ -1,4 +1,5 @@
-"""The signaling messages that set up a peer-to-peer call between two clients. See ``docs/nat.md``, "Signaling"."""
+"""The signaling messages that set up a peer-to-peer call between two clients. See ``docs/guides/peer-to-peer.md``,
+"Signaling"."""
 
 from __future__ import annotations
 

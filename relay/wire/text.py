@@ -1,7 +1,7 @@
 """Encodes and decodes the JSON form of relay's protocol, which has one object per message.
 
-See ``docs/protocol.md`` section 2, "JSON form". Every message has one equivalent in the binary form. An inline ``body``
-keeps its original bytes.
+See ``docs/reference/protocol.md`` section 2, "JSON form". Every message has one equivalent in the binary form. An
+inline ``body`` keeps its original bytes.
 
 msgspec accepts duplicate keys, and skips unknown ones without validating their UTF-8. To compensate, non-ASCII input is
 decoded once, and colons are counted. Each top-level pair accounts for one colon plus those in its value, so if the

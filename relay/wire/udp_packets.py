@@ -1,6 +1,6 @@
 """The datagram formats of relay over UDP, and the stateless cookies that validate a client's address.
 
-See ``docs/udp.md``.
+See ``docs/integrations/udp.md``.
 
     01 hello   version u8 · nonce 8 · cookie 24 · n u16 · secure n · zeros
     02 retry   nonce 8 · cookie 24

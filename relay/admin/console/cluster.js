@@ -9,7 +9,7 @@ import { h, named, put, update } from "./dom.js";
 import { bytes, count, several } from "./format.js";
 import { Polled } from "./polled.js";
 
-const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/cluster.md.";
+const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/deployment/cluster.md.";
 
 /** @type {Record<string, string>} */
 const BY = { redis: ", connected through Redis", bus: ", connected through a broker", mesh: ", in a mesh", workers: " (worker processes on this host)" };

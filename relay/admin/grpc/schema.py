@@ -29,7 +29,8 @@ JSON: Final = "JSON"
 LIST: Final = "Texts"
 """The message that wraps a list of strings, because a map value cannot be a repeated field."""
 ABOUT: Final = (
-    "relay's gRPC API, generated from its admin operations (docs/grpc.md). Field numbers never change; later "
+    "relay's gRPC API, generated from its admin operations (docs/integrations/grpc.md). Field numbers never "
+    "change; later "
     "versions may add fields."
 )
 

@@ -168,7 +168,7 @@ class ConfigShown(Reply, frozen=True, kw_only=True):
     """A node's active settings."""
 
     file: Annotated[str, field(1, "the configuration file; empty: none")]
-    settings: Annotated[tuple[SettingShown, ...], field(2, "in the order of docs/configuration.md")]
+    settings: Annotated[tuple[SettingShown, ...], field(2, "in the order of docs/reference/configuration.md")]
 
 
 class CheckConfig(Request, frozen=True, kw_only=True):

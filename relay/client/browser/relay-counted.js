@@ -4,7 +4,7 @@
 //   line = NUMBER " " RECEIVED " " TEXT        a frame, with the count of frames received
 //        | "0 " RECEIVED                       a bare acknowledgement
 //
-// See "Frames of a call" in docs/nat.md.
+// See "Frames of a call" in docs/guides/peer-to-peer.md.
 
 import { RelayError } from "./relay-form.js";
 

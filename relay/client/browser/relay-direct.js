@@ -5,7 +5,7 @@
 //   await direct.push("move", { x: 1 });             // relayed by the node until the direct path opens
 //   direct.addEventListener("path", () => console.log(direct.path));                     // "node" or "direct"
 //
-// No message is lost, duplicated or reordered when the path changes. See relay-direct.d.ts and docs/nat.md.
+// No message is lost, duplicated or reordered when the path changes. See relay-direct.d.ts and docs/guides/peer-to-peer.md.
 
 import { Counted } from "./relay-counted.js";
 import { RelayError, bodyOf, decodeMessage, encodeMessage, errorOf, incoming, valueOf } from "./relay-form.js";

@@ -1,4 +1,4 @@
-// Encodes, decodes and validates the protocol's JSON frames (docs/protocol.md section 2). relay.js re-exports the
+// Encodes, decodes and validates the protocol's JSON frames (docs/reference/protocol.md section 2). relay.js re-exports the
 // public names.
 
 export const KINDS = {

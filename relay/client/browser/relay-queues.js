@@ -7,7 +7,7 @@
 //   await queues.consume("$inbox", async (delivery) => { … });        // acknowledged when the promise resolves
 //
 // If a handler throws, its message is redelivered later. A resumed session keeps its unsettled messages. A new session
-// restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/protocol.md
+// restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/reference/protocol.md
 // section 9 for the protocol.
 
 import { RelayError, bodyOf, dueOf, incoming, resultOf } from "./relay-form.js";

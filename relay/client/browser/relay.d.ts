@@ -1,4 +1,4 @@
-/** The relay client for browsers, which uses the protocol's JSON encoding over WebSocket. See docs/clients.md. */
+/** The relay client for browsers, which uses the protocol's JSON encoding over WebSocket. See docs/guides/clients.md. */
 
 import type { Direct, Ring } from "./relay-direct.js";
 
@@ -46,7 +46,7 @@ export interface Position {
   epoch: string;
 }
 
-/** A frame in the JSON encoding (docs/protocol.md). */
+/** A frame in the JSON encoding (docs/reference/protocol.md). */
 export interface Message {
   kind: string | number;
   seq?: number;
@@ -309,7 +309,7 @@ export class Client extends EventTarget {
   presence(channel: string, options?: { countOnly?: boolean }): Promise<{ count: number; members: Member[] }>;
   /** Resolves with whether a user is online. */
   presence(of: { user: string }): Promise<UserState>;
-  /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/nat.md. */
+  /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/guides/peer-to-peer.md. */
   direct(target: string | { user: string; device?: string } | { session: string }, options?: { info?: Value }):
     Promise<Direct>;
   /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. */

@@ -11,7 +11,7 @@
 // The client reconnects automatically and resumes its session without losing or repeating anything. If the session
 // cannot be resumed (the "reset" event), it restores subscriptions and registrations and fetches missed events from
 // channel histories (the "recovered" event). Requests that were in flight fail with the outcome "unknown". The API is
-// documented in relay.d.ts, and the protocol in docs/protocol.md.
+// documented in relay.d.ts, and the protocol in docs/reference/protocol.md.
 
 import {
   ANSWERS, KINDS, RelayError, SESSION_KIND_MIN, bodyOf, bytesOf, decodeMessage, dueOf, encodeMessage, errorOf, incoming,

@@ -1,4 +1,5 @@
-"""Peer-to-peer conversations between two clients, relayed by the node until a direct path opens (``docs/nat.md``).
+"""Peer-to-peer conversations between two clients, relayed by the node until a direct path opens
+(``docs/guides/peer-to-peer.md``).
 
     manager ─▶ conversation ─▶ path_selection ─┬─▶ relayed_path   through the node
                                                ├─▶ hole_punch     to a Python client

@@ -9,7 +9,7 @@ Any state moves to ``closed`` on ``finish``, on a goodbye that forbids reconnect
 ``token`` state is entered only if the application has a token callback and there is no valid token.
 
 Attempts are numbered, and events from old attempts are ignored. In ``connecting``, one attempt per transport may be
-running (``relay.client.protocol.connect_race``). Section numbers refer to ``docs/protocol.md``.
+running (``relay.client.protocol.connect_race``). Section numbers refer to ``docs/reference/protocol.md``.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     tcp://HOST:PORT   tls://HOST:PORT   unix:PATH   udp://HOST:PORT   kcp://HOST:PORT   quic://HOST:PORT
     ws://HOST[:PORT]/PATH   wss://HOST[:PORT]/PATH   [?form=json]
-    tcp://HOST:PORT?key=SHA256:…      the secure channel (docs/secure.md), with a pinned server key
+    tcp://HOST:PORT?key=SHA256:…      the secure channel (docs/integrations/secure-channel.md), with a pinned server key
     tcp://HOST:PORT?key=first-use     the secure channel with trust on first use; both also work with udp://
     kcp://HOST:PORT?cipher=…&key=…&profile=…&error_correction=…&mtu=…     defaults come from ClientOptions.kcp
     auto://HOST:PORT[?key=…]          udp with a fallback to tcp on the same port; a key applies to both

@@ -1,6 +1,6 @@
 """The resume buffer: a session's unacknowledged frames and its frame counts.
 
-Frames carry no sequence numbers; both sides count them (``docs/protocol.md`` section 6). The invariants are:
+Frames carry no sequence numbers; both sides count them (``docs/reference/protocol.md`` section 6). The invariants are:
 
 - ``sent`` is the number of session frames written to the transport in this session. The server has acknowledged
   ``sent - len(kept)`` of them, and ``kept`` holds the rest in order.

@@ -50,7 +50,7 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
-    """Return a sort key for how specific a pattern is (``docs/protocol.md`` section 4, "Providers").
+    """Return a sort key for how specific a pattern is (``docs/reference/protocol.md`` section 4, "Providers").
 
     Plain names rank highest, then patterns with more literal segments, and ``*`` ranks above ``**``.
     """

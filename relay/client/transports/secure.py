@@ -1,4 +1,5 @@
-"""The client's framing for the secure channel (``docs/secure.md``), which encrypts a stream framing.
+"""The client's framing for the secure channel (``docs/integrations/secure-channel.md``), which encrypts a stream
+framing.
 
     send preface and hello ─▶ receive response, send finish, ``ready`` ─▶ encrypted records
 """
@@ -72,7 +73,9 @@ class SecureFraming:
         length = int.from_bytes(self._held[:LENGTH_BYTES])
         if len(self._held) < LENGTH_BYTES + length or len(self._held) < LENGTH_BYTES:
             if length > MESSAGE_BYTES_MAX:
-                raise RemoteProtocolError("the server does not answer with the secure channel (docs/secure.md)")
+                raise RemoteProtocolError(
+                    "the server does not answer with the secure channel (docs/integrations/secure-channel.md)"
+                )
             return b""
         answer, rest = self._held[LENGTH_BYTES : LENGTH_BYTES + length], self._held[LENGTH_BYTES + length :]
         finish = self._handshake.receive(answer)

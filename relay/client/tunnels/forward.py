@@ -1,4 +1,5 @@
-"""Client-to-client port forwarding, with streams multiplexed over a peer-to-peer conversation (``docs/nat.md``).
+"""Client-to-client port forwarding, with streams multiplexed over a peer-to-peer conversation
+(``docs/guides/peer-to-peer.md``).
 
 A conversation starts through the node and switches to a direct path without losing data, so the multiplexer never has
 to reconnect. The caller names the service in the invitation's ``info``.

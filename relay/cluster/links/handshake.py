@@ -26,7 +26,7 @@ dialler retries with version 2, and an acceptor replies in the dialler's version
 
 **Keys.** ``key`` is an ephemeral X25519 public key. Without a secret it is absent and the link is not encrypted. With
 one, the session keys derive from both the key exchange, for forward secrecy, and the secret, for authentication.
-``docs/cluster.md`` describes the derivation.
+``docs/internals/cluster.md`` describes the derivation.
 
 A node shuts down when it is refused with code 4. If there is a secret, it believes that refusal only with a valid
 proof. The acceptor sends its proof only after verifying the dialler's, so that unauthenticated clients cannot use it to

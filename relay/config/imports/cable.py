@@ -27,10 +27,10 @@ def imported(old: ForeignConfig) -> Json:
     if old.take("clusterSize", 1) > 1:
         found["mesh"] = {"secret": {"env": "RELAY_MESH_SECRET"}, "listen": f"tcp:{old.take('peerPort', 4567)}"}
         old.notes.append("clusterSize: nodes find each other as a mesh, with one secret in RELAY_MESH_SECRET")
-        old.drop("discovery", "a mesh uses multicast; for etcd see docs/bridges.md")
+        old.drop("discovery", "a mesh uses multicast; for etcd see docs/integrations/service-discovery.md")
     for key in ("nodeId", "peerPort", "discovery"):
         old.drop(key)
-    old.drop("kafka", "to write to Kafka, add a sink to `bridges`: docs/bridges.md")
+    old.drop("kafka", "to write to Kafka, add a sink to `bridges`: docs/integrations/brokers.md")
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
     old.drop("logger", "use the `log` section")
@@ -63,7 +63,7 @@ def _kinds(old: ForeignConfig) -> list[Json]:
         if not kind.isdecimal():
             raise ConfigError(f"{key}: a kind must be a number")
         found.append({"kind": int(kind), "to": to if old.take(f"{key}.enabled", False) else "none"})
-        old.drop(f"{key}.kafkaTopic", "to write to Kafka, add a sink to `bridges`: docs/bridges.md")
+        old.drop(f"{key}.kafkaTopic", "to write to Kafka, add a sink to `bridges`: docs/integrations/brokers.md")
     return found or [{"kind": 0, "to": "none"}]
 
 
@@ -80,7 +80,7 @@ def _auth(old: ForeignConfig, method: str) -> Json:
             "jwt": f"a secret of `auth.jwt` has at least {SECRET_BYTES_MIN} bytes",
             "remote": "`auth.http` posts JSON to an auth webhook",
         }.get(method, "`auth.static` has a password for each user")
-        old.notes.append(f"auth.method: no client can log in until you set one; {cure} (docs/authentication.md)")
+        old.notes.append(f"auth.method: no client can log in until you set one; {cure} (docs/guides/authentication.md)")
     return NOBODY
 
 

@@ -26,7 +26,7 @@ def imported(old: ForeignConfig) -> Json:
     old.drop("packet.bufferBytes", "the largest frame is `limits.frame_bytes_max`")
     for key in ("cluster", "locate", "registry", "transport"):
         old.drop(key, "routes are procedures of handlers or clients; `due_cluster` connects existing due nodes")
-    old.drop("eventbus", "brokers are in docs/bridges.md")
+    old.drop("eventbus", "brokers are in docs/integrations/brokers.md")
     old.drop("log", "use the `log` section")
     auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}
     return {"listeners": listeners, "auth": auth, "limits": {"connections_max": connections}}

@@ -1,6 +1,6 @@
 /* Shared declarations for the C fast path (the "lane"). It takes the most common frames from the bytes of one read
  * to their receivers' outboxes, working directly on the core's Python objects. relay/core/fastpath/route_cache.py
- * makes the routing decisions; docs/speed.md has an overview.
+ * makes the routing decisions; docs/internals/fast-path.md has an overview.
  *
  * All the C files follow these rules:
  *

@@ -1,8 +1,8 @@
 """A client's session: its identity, subscriptions and resume buffer, which can outlive a connection.
 
-Frames are counted so that a session can be resumed (``docs/protocol.md`` section 6). ``received`` counts frames from
-the client and ``sent`` counts frames to it. The resume buffer, ``unacked``, holds the sent frames that the client has
-not acknowledged; its first entry has the number ``sent - len(unacked) + 1``.
+Frames are counted so that a session can be resumed (``docs/reference/protocol.md`` section 6). ``received`` counts
+frames from the client and ``sent`` counts frames to it. The resume buffer, ``unacked``, holds the sent frames that the
+client has not acknowledged; its first entry has the number ``sent - len(unacked) + 1``.
 
 The buffer holds messages rather than bytes, so that receivers share one object and a session can resume with a
 different encoding. Stale messages are not resent, but keep their numbers (``relay.core.sessions.stale_messages``).

@@ -4,7 +4,7 @@ An event or push is stale if its ``ttl_ms`` has expired, or if a newer message h
 a history are never conflated, and replies, calls, queue deliveries and presence events are never stale.
 
 A stale message is replaced by ``GONE``, which keeps its frame number. The client is told that the frame was
-``skipped``, so its count stays correct (``docs/protocol.md`` section 6).
+``skipped``, so its count stays correct (``docs/reference/protocol.md`` section 6).
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ def _shared(numbers: frozenset[int]) -> frozenset[int]:
 
 
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:
-    """Return the features that both client and server support (``docs/protocol.md`` section 5)."""
+    """Return the features that both client and server support (``docs/reference/protocol.md`` section 5)."""
     asked = tuple(name for name in ("renew", OPERATE) if name in hello.features)
     return asked if session.unacked is None else ("resume", *asked)
 

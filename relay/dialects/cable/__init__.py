@@ -1,1 +1,1 @@
-"""The server side of the Cable client protocol. See docs/cable.md."""
+"""The server side of the Cable client protocol. See docs/integrations/cable.md."""

@@ -1,1 +1,1 @@
-"""The client protocols of Fabrica Net and its Janus gateway. See docs/fabrica.md."""
+"""The client protocols of Fabrica Net and its Janus gateway. See docs/integrations/fabrica.md."""

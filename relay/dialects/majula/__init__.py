@@ -1,4 +1,4 @@
-"""The Majula protocols, which let relay act as a node of a Majula network. See docs/majula.md.
+"""The Majula protocols, which let relay act as a node of a Majula network. See docs/integrations/majula.md.
 
     names              mapping of topics, services and clients to relay names
     frames             messages between nodes, fragmentation and registration

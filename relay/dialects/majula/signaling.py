@@ -1,4 +1,5 @@
-"""Majula's signaling server, which maps connection requests to the calls in ``docs/nat.md``, "Signaling".
+"""Majula's signaling server, which maps connection requests to the calls in ``docs/guides/peer-to-peer.md``,
+"Signaling".
 
     requesting node                           the core                        target node
     register ───────────────────────────────▶ hello: its ID is the user

@@ -1,1 +1,1 @@
-"""The RPC protocol of Teleport 3 to 5 and its successor, erpc 6 and 7. See docs/teleport.md."""
+"""The RPC protocol of Teleport 3 to 5 and its successor, erpc 6 and 7. See docs/integrations/teleport.md."""

@@ -1,4 +1,4 @@
-"""The ``$files.…`` procedures, with which clients use the node's file store. See ``docs/files.md``."""
+"""The ``$files.…`` procedures, with which clients use the node's file store. See ``docs/guides/files.md``."""
 
 from __future__ import annotations
 

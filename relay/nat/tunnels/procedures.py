@@ -1,4 +1,4 @@
-"""The ``$tunnel.…`` procedures, with which clients manage their tunnels. See ``docs/tunnels.md``."""
+"""The ``$tunnel.…`` procedures, with which clients manage their tunnels. See ``docs/guides/tunnels.md``."""
 
 from __future__ import annotations
 

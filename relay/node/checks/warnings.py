@@ -95,7 +95,8 @@ def _proxies(config: Config) -> Iterator[str]:
         yield (
             f"listener {', '.join(exposed)} is reachable from this machine only. If a proxy forwards to it, all "
             "clients count as local, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "
-            "docs/proxies.md. To silence this message, add the proxy to the listener's proxies.trusted, or set "
+            "docs/deployment/load-balancers.md. To silence this message, add the proxy to the listener's "
+            "proxies.trusted, or set "
             "its proxy_protocol"
         )
 

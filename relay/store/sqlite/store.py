@@ -8,7 +8,7 @@
                                   run ─▶ SqliteReader
 
 ``open`` is called in the node's start-up thread, before any listener starts. Tests can drive the same code without
-threads through ``run_once``. See ``docs/store.md`` for guarantees, limits and measurements.
+threads through ``run_once``. See ``docs/internals/storage.md`` for guarantees, limits and measurements.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ All integers are little-endian. A segment is ``header (4096) · records · zeros
 ``len`` counts the bytes from ``type`` on (21 + payload), and 0 marks the end of the records. ``crc`` is a CRC-32C over
 ``salt u64 · offset u64 · type … payload``, where ``salt`` is the segment's random number and ``offset`` is the record's
 position in the file. Bytes from another file, another offset or an earlier use of the disk block therefore fail the
-check. ``docs/wal.md`` is the reference, and includes the recovery rules.
+check. ``docs/internals/write-ahead-log.md`` is the reference, and includes the recovery rules.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Any write or sync error terminates the process through ``on_fatal`` and is never
 unknown, and a second fsync may report success for pages that the kernel has dropped. A full disk is the exception. It
 is detected while preallocating the next segment, before any record is written there, so the log can wait for space.
 
-``docs/wal.md`` covers the format, the recovery rules and measurements.
+``docs/internals/write-ahead-log.md`` covers the format, the recovery rules and measurements.
 """
 
 from __future__ import annotations

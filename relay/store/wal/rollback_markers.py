@@ -53,12 +53,12 @@ class LogRollbackMarkers:
         if any(mark.place.moment > moment for mark in marks):
             raise ConfigError(
                 f"{self._log} was restored from an older copy. This node may have lost votes and"
-                " entries that it acknowledged, and cannot rejoin; see the backup section of docs/cluster.md"
+                " entries that it acknowledged, and cannot rejoin; see docs/deployment/backup.md"
             )
         if not all(mark.own for mark in marks):
             log.warn(
                 "{directory} was copied here: if the node kept running after the copy was made, stop it at once;"
-                " see the backup section of docs/cluster.md",
+                " see docs/deployment/backup.md",
                 directory=self._marks.path,
             )
         try:

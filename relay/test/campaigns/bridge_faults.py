@@ -18,7 +18,7 @@ Redis runs with ``appendfsync always``. With its defaults, it may lose the last 
 
 The ``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` engines have one row for each route in
 ``relay.test.campaigns.broker_faults``. The counts refer to what reaches the end of the route, and order is judged by
-each message's first arrival. ``allowed`` lists the anomalies that docs/bridges.md permits. The engines run
+each message's first arrival. ``allowed`` lists the anomalies that docs/integrations/brokers.md permits. The engines run
 concurrently.
 """
 

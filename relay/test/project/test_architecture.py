@@ -2,7 +2,7 @@
 
 A module may import from its own layer and from lower ones; the longest matching prefix in ``LAYERS`` decides its
 layer. Imports for type checking count like any other. Layers 0 and 1 are pure: they take time and random bytes as
-arguments. ``docs/architecture.md`` describes the layers.
+arguments. ``docs/internals/architecture.md`` describes the layers.
 """
 
 import ast

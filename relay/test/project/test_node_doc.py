@@ -1,4 +1,4 @@
-"""Runs the samples in ``docs/node.md``, unchanged, in a node's core."""
+"""Runs the samples in ``docs/guides/node-api.md``, unchanged, in a node's core."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Page(SynchronousTestCase):
         self.module: Any = ModuleType("arena_of_the_page")  # Any: what the page defines
         self.patch(sys, "modules", {**sys.modules, self.module.__name__: self.module})
         for number, program in enumerate(re.findall(r"```python\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)):
-            exec(compile(program, f"docs/node.md:{number + 1}", "exec"), self.module.__dict__)
+            exec(compile(program, f"docs/guides/node-api.md:{number + 1}", "exec"), self.module.__dict__)
         self.arena = self.module.Arena()
         self.core = Core(Config(channels=(CHATS,)))
         self.hooks = Hooks(self.core.clock, 100, (self.arena,))

@@ -1,7 +1,7 @@
 """Generates ``docs/protocol-vectors.json``: ``python -m relay.test.tools.make_vectors``.
 
-Frames are assembled byte by byte from ``docs/protocol.md``, never with ``relay.wire``, because the file is the
-reference for the encoders in every language. A test checks that the file is up to date.
+Frames are assembled byte by byte from ``docs/reference/protocol.md``, never with ``relay.wire``, because the file is
+the reference for the encoders in every language. A test checks that the file is up to date.
 
 Each vector is an object with a ``name``, a ``description`` and some of these keys:
 

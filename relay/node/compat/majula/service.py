@@ -1,4 +1,4 @@
-"""The service that runs relay as a Majula node. See docs/majula.md."""
+"""The service that runs relay as a Majula node. See docs/integrations/majula.md."""
 
 from __future__ import annotations
 

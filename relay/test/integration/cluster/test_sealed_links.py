@@ -1,6 +1,6 @@
 """Tests for encrypted cluster links: the bytes on the wire and resistance to tampering.
 
-``docs/cluster.md`` describes the format.
+``docs/internals/cluster.md`` describes the format.
 """
 
 from __future__ import annotations

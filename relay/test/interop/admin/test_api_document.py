@@ -12,7 +12,7 @@ from relay.test.support.servers.python_tools import SCHEMATHESIS, program
 from relay.test.tools.console_world import BOSS, CONFIG
 
 SHARE = "^/(channel|publish)"
-"""Of the paths; all of them take two minutes: see docs/http-api.md."""
+"""Of the paths; all of them take two minutes: see docs/guides/http-api.md."""
 
 
 class DocumentTests(SynchronousTestCase):

@@ -352,7 +352,7 @@ class Clients(SynchronousTestCase):
 
 
 class DocsTests(SynchronousTestCase):
-    """The programs of docs/grpc.md, as they stand there."""
+    """The programs of docs/integrations/grpc.md, as they stand there."""
 
     def test_samples_publish_and_subscribe(self):
         """One publishes, one subscribes and hears it."""

@@ -214,7 +214,7 @@ class ComposeTests(unittest.TestCase):
 
 
 class PageTests(unittest.TestCase):
-    """docs/clients.md."""
+    """docs/guides/clients.md."""
 
     def test_every_option_is_there_with_its_default(self) -> None:
         """The table of options names each one, and says the default that it has."""
@@ -241,4 +241,4 @@ class PageTests(unittest.TestCase):
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
         self.assertEqual(len(programs), 2)
         for program in programs:
-            compile(program, "docs/clients.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+            compile(program, "docs/guides/clients.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

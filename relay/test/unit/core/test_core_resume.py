@@ -1,4 +1,5 @@
-"""Tests that a resumed session delivers every frame once and in order, both ways (``docs/protocol.md`` section 6)."""
+"""Tests that a resumed session delivers every frame once and in order, both ways (``docs/reference/protocol.md``
+section 6)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Tests that stale messages are dropped on resume and for slow clients, while sequence counts stay correct.
 
-See ``docs/protocol.md`` section 6.
+See ``docs/reference/protocol.md`` section 6.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class CapabilitiesTests(SynchronousTestCase):
         self.assertRaises(KeyError, node.__getitem__, kind("b", []))
 
     def test_documented_order_matches_code(self) -> None:
-        """``docs/architecture.md`` has them in their order."""
+        """``docs/internals/architecture.md`` has them in their order."""
         text = (DOCS / "internals/architecture.md").read_text("utf-8")
         rows = re.findall(r"^\| `(\w+)` \| `node/", text, re.MULTILINE)
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)

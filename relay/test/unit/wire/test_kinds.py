@@ -1,4 +1,4 @@
-"""Tests that the numbers in the code match the tables in docs/protocol.md."""
+"""Tests that the numbers in the code match the tables in docs/reference/protocol.md."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def counted(table: PatternTable[str]) -> list[str]:
 
 
 class Grammar(TestCase):
-    """docs/protocol.md section 4."""
+    """docs/reference/protocol.md section 4."""
 
     def test_names(self) -> None:
         """1-255 bytes of UTF-8, no control characters, segments joined by dots, also empty ones."""

@@ -1,4 +1,4 @@
-"""Implements Majula's Raft groups and elections on relay's cluster (docs/cluster-kv.md).
+"""Implements Majula's Raft groups and elections on relay's cluster (docs/guides/key-value.md).
 
 Key ``k`` of group ``g`` is stored as JSON under ``majula/g/k``, and a write is acknowledged once a majority has it.
 Election ``g`` is named ``majula.g``, and the node itself is the candidate.

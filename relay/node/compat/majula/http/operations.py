@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.node.majula_web.operations")
 
-LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/cluster-kv.md"
-PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/proxy.md"
+LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/guides/key-value.md"
+PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/integrations/reverse-proxy.md"
 MISSING: Final = {
     **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),
     **dict.fromkeys(("map", "map/start", "map/stop", "map/list"), PROXY),
@@ -163,7 +163,7 @@ class MajulaOperations:
             log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=said)
             return said
         if "$raft" not in self.hub.doors:
-            raise errors.Unsupported(f"/majula/{path} needs a section cluster, if only of one node: docs/cluster-kv.md")
+            raise errors.Unsupported(f"/majula/{path} needs a cluster section; see docs/guides/key-value.md")
         return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
 
     async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
