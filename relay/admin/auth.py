@@ -4,8 +4,8 @@ A request is identified by one of the following:
 
 - An API key (``Authorization: Bearer KEY``) whose SHA-256 hash is in ``api.keys``. Keys are 32 random bytes, so they
   need no slow password hash, which would add to the cost of every request.
-- A temporary key issued by this node, which a browser stores instead of the real key. It is valid until it expires or
-  the key or token it was derived from ends, and never outlives either.
+- A temporary key issued by this node, which a browser stores instead of the real key. It has its own expiry time, and
+  also stops working as soon as the original key or token does.
 - A JSON Web Token, verified by the same authenticators as for clients. The ``role_claim`` setting of ``auth.jwt`` names
   the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
@@ -194,7 +194,7 @@ class ApiKeyAuthenticator:
     def _temporary_caller(
         self, name: bytes, address: str, client: bool, only_once: bool = False
     ) -> Caller | Awaitable[Caller] | None:
-        """Identify the holder of a temporary key by the credential that it was derived from, as that stands now."""
+        """Identify the holder of a temporary key, with the current permissions of the original credential."""
         issued = self._issued.get(name)
         if issued is None or (only_once and not issued.once):
             return None
@@ -435,12 +435,15 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
 
 
 def _source_of(caller: Caller) -> str:
-    """Name a configured key or certificate together with its access, so that changing either gives another name."""
+    """Return an identifier for the caller's key or certificate that changes whenever its realm or permissions do."""
     return source_name(SOURCE, caller.source, caller.realm, sorted(caller.permissions), caller.may.permit)
 
 
 def _permissions_of(identity: Identity) -> frozenset[Permission]:
-    """Return the API permissions of a token's role, which may be any claim value."""
+    """Return the API permissions of a token's role, or an empty set if the role is not an API role.
+
+    The role comes from a token claim and may be of any type, so it is compared instead of used as a dict key.
+    """
     return next((found for role, found in PERMISSIONS.items() if role == identity.role), frozenset())
 
 

@@ -201,7 +201,7 @@ class JoinedRoom:
         return self._snapshots.input
 
     def now(self) -> float:
-        """Estimate the room time, as its ``step`` method sees it, of a state that would arrive now."""
+        """Estimate the timestamp of a state that would arrive now, on the clock of the room's ``step`` method."""
         return self._snapshots.time(self._driver.runtime.now())
 
     def around(self, delay_s: float) -> tuple[State, State, float]:

@@ -1,7 +1,8 @@
 """The application's handles for subscriptions, reply streams, push streams and registrations.
 
-The core refers to these objects in its effects, and the driver calls their ``succeed``, ``fail``, ``progress``,
-``deliver`` and ``end`` methods. Each iterator buffers at most ``events_max`` messages.
+The client's protocol core does no I/O and does not call these objects itself. It tells the driver which of their
+``succeed``, ``fail``, ``progress``, ``deliver`` and ``end`` methods to call. Each iterator buffers at most
+``events_max`` messages.
 """
 
 from __future__ import annotations
@@ -177,7 +178,10 @@ class Subscription(MessageStream, Confirmable):
 
     @property
     def members(self) -> tuple[handshake.Member, ...]:
-        """The channel's current members, if presence was requested, up to ``limits.presence_list_max`` initially."""
+        """The channel's current members, if presence was requested.
+
+        The server's initial list has at most ``limits.presence_list_max`` members. Presence events then update it.
+        """
         return tuple(self._members.values())
 
     def renew(self, message: Message) -> None:

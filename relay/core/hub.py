@@ -86,8 +86,9 @@ class Hub:
     Args:
         clock: Provides monotonic time and timers.
         wall: Returns Unix time in seconds.
-        collaborators: Returns the objects outside the core that the hub calls. They need the hub themselves, so it is
-            called by ``start``; until then, reading one of the attributes that it fills raises ``AttributeError``.
+        collaborators: Returns the objects outside the core that the hub calls. Those objects depend on the hub, so this
+            function is not called until ``start``. Accessing one of them on the hub before then raises
+            ``AttributeError``.
     """
 
     # Slots, because there are too many attributes for CPython's fast instance dicts and every message reads some.
@@ -213,7 +214,9 @@ class Hub:
     # --- names ----------------------------------------------------------------------------------------------------
 
     def rule(self, name: str) -> ChannelRule:
-        """Return the configured rule for a channel. Raises ``BadName`` for an invalid name, ``Denied`` for a ``$`` one.
+        """Return the configured rule for a channel.
+
+        Raises ``BadName`` if the name is invalid, or ``Denied`` if it starts with the reserved prefix ``$``.
         """
         rule = self._rules.get(name)
         if rule is None:
@@ -231,7 +234,8 @@ class Hub:
         """Select the fields of a client's message that are forwarded to receivers.
 
         Args:
-            by: The sending session. Its real role overwrites any disclosed role, so that it cannot be forged.
+            by: The sending session. If the metadata discloses the sender's role to WAMP clients, the value is replaced
+                with this session's actual role, so that a client cannot forge it.
 
         Raises:
             BadBody: If the metadata uses reserved keys.
@@ -467,7 +471,10 @@ class Hub:
 
 
 def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
-    """Return the first rule that matches. Centrifuge's ``$chat:1`` is in the namespace ``chat`` unless a rule names it.
+    """Return the first rule whose pattern matches the channel ``name``.
+
+    A private Centrifuge channel such as ``$chat:1`` uses the rule for ``chat:1``, unless a rule that includes the
+    private prefix matches it.
     """
     if name.startswith(PRIVATE) and not any(
         each.pattern.startswith(PRIVATE) and names.matches(each.pattern, name) for each in rules
@@ -477,7 +484,10 @@ def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
 
 
 def _freshen(receivers: Iterable[Session]) -> None:
-    """Prepare the receivers' connections for messages that may be dropped if they cannot be sent promptly."""
+    """Make the receivers buffer unsent output in their outboxes, where stale messages can still be dropped.
+
+    Data that has reached the kernel's send buffer can no longer be dropped or replaced.
+    """
     for session in receivers:
         peer: Any = session.peer
         if not getattr(peer, "fresh", True):

@@ -67,7 +67,11 @@ class DirectProcedures:
 
     @app.pull
     def result(self, ctx: app.Context, call: Name, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
-        """Report an attempt's outcome. Only a call's first few count, and false ones can only reorder methods."""
+        """Report whether a hole punching attempt succeeded.
+
+        Only the first ``RESULTS_MAX`` reports from each participant in a call are counted. Reports affect only the
+        order in which methods are suggested, so a dishonest client cannot disable a method.
+        """
         leg = self._calls.leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:

@@ -210,7 +210,9 @@ class _Window:
 
 
 class DatagramOpener:
-    """Decrypts datagrams of the previous, current and next epoch. The first valid one of the next epoch starts it.
+    """Decrypts datagrams of the previous, current and next epoch.
+
+    The next epoch becomes the current one as soon as one of its datagrams is decrypted successfully.
 
     ``refused`` counts forged, duplicate and outdated datagrams.
     """

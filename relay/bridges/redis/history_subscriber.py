@@ -1,8 +1,8 @@
 """Delivers publications from Redis-backed histories to local subscribers, once each.
 
 After a reconnect, it fetches the publications that each channel missed, and then delivers those that arrived in the
-meantime. Clients detect a gap themselves when the next event arrives, but on a quiet channel they would never notice
-it.
+meantime. This cannot be left to the clients: they detect a gap only when the next event arrives, which may never happen
+on a quiet channel.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ SLACK_MS: Final = 10_000
 
 
 class ChannelCatchUp:
-    """The catch-up state of one channel: the offset to read ``after``, and live publications ``held`` meanwhile."""
+    """The state of one channel while its missed publications are fetched.
+
+    ``after`` is the offset after which to read. ``held`` buffers the live publications that arrive in the meantime.
+    """
 
     __slots__ = ("after", "epoch", "held", "more", "place", "since_ms")
 

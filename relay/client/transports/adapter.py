@@ -48,7 +48,10 @@ class TransportAdapter:
             self._driver.run(lambda now: self._driver.core.link.connected(self.attempt, now))
 
     def told(self, places: Sequence[str] = ()) -> None:
-        """Report the host's IP addresses, the first of which is in use, or with none a "port unreachable" error."""
+        """Report the server's IP addresses to the core. The first is the one that is being tried.
+
+        An empty ``places`` reports a "port unreachable" error instead.
+        """
         if not self.dropped:
             self._driver.run(lambda now: self._driver.core.link.told(self.attempt, places, now))
 

@@ -98,5 +98,8 @@ class LocalConnection(asyncio.Protocol):
         self._stream.pause()
 
     def resume_writing(self) -> None:
-        """Resume the stream in the next loop iteration, because it might close the socket from inside this write."""
+        """Resume the stream in the next loop iteration.
+
+        asyncio calls this method in the middle of a write, and resuming immediately could close the socket during it.
+        """
         asyncio.get_running_loop().call_soon(self._stream.resume)

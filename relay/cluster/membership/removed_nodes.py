@@ -6,7 +6,7 @@
        ▲       ▲                                               │ it sends more than keepalives
        │       └──────────── in a configuration again ─────────┤
        │                                                       ▼
-       └──────────── in a configuration again ─────────── dialled, and dropped when its own link closes
+       └──────────── in a configuration again ─────────── dialled while it has an incoming link to this node
 
 A node that was never a member is left alone, because it may become one. After a restart, former members are known from
 the list of founders, the log and the snapshot.

@@ -97,7 +97,11 @@ class SlotGroup:
         machine.on_restored.append(line.restored)
 
     def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
-        """Register callbacks for replicated last values, in log order, and for restored snapshots."""
+        """Register callbacks for changes to this replica.
+
+        ``values`` is called with replicated last values (retained messages) in log order. ``restored`` is called after
+        a snapshot has been restored.
+        """
         self._machine.on_values = values
         self._machine.on_restored.append(restored)
 
@@ -165,7 +169,8 @@ class SlotManager:
     """Starts this node's slot groups, and finds the group for a name.
 
     Args:
-        open_view: Opens a group's replica store, which is started with ``call_in_loop`` after it is restored.
+        open_view: Opens a group's replica store.
+        call_in_loop: Schedules a call in the reactor thread. It is passed to each replica store's ``start``.
         told: Delivers each stored publication to local subscribers.
         new_life: Returns a random ID for a proposer's command sequence.
         refuse: Shuts the node down if the groups cannot start.

@@ -1,4 +1,4 @@
-"""Converts a due gate's ``etc.toml`` to a relay configuration."""
+"""Converts the ``etc.toml`` of a gate (gateway) of the "due" game server framework to a relay configuration."""
 
 from __future__ import annotations
 

@@ -114,7 +114,8 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
 def follows(sentence: str, place: Path) -> bool:
     """Return whether a cross-setting error may have been caused by the placeholder that ``mend`` inserted.
 
-    An error in a listener's address is independent of the listener's other settings.
+    Any error that mentions the placeholder's section counts, with one exception: an error about a listener's address
+    counts only if the placeholder replaced that listener's address, port or host.
     """
     section = _section(place)
     apart = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)

@@ -63,7 +63,10 @@ class PasswordCheckPool:
 
 
 def _network_of(address: str) -> str:
-    """Return the key of an address's queue. An IPv6 client usually has a whole /64 network to choose from."""
+    """Return the key of the queue for ``address``.
+
+    IPv6 addresses are grouped by /64 network, because one client can usually use any address in its network.
+    """
     try:
         parsed = IPv6Address(address)
     except ValueError:

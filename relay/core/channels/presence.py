@@ -89,7 +89,10 @@ class Presence:
             done(tuple, 0)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
-        """Count the members here and in ``others``. If ``listed``, list up to ``presence_list_max`` that fit a frame.
+        """Count a channel's members on this node and in ``others``, the results from other nodes.
+
+        If ``listed`` is true, also list them. The list is truncated to ``presence_list_max`` entries and to the frame
+        size limit.
         """
         channel = realm.channels.get(name)
         count = self.absences.count(realm.name, name) + sum(each.count for each in others)
@@ -199,7 +202,7 @@ class Presence:
 
         Args:
             before: The result of ``told`` before the change.
-            sender: The session's previous sender.
+            sender: The value of ``session.sender`` before the change, which identifies the old user.
         """
         for subscription, member in before:
             name = subscription.channel.name

@@ -119,7 +119,9 @@ def sessions_of(hub: Hub, realm: Realm, target: Target) -> list[Session]:
 def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str) -> list[Session]:
     """Return the receivers of a push or call from another node. Raises ``Denied`` if its sender may not reach them.
 
-    The sender's node has already authorized a user as the target. It sends no patterns if the sender is unrestricted.
+    If the target is a user, the sender's node has already checked that the sender may address that user. The remaining
+    checks use the sender's permission patterns in ``target.may``, and are skipped if the target is a user and there are
+    no patterns, which means that the sender is unrestricted.
     """
     found = sessions_of(hub, realm, target)
     if target.what == internode.SESSION or target.may:
@@ -167,7 +169,10 @@ def publish_elsewhere(
 
 
 def take_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
-    """Pass commands that a client sent outside its connection to its session. Return False if it is not here."""
+    """Pass a session the commands that its client sent through a side channel, such as a separate HTTP request.
+
+    Return False if the session is not connected to this node or does not accept the commands.
+    """
     session = hub.sessions.get(target.name)
     if session is None or session.realm.name != realm or session.peer is None or session.peer.machine is None:
         return False

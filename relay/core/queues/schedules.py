@@ -7,8 +7,8 @@
       └───────── timer, system clock change, or retry after a full queue ────────────┘
 
 The idempotency key consists of the schedule's name and the due time. The store keeps it for longer than ``missed_s``,
-so catching up after a restart never runs a job twice. Setting the clock back does not repeat a job either, because
-``_done_s`` only decreases after a correction larger than ``CORRECTED_S``.
+so catching up after a restart never runs a job twice. Each job also remembers the last due time that it handled, so
+setting the clock back does not repeat it. Only a backward jump of more than ``CORRECTED_S`` resets that time.
 """
 
 from __future__ import annotations

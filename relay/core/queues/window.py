@@ -169,7 +169,7 @@ class QueueWindow:
         return self.size - ready
 
     def takes(self, urgent: bool) -> bool:
-        """Return whether a newly stored message fits. The limits are doubled for an ``urgent`` one."""
+        """Return whether a newly stored message fits. If ``urgent`` is true, the limits are doubled."""
         more = 1 + urgent
         return self.counts[READY] < self.size * more and (self.bytes < self.bytes_max * more or not self.counts[READY])
 

@@ -23,9 +23,12 @@ CHOOSING: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
 
 
 def variant(kind: str, value: str, key: str) -> str:
-    """Return the directory key for the providers of procedure ``key`` that have the bound key or label ``value``.
+    """Return the directory key for a subset of the providers of procedure ``key``.
 
-    It starts with a newline, so it cannot collide with a procedure name.
+    If ``kind`` is ``BOUND``, the subset is the provider bound to the ordering key ``value``. If it is ``LABELLED``, the
+    subset is the providers that have the label ``value``.
+
+    The result starts with a newline, so it cannot collide with a procedure name.
     """
     return f"\n{kind}{value}\0{key}"
 
@@ -116,7 +119,11 @@ def _sticky(here: Sequence[Registration], key: str) -> Registration:
 
 
 def share(policy: str, providers: Sequence[Registration]) -> int:
-    """Return these providers' weight in the cluster, or for ``first`` and ``last`` the registration time."""
+    """Return the number that represents these providers when a call is balanced across nodes.
+
+    This is their total weight for the ``weighted`` policy, the registration time of the first or last provider for
+    ``first`` or ``last``, and the number of providers for any other policy.
+    """
     if policy in ("first", "last") and providers:
         return providers[0 if policy == "first" else -1].since_ms
     return sum(each.weight for each in providers) if policy == "weighted" else len(providers)

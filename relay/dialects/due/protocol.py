@@ -1,4 +1,4 @@
-"""Translates between a due client's frames and the core's messages.
+"""Translates between the client frames of the "due" game server framework and the core's messages.
 
 The protocol has no login. The session starts with the connection and is anonymous until a handler binds it to a user.
 The protocol has no errors either, so a rejected frame gets no response and the reason is logged.

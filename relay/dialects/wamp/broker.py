@@ -45,7 +45,8 @@ class Broker:
         topics: The client's subscriptions.
         revocable: Whether the client supports subscription revocation.
         _unanswered: The sequence numbers of unacknowledged publications that will be echoed, by publication ID.
-        _slowly: Topics kept off the shared path, because their next event may be such an echo.
+        _unshared: Topics that temporarily do not use pre-encoded events, because the next event may be the client's own
+            publication, which must be preceded by PUBLISHED.
         _retained: The newest subscription that requested retained events, by core name. Several may share a name.
     """
 
@@ -237,7 +238,10 @@ def audience_of(options: PublishOptions) -> Audience | None:
 
 
 def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
-    """Build a list that includes or excludes ``roles``, in the form that older nodes understand if possible."""
+    """Build an audience list that includes ``roles`` if ``wanted`` is true, and otherwise excludes them.
+
+    If the only roles are ``user`` and ``anonymous``, the list has the kind ``KNOWN``, which older nodes understand too.
+    """
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):
         return AudienceList(KNOWN, wanted, frozenset(common[each] for each in roles))

@@ -46,8 +46,8 @@ class Dealer:
         interruptible: Whether the client accepts INTERRUPT.
         revocable: Whether the client supports registration revocation.
         takes_parts: Whether the client accepts progressive invocations.
-        forgetful: Whether the client discards a call when cancelling it, and treats a later response as a protocol
-            violation, as autobahn-js does.
+        discards_cancelled: Whether the client discards a call when cancelling it, and treats a later response as a
+            protocol violation, as autobahn-js does.
         _parts: The sequence number and name of each progressive call whose last part has not arrived, even if the call
             has already ended.
     """

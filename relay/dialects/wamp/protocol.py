@@ -51,7 +51,7 @@ class WampProtocol(DialectProtocol):
     """The state machine of one WAMP connection. Subclasses set the serializer, ``form``.
 
     Attributes:
-        kept: The session state, if the client can resume its session.
+        session_state: The session state, if the client can resume its session.
         common: The framing of events that this client shares with others (``MESSAGE`` or ``FRAME``), or 0.
     """
 

@@ -28,7 +28,7 @@ class WampSessionState:
 
     Attributes:
         token: The token with which the client resumes.
-        place: The position within the session of the last frame written on this connection.
+        position: The position within the session of the last frame written on this connection.
         _seen: The highest position written on any connection.
     """
 

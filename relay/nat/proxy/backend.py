@@ -2,6 +2,8 @@
 
     up ──fall checks fail──▶ down ──rise checks pass──▶ starting ──slow_start_s──▶ up
      └──fails_max requests fail──▶ resting ──rest_s──────▲
+
+The labels name settings. ``fall`` and ``rise`` are the numbers of consecutive health checks that must fail or pass.
 """
 
 from __future__ import annotations

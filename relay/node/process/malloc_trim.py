@@ -1,7 +1,7 @@
 """Returns freed memory to the operating system.
 
-glibc retains memory freed in the middle of its heaps, and gives threads separate heaps (arenas). Without trimming, a
-node stays as large as the sum of every arena's peak, such as from a snapshot or a burst of sessions.
+glibc retains memory freed in the middle of its heaps, and gives threads separate heaps (arenas). Without trimming, each
+arena stays at its peak size, so the memory used for a snapshot or a burst of sessions is never released.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
     leader change ─▶ each consumer registers again and claims its messages ─▶ its buffered requests are sent
 
-A consumer accepts deliveries only from the node that confirmed its consume request. Its claims are therefore complete,
-and the leader redelivers anything that was lost in transit or came from the previous leader.
+A consumer accepts deliveries only from the node that confirmed its consume request. So when it registers with a new
+leader, the messages that it claims are all that it holds. The new leader redelivers the rest, including any that were
+lost in transit or arrived late from the previous leader.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ class QueueProxy:
         self.left(session, INBOX, "its consumer is bound to another user")
 
     def left(self, session: Session, name: str, why: str) -> None:
-        """Remove a session's consumer of one queue. The leader requeues its messages, with a reason of its own."""
+        """Remove a session's consumer of one queue, so that the leader requeues the consumer's messages.
+
+        ``why`` is ignored, because the leader supplies the reason itself.
+        """
         consuming = self.sessions.get(session, {}).get(name)
         if consuming is not None:
             self._forget(consuming)
@@ -139,7 +143,8 @@ class QueueProxy:
     ) -> None:
         """Stop claiming messages once the leader has answered their ack or nack.
 
-        If ``until`` is not None, messages redelivered after that delivery count are still held.
+        ``until``, if given, is the consumer's delivery count when the request was sent. A message that has been
+        delivered again since then remains claimed.
         """
         for each in offsets:
             if until is None or consuming.held.get(each, 0) <= until:

@@ -1,4 +1,4 @@
-"""Runs relay as a due gate: the gateway between game clients and due's nodes.
+"""Runs relay as a gate of the "due" game server framework: the gateway between game clients and due's nodes.
 
     client frame ─▶ ``DueProtocol`` ─▶ core (rate limits, hooks, permissions) ─▶ ``DueGate.pull`` ─▶ due node
     node request ─▶ ``GateRequestHandler`` ─▶ sessions

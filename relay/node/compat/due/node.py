@@ -1,7 +1,10 @@
-"""Runs relay as a due node. Each client of a due gate appears in the core as a connection without a socket.
+"""Runs relay as a node (a back-end server) in a cluster of the "due" game server framework.
 
-Trigger and deliver requests go through a ``RemoteClient`` to a ``DueProtocol``. In the other direction, written frames
-become push requests, a handler's bind becomes a bind request, and closing the session becomes a disconnect request.
+Clients connect to due's gateways, called gates. Each client appears in the core as a connection without a socket.
+
+A gate's ``trigger`` requests (connection events) and ``deliver`` requests (client frames) go through a ``RemoteClient``
+to a ``DueProtocol``. In the other direction, written frames become push requests, a handler's bind becomes a bind
+request, and closing the session becomes a disconnect request.
 
 The gate handles heartbeats. A frame from an unknown client starts a new session, so either side can restart on its own.
 """
@@ -111,7 +114,8 @@ class RemoteClient:
     """One client of a due gate, acting as the transport of its connection to the core.
 
     Attributes:
-        may_return: True if the core closed the connection but the client remains at its gate for other nodes.
+        may_return: True if this node ended the session without disconnecting the client from its gate, as it does
+            during a drain.
     """
 
     def __init__(self, entrance: ListenerContext, access: NodeApi, peers: Peers, gate: str, cid: int) -> None:

@@ -1,4 +1,7 @@
-"""The service that joins relay to a due cluster: it accepts links, registers in etcd and tracks the work state."""
+"""The service that joins relay to a cluster of the "due" game server framework.
+
+It accepts links, registers in etcd and tracks the work state.
+"""
 
 from __future__ import annotations
 

@@ -159,9 +159,12 @@ def parts(directory: str) -> Iterator[Import]:
 
 
 def messages_of(directory: str) -> Iterator[tuple[QueuePut, QueueSettlement | None]]:
-    """Yield a put for each exported queue message, paired with a settlement if it is a dead letter.
+    """Yield a pair of commands for each exported queue message.
 
-    Every put has an idempotency key, so it can be repeated safely.
+    The ``QueuePut`` enqueues the message. The ``QueueSettlement`` marks it as a dead letter, and is None if the message
+    is not one.
+
+    Every ``QueuePut`` has an idempotency key, so it can be repeated safely.
     """
     path = os.path.join(directory, IMPORT)
     if not os.path.exists(path):
