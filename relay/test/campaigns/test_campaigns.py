@@ -36,7 +36,7 @@ class Campaigns(SynchronousTestCase):
         self.assertGreater(figures["resumed"], 10)
         self.assertGreater(figures["delivered"], 500)
 
-    def test_garbage(self):
+    def test_garbage_harms_only_its_sender(self):
         """Broken input costs the one who sent it; the node logs no error and others notice nothing."""
         node = NodeProcess(GARBAGE_CONFIG)
         self.addCleanup(node.close)

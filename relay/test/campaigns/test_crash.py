@@ -71,7 +71,7 @@ class Checker(SynchronousTestCase):
         record.read([(1, b"2"), (2, b"1")], EPOCH)
         self.assertIn("out of their order", record.problems[0])
 
-    def test_queues(self):
+    def test_queue_violations_are_detected(self):
         """Lost, delivered again after it was settled, refused and delivered, a number given twice."""
         record = QueueRecord()
         record.ack(b"a", 1)

@@ -142,7 +142,7 @@ class LedgerTests(SynchronousTestCase):
             self.ledger.followed("ann", "a", [(each, each * 10) for each in offsets], stored, 3)
             self.assertEqual(self.found().get("gaps", 0), gaps, offsets)
 
-    def test_queues(self):
+    def test_redelivery_after_settlement_is_detected(self):
         """A message may come again in its round, not in a later one when it was settled, nor under another number."""
         for number in (10, 11):
             self.ledger.put(number)
@@ -173,7 +173,7 @@ class LogTests(SynchronousTestCase):
         log.close()
         return folder / "log"
 
-    def test_same(self):
+    def test_committed_entries_must_match(self):
         """Logs agree up to what both have committed; behind it an old leader's entry may stand."""
         one = self.log((1, 1, b"a"), (2, 1, b"lost"), (2, 2, b"b"), commit=2)
         other = self.log((1, 1, b"a"), (2, 1, b"lost"), commit=1)

@@ -228,7 +228,7 @@ def _page(page: Any) -> tuple[Any, ...]:
 class MachineTests(SynchronousTestCase):
     """The property."""
 
-    def test_same(self) -> None:
+    def test_stores_are_indistinguishable(self) -> None:
         """Whatever happens, the two stores cannot be told apart."""
         settings = runs(EXAMPLES)
         run_state_machine_as_test(Stores, settings=type(settings)(settings, stateful_step_count=STEPS))

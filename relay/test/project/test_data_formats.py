@@ -291,7 +291,7 @@ class FixtureCase(SynchronousTestCase):
 class SingleNodeChecks:
     """Tests and checks for the fixtures of a single node."""
 
-    def test_rows(self) -> None:
+    def test_every_row_is_unchanged(self) -> None:
         """Every row of the store is read as it was, and the store is sound."""
         data = str(self.folder / "data")
         found = dump(self.folder / "data")

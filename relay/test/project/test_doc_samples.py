@@ -88,7 +88,7 @@ class WordTests(SampleCase):
         self.assertGreater(len(lines), 5)
         subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True, capture_output=True)
 
-    def test_links(self) -> None:
+    def test_links_resolve(self) -> None:
         """Links in the introductory pages lead to files and headings that exist."""
         for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "docs/getting-started/quickstart.md"):
             page = ROOT / name

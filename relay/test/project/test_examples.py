@@ -83,7 +83,7 @@ class ChatModerationTests(ExampleTestCase):
         self.publish(self.ann, b"fine", codec=kinds.TEXT)
         self.assertEqual([m.body for m in self.eve.take(kinds.EVENT)], [b'{"text":"what the ****"}', b"fine"])
 
-    def test_refused(self):
+    def test_unreadable_body_is_refused_in_rooms(self):
         """What cannot be read is refused, in rooms only; the others hear nothing of it."""
         for more in ({"codec": kinds.RAW}, {"codec": kinds.TEXT, "filters": (kinds.CRC32C,)}):
             self.assertEqual(self.code(self.publish(self.ann, b"heck", **more)), Refused.code)
@@ -184,7 +184,7 @@ class TokenEchoTests(ExampleTestCase):
         answer = self.ann.answer(self.pull("demo.login", self.plugin.token_for("bob").encode(), codec=kinds.TEXT))
         self.assertEqual((self.body(answer), self.ann.connection.session.user), ("bob", "bob"))
 
-    def test_unknown(self):
+    def test_unknown_route_handles_its_prefix_only(self):
         """Other names below the prefix are answered by the unknown-route method; outside it by nobody."""
         answer = self.ann.answer(self.pull("demo.nothing.here"))
         self.assertEqual(self.body(answer)["asked"], "demo.nothing.here")

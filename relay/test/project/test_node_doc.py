@@ -82,7 +82,7 @@ class Page(SynchronousTestCase):
         self.core.pass_time(31)
         self.assertEqual(told, ["session_lost", "session_ended"])
 
-    def test_history(self) -> None:
+    def test_history_sample_works(self) -> None:
         """The newest lines, and what is published goes to everybody."""
         ann = self.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "chat.1")
@@ -94,7 +94,7 @@ class Page(SynchronousTestCase):
         self.assertEqual([each.body for each in ann.take(kinds.EVENT)], [b"12 lines so far"])
         self.failureResultOf(self.core.node.history("arena.state"), Unsupported)
 
-    def test_messages(self) -> None:
+    def test_messaging_sample_works(self) -> None:
         """Told and asked by messages that are made of values."""
         ann = self.core.guest("ann")
         asking = Deferred.fromCoroutine(self.module.ask_name(self.core.node, ann.connection.session))

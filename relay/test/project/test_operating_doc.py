@@ -96,7 +96,7 @@ class InitTests(CopyCase):
         again = runner.invoke(cli, ["init", str(self.folder / "one.yaml")])
         self.assertIn("already exists", str(again.exception))
 
-    def test_token(self) -> None:
+    def test_token_has_only_requested_permission(self) -> None:
         """``relay token --user ann --publish 'room.*'`` prints a token with that permission alone."""
         file = str(self.folder / "relay.yaml")
         runner = CliRunner()

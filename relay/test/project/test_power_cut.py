@@ -60,7 +60,7 @@ with open("a", "ab") as h: h.write(b"tail")
         self.assertEqual(self.contents(), {"a": b"synced"})
         self.assertEqual((report.syncs, report.lost), (2, 6))
 
-    def test_names(self):
+    def test_name_changes_need_directory_sync(self):
         """Names removed and replaced without a sync of the directory come back; with one they stay."""
         self.die("""
 for name in "abc":

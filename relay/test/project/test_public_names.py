@@ -117,27 +117,27 @@ class RecordChecks:
         self.was: Found = json.loads((DATA / self.record).read_text("utf-8"))
         self.now = current_interfaces()
 
-    def test_modules(self) -> None:
+    def test_modules_and_signatures_are_preserved(self) -> None:
         """Modules, classes, functions, their arguments, and the numbers of the protocol."""
         missing = lost(self.was["modules"], available(self.was["modules"]), "")
         self.assertEqual([each for each in missing if not each.startswith(EXCUSED)], [])
 
-    def test_settings(self) -> None:
+    def test_old_settings_are_still_accepted(self) -> None:
         """A configuration file of then is one now."""
         self.assertEqual(list(refused(self.was["settings"], self.now["settings"])), [])
 
-    def test_commands(self) -> None:
+    def test_commands_and_options_are_preserved(self) -> None:
         """Commands with all their options, and those of ``twistd relay``."""
         for name, options in {**self.was["commands"], "twistd": self.was["twistd"]}.items():
             now = {**self.now["commands"], "twistd": self.now["twistd"]}.get(name, "")
             self.assertEqual(set(options.split()) - set(now.split()), set(), name)
 
-    def test_browser(self) -> None:
+    def test_browser_exports_are_preserved(self) -> None:
         """Everything that pages use of ``relay.js`` and ``relay-queues.js``."""
         for name, declared in self.was["browser"].items():
             self.assertEqual(set(declared.split()) - set(self.now["browser"][name].split()), set(), name)
 
-    def test_loggers(self) -> None:
+    def test_logger_names_are_preserved(self) -> None:
         """Names that ``log.levels`` may say."""
         self.assertEqual(set(self.was["loggers"].split()) - set(self.now["loggers"].split()), set())
 
@@ -215,14 +215,14 @@ class RuleTests(SynchronousTestCase):
         for worse in ("(self a * b= c=)", "(self b a= * c=)", "(self a b= * c= d)", "(self a b * c=)", "(self a b=)"):
             self.assertFalse(takes(worse, was), worse)
 
-    def test_names(self) -> None:
+    def test_removed_or_renumbered_names_are_detected(self) -> None:
         """What is gone or has another number."""
         was = {"m": {"f": "(a)", "N": 3, "C": {"g": "(self)"}, "I": {"h": ["a"]}}}
         now = {"m": {"f": "", "N": 4, "C": {}, "I": {"h": ["a", "b"]}}}
         self.assertEqual(len(list(lost(was, now, ""))), 4)
         self.assertEqual(list(lost(was, {"m": {**was["m"], "new": ""}, "n": {}}, "")), [])
 
-    def test_refused(self) -> None:
+    def test_incompatible_settings_are_detected(self) -> None:
         """Settings that are gone or narrower, and new ones that have to be there."""
         was: Found = {"a": {"required": False, "enum": ["x", "y"]}, "b": {"required": True, "maximum": 9}, "c": {}}
         now: Found = {"a": {"required": False, "enum": ["x"]}, "b": {"required": True, "maximum": 8}}

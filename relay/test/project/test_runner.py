@@ -102,7 +102,7 @@ class ScheduleTests(SynchronousTestCase):
 
 
 class ReportTests(SynchronousTestCase):
-    def test_results(self):
+    def test_errors_fail_and_expected_failures_pass(self):
         """Errors count as failures, and expected failures count as passes."""
 
         class Sample(SynchronousTestCase):

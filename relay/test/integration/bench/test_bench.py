@@ -158,13 +158,13 @@ class Reached(SynchronousTestCase):
         self.assertEqual(found["workload"], arguments[0])
         return {each["name"]: each for each in found["figures"]}
 
-    def test_history(self):
+    def test_history_cost_is_measured(self):
         """A publication in a channel with history costs more than one without, and both cost something."""
         found = history.cost(1, True, 15)
         self.assertGreater(found.kept_us, found.plain_us)
         self.assertGreater(found.plain_us, 0)
 
-    def test_durable(self):
+    def test_durable_publications_are_measured(self):
         """Publications were answered, in commits that were counted, and the bare file was written to as well."""
         require("go")
         self.patch(durable, "ROUND_S", 10.0)
@@ -186,14 +186,14 @@ class Reached(SynchronousTestCase):
         for name in ("recovery of 700, memory", "recovery of 700, durable", "resident then"):
             self.assertGreater(found[name]["value"], 0)
 
-    def test_api(self):
+    def test_api_publications_are_measured(self):
         """Every publication was answered, by each way, and cost something."""
         found = self.figures("api", "--seconds", "1")
         self.assertEqual(len(found), 6)
         for name, each in found.items():
             self.assertGreater(each["value"], 0, name)
 
-    def test_dialects(self):
+    def test_dialect_echoes_are_measured(self):
         """Each frame of each side came back, and cost something."""
         with dialects.serving("auto") as server:
             for _, *sides, size, _ in dialects.COMPARED:

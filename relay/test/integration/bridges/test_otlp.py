@@ -49,7 +49,7 @@ class CollectorTests(TestCase):
         self.assertEqual((len(self.server.spans), way.counts), (1000, (1000, 0)))
         await self.until(lambda: not own.is_alive())
 
-    async def test_full(self) -> None:
+    async def test_spans_over_buffer_limit_are_dropped(self) -> None:
         """Spans that have no room are left out and counted; the log has one line about it."""
         self.patch(exporter, "END_S", WAIT_S)  # however slow the machine is
         self.server.silent.set()

@@ -134,7 +134,7 @@ class Calling(WithServers):
         """Until so many instances get calls."""
         await self.until(lambda: len(self.provider.instances.usable()) == count)
 
-    def test_http(self):
+    def test_http_service_calls_skip_unreachable_instance(self):
         """Bodies, who calls, errors; an instance that is not reached is passed over, one that has the call is not asked
         twice; limits; health; one that drains ends its calls."""
         held: list[Any] = []

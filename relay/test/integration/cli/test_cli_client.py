@@ -134,7 +134,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(found, status, command.err.decode())
         return (command.err if status else command.out).decode()
 
-    async def test_history(self) -> None:
+    async def test_history_is_read_and_replayed(self) -> None:
         """What is kept can be read, and comes first when one subscribes; a key publishes once."""
         for number in range(5):
             out = await self.output("pub", "lobby", str(number), "--json", user="ann")
@@ -259,7 +259,7 @@ class CommandTests(unittest.TestCase):
         out = await self.output("push", "news", "hi", "--to", "bob", user="ann")
         self.assertEqual(out, "stored in the inbox of bob as 1\n")
 
-    async def test_presence(self) -> None:
+    async def test_presence_shows_members_and_counts(self) -> None:
         """Who is in a channel, with what they tell of themselves; how many; whether a user is here."""
         sub = self.command("sub", "room.1", user="bob")
         await sub.said(b"listening as bob")
@@ -349,7 +349,7 @@ class CommandTests(unittest.TestCase):
             lines = err.decode().splitlines()
             self.assertEqual((lines[-1], status), (FULL, 1), lines)
 
-    async def test_status(self) -> None:
+    async def test_status_reports_health_and_metrics(self) -> None:
         """status reads health and metrics; what cannot be reached is said."""
         session = await tx.connect(reactor, self.node.url("tcp"))
         out = await self.output("status")

@@ -36,7 +36,7 @@ class Keys(SynchronousTestCase):
         self.folder = Path(self.mktemp()).absolute()
         self.folder.mkdir()
 
-    def test_api(self):
+    def test_api_key_is_shown_once(self):
         """The key is shown once; the configuration gets its hash."""
         made = json.loads(self.relay("key", "api", "shop", "--json"))
         self.assertEqual(made["hash"], hash_of(made["key"]))

@@ -46,7 +46,7 @@ class OptionTests(SynchronousTestCase):
         self.assertIn("--user TEXT User name.", text)
         self.assertIn("--everybody", text)
 
-    def test_kinds(self):
+    def test_option_types_are_validated(self):
         """Lists are options that repeat, words are told from the start, and what is needed is asked for at once."""
         command = group("queue", "").commands["requeue"]
         found = command.make_context("requeue", ["jobs", "--offsets", "5", "--offsets", "7"]).params
@@ -166,7 +166,7 @@ class ThiefTests(NodeCase):
 class LostSecretTests(NodeCase):
     """The steps of ``docs/deployment/security.md``: honest clients keep their sessions, the thief does not."""
 
-    def test_replaced(self):
+    def test_replacing_secret_ends_old_sessions(self):
         """The secret changes below open sessions; who can sign with the new one only goes on."""
         tokens = [jwt.encode({"sub": "ann"}, secret, "HS256") for secret in (SECRET, OTHER)]
         command = [sys.executable, "-c", HONEST, self.node.tcp, *tokens]

@@ -101,7 +101,7 @@ class StatusTests(SynchronousTestCase):
             status = asyncio.run(_guard(fail, as_json))
         return status, complaint.getvalue()
 
-    def test_unknown(self) -> None:
+    def test_unknown_outcome_has_own_exit_status(self) -> None:
         """A write whose end is unknown has a status of its own, and says so."""
         lost = Unavailable("the link broke", outcome="unknown")
         status, complaint = self.ended(lost, as_json=False)
@@ -138,7 +138,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(result.exit_code, status, result.output + repr(result.exception))
         return result.stderr if status else result.stdout
 
-    def test_commands(self) -> None:
+    def test_commands_work_on_live_cluster(self) -> None:
         """One cluster for what does not harm it."""
         self.check_keys()
         self.check_watch()

@@ -237,7 +237,7 @@ class Finding(ReactorTestCase):
 
         self.drive(body)
 
-    def test_names(self):
+    def test_names_are_resolved_repeatedly(self):
         """All addresses of a name, again and again; one without any is no reason to stop."""
 
         async def body() -> None:

@@ -81,7 +81,7 @@ class Door(SynchronousTestCase):
         self.raft, self.messages = (DialBackTransport(config.node, self.clock, b"", *[None] * 6) for _ in range(2))
         return DynamicMembers(config, self.raft, self.messages, lambda: 0.0, self.clock.seconds, self.ended.append)
 
-    def test_refused(self):
+    def test_invalid_join_is_refused(self):
         """A token that has ended, or under a voter's number; an address of any kind; one member too many."""
         voter, ticket = self.comers(node=1, peers=PEERS), read_token(TOKEN)[0].feature
         self.assertIsNone(voter.check(hello(MEMBER, ticket)))

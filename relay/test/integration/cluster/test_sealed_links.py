@@ -310,7 +310,7 @@ class Tampering(SynchronousTestCase):
             self.assertEqual(pair.written(), b"")
             self.assertEqual(pair.lost(), ["received unexpected data immediately after the handshake"] * 2)
 
-    def test_limits(self):
+    def test_oversized_or_empty_frame_ends_link(self):
         """A frame that is too long or empty ends the link, though whoever sealed it knows the secret."""
         for length in (0, FRAME_BYTES_MAX + 1):
             pair = Pair()
@@ -318,7 +318,7 @@ class Tampering(SynchronousTestCase):
             self.ends(pair, pair.outgoing._sealer.seal(LENGTH.pack(length)), got=[], why=f"a frame of {length} bytes")
 
     @given(st.binary(min_size=1, max_size=200))
-    def test_garbage(self, data: bytes) -> None:
+    def test_garbage_yields_no_frames(self, data: bytes) -> None:
         """Whatever comes, no frame comes of it."""
         pair = Pair()
         pair.incoming.dataReceived(data)

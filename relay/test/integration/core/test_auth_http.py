@@ -89,7 +89,7 @@ class CallOutTests(SynchronousTestCase):
             self.assertEqual((identity.user, identity.realm, identity.expires_at), (user, "", None))
             self.assertTrue(identity.permissions.allows("publish", "a"))
 
-    def test_refused(self):
+    def test_refusal_text_is_sanitized(self):
         """401 and 403 refuse with the text of the answer, shortened and without control characters."""
         for code, body, text in [
             (401, b"wrong password", "wrong password"),
@@ -237,7 +237,7 @@ class RealServerTests(TestCase):
         threads: Any = ThreadlessReactor()
         return AuthenticatorChain(Auth(**config), self.reactor, self.agent, threads, (), lambda: NOW)
 
-    async def test_keys(self) -> None:
+    async def test_keys_are_fetched_once(self) -> None:
         """A token is verified with a key from the URL; the second token needs no request."""
         authentication = self.authentication(jwt=(Jwt(algorithms=("ES256",), jwks_url=self.url("/keys")),))
         found: Any = authentication.identify(Hello(token=sign({"sub": "ann"}, "ES256", kid="k")), FakePeer())

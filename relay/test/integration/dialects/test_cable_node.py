@@ -63,7 +63,7 @@ class BackEnds(SynchronousTestCase):
         said = answer.read()
         return answer.status, json.loads(said) if "json" in answer.headers["content-type"] else said.decode()
 
-    def test_http(self) -> None:
+    def test_http_back_end_paths_work(self) -> None:
         """Each path does what Cable's does."""
         both, member = (200, {"total": 2, "success": 2}), {"uid": "u7", "channels": {"c1": "owner"}}
         self.assertEqual((self.ask("/health", key=""), self.ask("/inspect")[0]), ((200, "ok"), 200))
@@ -81,7 +81,7 @@ class BackEnds(SynchronousTestCase):
         self.assertEqual(self.ask("/kickUser?uid=u7"), (200, "ok"))
         self.assert_got(KICKED)
 
-    def test_refused(self) -> None:
+    def test_unauthorized_request_has_no_effect(self) -> None:
         """Without a key, from a page, beyond the key's role, or with something missing: nothing happens."""
         for status, found in (
             (401, self.ask("/kickUser?uid=u7", key="")), (400, self.ask("/kickUser")),

@@ -106,7 +106,7 @@ class Requests(WebCase):
         listed = {"target_node": "node1", "provider": "calc", "rpcs": rpcs}
         self.assertEqual(self.ask("/majula/list_rpc?target_node=node1&provider=calc"), (200, listed))
 
-    def test_errors(self) -> None:
+    def test_errors_use_majula_wording(self) -> None:
         """In Majula's words, where it has some."""
         for target, body, status, error in (
             ("sub", None, 400, "missing topic"), ("pub?topic=t", None, 400, "missing topic or msg"),
@@ -130,7 +130,7 @@ class Requests(WebCase):
 class Admitted(WebCase):
     """Who may."""
 
-    def test_keys(self) -> None:
+    def test_remote_hosts_need_a_key(self) -> None:
         """Other machines need a key, and one with the role for what they do."""
         for target, status in (
             (PUB, 401), (f"{PUB}&api_key=publish", 200), (f"{PUB}&api_key=read", 403), (f"{PUB}&api_key=narrow", 403),
@@ -157,7 +157,7 @@ class Admitted(WebCase):
             self.use(**sections)
             self.assertEqual(self.ask(PUB)[0], status, sections)
 
-    def test_pages(self) -> None:
+    def test_cross_origin_page_is_not_local(self) -> None:
         """A page of another origin in a browser on this machine is not this machine, however it asks."""
         self.use({"websocket": WebSocket(origins=("https://app.example",))})
         eve = self.core.guest("eve")
@@ -200,7 +200,7 @@ class Packages(WebCase):
         ann.send({"method": "UNSUBSCRIBE", "topic": "a.*"})
         self.assertEqual(ann.send(said), [])
 
-    def test_private(self) -> None:
+    def test_private_messages_are_delivered(self) -> None:
         """Between clients and users, and from a linked node."""
         ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
         ann.send({"method": "SEND", "args": {"target_node": "node1", "target_client": "eve", "content": {"n": 1}}})
@@ -250,14 +250,14 @@ class Packages(WebCase):
         said = ann.send(b'{"method":"PUBLISH","topic":"t","args":{"a":%b%b}}' % (b"[" * 100, b"]" * 100))
         self.assertIn("at most 100 levels", said[0]["result"]["error"])
 
-    def test_ends(self) -> None:
+    def test_duplicate_id_or_quit_closes_connection(self) -> None:
         """A second connection with an id closes the first; QUIT closes, too."""
         first, second = self.socket("/majula/ws/ann"), self.socket("/majula/ws/ann")
         self.assertEqual((first.take(), first.closed), ([], (4000 + kinds.REPLACED, ANY)))
         second.send({"method": "QUIT"})
         self.assertEqual((second.take(), second.closed, self.core.hub.sessions), ([], (1000, ANY), {}))
 
-    def test_garbage(self) -> None:
+    def test_garbage_does_not_close_connection(self) -> None:
         """It is answered or passed over, and the connection goes on."""
         ann = self.socket("/majula/ws/ann?api_key=operate")
         texts = st.sampled_from(["", "node1", "init", "add", "randint", "allrpcs", "**", "$raft", "\0", "x" * 300])
@@ -301,7 +301,7 @@ class Groups(WebCase):
         self.cluster.run(0.2)
         return self.said(transport)
 
-    def test_keys(self) -> None:
+    def test_write_at_follower_is_acknowledged(self) -> None:
         """A write at a follower is done when it is answered."""
         said = {"status": "ok", "group": "g", "key": "k"}
         written = (200, said | {"result": {"success": True, "message": ANY}})
@@ -323,7 +323,7 @@ class Groups(WebCase):
         status = {"method": "ELECTION_STATUS_RESULT", "result": {}}
         self.assertEqual(ann.send({"method": "GET_ELECTION_STATUS"}), [status])
 
-    def test_elections(self) -> None:
+    def test_node_leads_until_it_resigns(self) -> None:
         """The node is on duty until it gives up; then it stands by."""
         joined = {"status": "ok", "group": "g", "config": {"BaseOvertimeT": 1000, "GroupName": "g"}}
         self.assertEqual(self.done("elect/join", base_overtime_t=1000), (200, joined))

@@ -76,7 +76,7 @@ class ThreeNodes(TestCase):
             for each in ticking:
                 each[MajulaService].tick(0)
 
-    async def test_tunnel(self) -> None:
+    async def test_tunnel_reaches_only_listed_targets(self) -> None:
         """From a port of ``b`` to a service behind ``c``, two connections at once; an unlisted target is reset."""
         tcp, kcp, good, bad = (free_port() for _ in range(4))
         service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")
@@ -107,7 +107,7 @@ class ThreeNodes(TestCase):
             visitor.transport.loseConnection()
         await self.until(lambda: not any(each[MajulaService].network.streams.stubs for each in (b, c)))
 
-    async def test_api(self) -> None:
+    async def test_api_opens_tunnel_and_transfers_files(self) -> None:
         """``b`` is asked over HTTP for a tunnel to ``c`` and for a file in each direction."""
         link, web, port, other = (free_port() for _ in range(4))
         service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")

@@ -125,7 +125,7 @@ class BetweenClients(Transfers):
         self.assertIn("direct", sent)
 
     @scene
-    async def test_breaks(self) -> None:
+    async def test_transfer_resumes_after_breaks(self) -> None:
         """Ten times a side is gone, and a new one begins: the file is right; a break costs what was under way."""
         content = random.Random(2).randbytes(24 * CHUNK_BYTES)
         path, line, done = self.file(content=content), Line(self.node.stream), [0]
@@ -154,7 +154,7 @@ class BetweenClients(Transfers):
         self.assertLess(line.passed - len(content), 10 * (CHUNK_BYTES + WINDOW_BYTES))
 
     @scene
-    async def test_commands(self) -> None:
+    async def test_receive_command_fetches_files(self) -> None:
         """``relay receive`` fetches what was stored, takes what is sent, and ends after its count."""
         await send(await self.client("ann"), self.file("stored.txt", b"kept"), "r5", store="away")
         receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--count", "2", "--user", "r5")
@@ -198,7 +198,7 @@ class Liars(Transfers):
         return say
 
     @scene
-    async def test_names(self) -> None:
+    async def test_path_traversal_is_refused(self) -> None:
         """What leads out of the folder is refused by the receiver and by the store."""
         await self.receiver("l1")
         eve = await self.client("eve")
@@ -231,7 +231,7 @@ class Liars(Transfers):
         self.assertEqual(self.names(), [])
 
     @scene
-    async def test_links(self) -> None:
+    async def test_symlinks_are_not_followed(self) -> None:
         """A link in the place of the file or of its part is not followed."""
         target, ann = self.file("target", b"untouched"), await self.client("ann")
         offer = Offer("a.bin", 5, root_of(sha(b"12345")))
@@ -321,7 +321,7 @@ class InTheStore(Transfers):
         self.assertEqual(list((self.node.folder / "data/files").glob(f"{stored.id}*")), [])
 
     @scene
-    async def test_permission(self) -> None:
+    async def test_storing_and_sending_need_permissions(self) -> None:
         """To store a file for a user needs ``push``, to send it ``call``."""
         joe = await self.client("", token=token("joe", permissions={"push": ["s2"]}))
         await self.refused(errors.Denied, "`push` for user s3", send(joe, self.file(), "s3", store="always"))
@@ -400,7 +400,7 @@ class Shelves(SynchronousTestCase):
         self.assertIn("no room", str(self.failureResultOf(self.begin(shelf, "ann", "a", 1)).value))
         self.assertEqual((shelf.files, os.listdir(self.folder)), ({}, []))
 
-    def test_ends(self) -> None:
+    def test_stored_files_expire(self) -> None:
         """A whole file goes after its time, which the node limits, an unfinished one after its own; starts too."""
         shelf = self.shelf(keep_s_max=500, unfinished_s=200)
         for name, keep_s in (("short", 100), ("long", 9999)):
@@ -445,7 +445,7 @@ class Parts(SynchronousTestCase):
         self.addCleanup(part.close)
         self.assertEqual((part.have(), part.done), (bytes([0b1101]), len(CONTENT) - CHUNK_BYTES))
 
-    def test_names(self) -> None:
+    def test_unsafe_file_names_are_refused(self) -> None:
         """Those that mean something else somewhere, or show as another."""
         hidden = ("a\nb", "a\0", "a\u202egpj.exe")
         for name in ("", ".", "..", "C:a", "-rf", "a ", "a.", "NUL", "com1.txt", "ü" * 101, *hidden):

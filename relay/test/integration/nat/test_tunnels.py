@@ -259,7 +259,7 @@ class Names(Scene):
         await self.expose(eve, name="anns")
 
     @scene
-    async def test_permission(self) -> None:
+    async def test_exposing_needs_permission(self) -> None:
         """``expose`` says which names; without it there is no carrier."""
         tunnels = await self.tunnels("", token=token("joe", permissions={"expose": ["*.{user}"]}))
         await self.expose(tunnels, name="api.joe")
@@ -332,7 +332,7 @@ class Balancing(Scene):
         await self.refused(errors.Conflict, "differ in kind, address, balance", other)
 
     @scene
-    async def test_health(self) -> None:
+    async def test_unhealthy_service_gets_no_connections(self) -> None:
         """A client whose service fails its checks gets no visitors until it passes them again."""
         self.patch(services, "CHECK_S", WAIT_S)
         status = [b"200"]
@@ -436,7 +436,7 @@ class Forwarding(Scene):
         await until(lambda: not ann.streams and not bob.streams)
 
     @scene
-    async def test_commands(self) -> None:
+    async def test_only_named_users_reach_service(self) -> None:
         """Only who is named reaches a service, and only that one; it has no public port."""
         target, port = await self.service(digest), free_port()
         file = Path(self.mktemp() + ".yaml")

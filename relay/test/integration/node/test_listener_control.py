@@ -83,7 +83,7 @@ class DrainTests(ApiCase):
         goodbye = guests[3].goodbye()
         self.assertEqual((goodbye.reason, goodbye.reconnect_to), (kinds.DRAIN, "wss://b.example"))
 
-    def test_cancel(self):
+    def test_cancelled_drain_admits_clients_again(self):
         """Who was not asked to leave stays, and others come in again."""
         guests = [self.core.guest(f"u{number}") for number in range(4)]
         self.json("drain.start", b'{"over_s":4}')
@@ -95,7 +95,7 @@ class DrainTests(ApiCase):
         self.json("drain.start", b'{"over_s":0}')
         self.assertEqual(self.json("drain.show", method="GET")["state"], "drained")
 
-    def test_follow(self):
+    def test_drain_reports_remaining_clients(self):
         """How many are left, every second, until nobody is."""
         for number in range(2):
             self.core.guest(f"u{number}")
@@ -278,7 +278,7 @@ class NodeTests(SynchronousTestCase):
 class CommandTests(SynchronousTestCase):
     """``relay drain``, ``listener`` and ``logger``."""
 
-    def test_commands(self) -> None:
+    def test_node_is_drained_from_command_line(self) -> None:
         """A node without a configuration of its own is drained from the command line, which is let in meanwhile."""
         node = NodeProcess()
         self.addCleanup(node.close)

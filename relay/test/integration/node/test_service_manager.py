@@ -54,7 +54,7 @@ class PassedSocketTests(SynchronousTestCase):
                 client.sendall(b'{"kind":"hello"}\n')
                 self.assertEqual(client.recv(100).startswith(b'{"kind":"welcome"'), "relay" in web["protocols"])
 
-    def test_unix(self) -> None:
+    def test_passed_unix_socket_file_is_preserved(self) -> None:
         """The file of a Unix socket keeps its mode, and is there after a reload and after the node."""
         for reactor in ("auto", "epoll"):
             node = NodeProcess({"auth": {"allow_anonymous": True}}, reactor)

@@ -163,7 +163,7 @@ def tried(body: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
 class WorkerTests(SynchronousTestCase):
     """Whoever is at one worker reaches everybody."""
 
-    def test_messages(self):
+    def test_messages_cross_workers(self):
         """Channels, users and procedures, over TCP and WebSocket."""
 
         async def body(stack: AsyncExitStack) -> None:
@@ -188,7 +188,7 @@ class WorkerTests(SynchronousTestCase):
 
         tried(body)
 
-    def test_pages(self):
+    def test_http_is_same_on_every_worker(self):
         """HTTP is the same at every worker: the first answers."""
         answers = set()
         for _ in range(8):
@@ -196,7 +196,7 @@ class WorkerTests(SynchronousTestCase):
                 answers.add(answer.read())
         self.assertEqual(len(answers), 1, answers)
 
-    def test_mqtt(self):
+    def test_mqtt_session_is_found_on_any_worker(self):
         """A session that outlives its connections is found again, whichever worker its client meets."""
         for way, port in (("tcp", node().stream), ("websockets", node().web)):
             for number in range(6):
@@ -222,7 +222,7 @@ class WorkerTests(SynchronousTestCase):
                 client.loop_stop()
                 asyncio.run(say(f"lasting.{way}", number + 1))
 
-    def test_webhooks(self):
+    def test_webhooks_cover_all_workers(self):
         """Worker 0 tells them what happens anywhere."""
 
         async def body(stack: AsyncExitStack) -> None:
@@ -336,7 +336,7 @@ class WorkerTests(SynchronousTestCase):
         for channel in ("kept.a", "lobby.a"):
             tried(partial(body, channel=channel))
 
-    def test_queues(self):
+    def test_queues_are_shared_by_workers(self):
         """Put at any worker, taken at any other, also from an inbox."""
 
         async def body(stack: AsyncExitStack) -> None:
@@ -523,7 +523,7 @@ class DatagramTests(SynchronousTestCase):
 
         tried(body)
 
-    def test_udp(self):
+    def test_udp_is_routed_by_connection_id(self):
         """By the id that the server gave the connection."""
         self.check("udp")
 
@@ -531,12 +531,12 @@ class DatagramTests(SynchronousTestCase):
         """By asking everybody."""
         self.check("kcp", f"?cipher=aes-256-gcm&key={KCP_KEY}")
 
-    def test_quic(self):
+    def test_quic_is_routed_by_connection_id(self):
         """By the id that the server gave the connection."""
         tls = TlsFiles(ca=str(node().folder / "certificate.pem"))
         self.check("quic", options=ClientOptions(tls=tls))
 
-    def test_unix(self):
+    def test_all_workers_serve_unix_socket(self):
         """All workers serve a Unix socket."""
 
         async def body(stack: AsyncExitStack) -> None:

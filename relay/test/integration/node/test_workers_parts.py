@@ -263,7 +263,7 @@ class SocketTests(SynchronousTestCase):
         (again,) = sockets.of(1, [listener]).values()
         self.assertEqual(again.getsockname(), own.getsockname())
 
-    def test_unix(self) -> None:
+    def test_workers_share_one_unix_socket(self) -> None:
         """One socket for all, whose file goes with it."""
         path = Path(self.mktemp()).absolute()
         sockets = SharedSockets(2)

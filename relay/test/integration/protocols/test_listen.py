@@ -181,7 +181,7 @@ class KindsOfAddressTests(ListenCase):
         self.assertEqual(await self.served(f"tcp:\\:\\:1:{service.port()}"), "tcp")
         self.assertEqual(self.gate.last.peer.address, "::1")
 
-    async def test_unix(self):
+    async def test_unix_socket_has_group_access_and_is_removed(self):
         """A Unix socket that group members may use; its file goes with it."""
         path = f"/tmp/relay-{os.getpid()}-new.sock"
         service = self.start(f"unix:{path}")

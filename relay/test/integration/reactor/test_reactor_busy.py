@@ -102,7 +102,7 @@ class BusyPeerTests(ReactorTestCase):
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
 
-    def test_tls(self) -> None:
+    def test_busy_tls_peer_does_not_starve_others(self) -> None:
         """So it does over TLS."""
         options = make_certificate().options()
         protocol = Slow()
@@ -111,7 +111,7 @@ class BusyPeerTests(ReactorTestCase):
         )
         self.assertLessEqual(max(protocol.turns), TLS_TURN_BYTES_MAX)
 
-    def test_unix(self) -> None:
+    def test_busy_unix_peer_does_not_starve_others(self) -> None:
         """And over a UNIX socket."""
         protocol = Slow()
         self.flood(protocol, lambda servers: self.reactor.listenUNIX("busy", servers), _connect_unix)

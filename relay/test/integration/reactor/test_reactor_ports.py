@@ -63,7 +63,7 @@ class PortTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_pause(self) -> None:
+    def test_paused_port_accepts_after_resume(self) -> None:
         """Connections to a paused port wait, and are served when it resumes."""
 
         async def body() -> None:
@@ -228,7 +228,7 @@ class AdoptTests(ReactorTestCase):
 class ConnectorTests(ReactorTestCase):
     """Connecting."""
 
-    def test_refused(self) -> None:
+    def test_refused_connection_can_be_retried(self) -> None:
         """Where nobody listens the factory hears of it, and may try again."""
 
         async def body() -> None:

@@ -60,7 +60,7 @@ class UdpTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_pause(self) -> None:
+    def test_paused_port_delivers_after_resume(self) -> None:
         """A paused port delivers what came meanwhile when it is resumed."""
 
         async def body() -> None:

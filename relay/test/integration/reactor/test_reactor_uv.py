@@ -108,7 +108,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_pause(self) -> None:
+    def test_paused_connection_delivers_after_resume(self) -> None:
         """A paused connection delivers nothing and is no reader; a resumed one delivers what came meanwhile."""
 
         async def body() -> None:

@@ -96,7 +96,7 @@ class FileCase(Contract, InFile):
 class RestartTests(FileCase):
     """What was acknowledged is there again."""
 
-    async def test_history(self) -> None:
+    async def test_history_survives_restart(self) -> None:
         """Publications, epoch, last value and keys survive, and offsets go on."""
         store = self.store()
         fields: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 1000, "retained": True}
@@ -120,7 +120,7 @@ class RestartTests(FileCase):
         for channel in "cde":
             self.assertEqual(await self.append(store, self.publication(channel=channel)), [2])
 
-    async def test_queues(self) -> None:
+    async def test_queues_survive_restart(self) -> None:
         """Messages, the dead, pauses and numbers survive; settled ones do not come back."""
         store = self.store()
         await self.put(store, *[self.message(b"%d" % n) for n in range(4)])

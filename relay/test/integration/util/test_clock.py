@@ -113,7 +113,7 @@ class ClockTests(SynchronousTestCase):
         first = clock()
         self.assertTrue(1000.0 <= first <= clock() < 1010.0)
 
-    def test_pending(self) -> None:
+    def test_pending_calls_stay_due(self) -> None:
         """What a reactor waits for already stays due; a clock that is nobody's wall clock stays as it is."""
         reactor = EPollReactor()
         self.addCleanup(reactor.disconnectAll)

@@ -134,7 +134,7 @@ class NodesTests(SynchronousTestCase):
         """Traces that a node shows."""
         return Traces(self.world.nodes.nodes[node].page, wanted)
 
-    def test_silent(self):
+    def test_unresponsive_node_is_reported_in_time(self):
         """A node that does not answer is named within the time; it is there again afterwards."""
         os.kill(self.world.nodes.nodes[3].pid, signal.SIGSTOP)
         try:

@@ -139,7 +139,7 @@ class Clients(SynchronousTestCase):
         found = self.stub.Publish(self.messages.Publish(channel=channel, text=said), timeout=WAIT_S)
         return int(found.reached)
 
-    def test_operations(self):
+    def test_operations_work_over_grpc(self):
         """Publish without a key from this machine; look with one; a batch."""
         self.assertEqual(self.publish("nobody"), 0)
         seen = self.stub.NodeShow(self.messages.ShowNode(), metadata=READER, timeout=WAIT_S)
@@ -148,7 +148,7 @@ class Clients(SynchronousTestCase):
         replies = self.stub.Batch(self.messages.Batch(steps=steps), timeout=WAIT_S).replies
         self.assertEqual([each.HasField("publish") for each in replies], [True, False])
 
-    def test_errors(self):
+    def test_errors_carry_code_and_details(self):
         """Codes, sentences and what programs need to decide."""
         ask, messages = self.stub, self.messages
         error = self.failed(grpc.StatusCode.INVALID_ARGUMENT, ask.Publish, messages.Publish(channel="a.**", text="x"))
@@ -176,7 +176,7 @@ class Clients(SynchronousTestCase):
         first, again = (self.stub.Push(request, timeout=WAIT_S) for _ in range(2))
         self.assertEqual((first.repeated, again.repeated, again.offset), (False, True, first.offset))
 
-    def test_reflection(self):
+    def test_reflection_describes_methods(self):
         """A client that knows the address alone finds the method and its messages."""
         database = ProtoReflectionDescriptorDatabase(self.channel)
         self.assertIn("relay.v1.Relay", database.get_services())
@@ -187,7 +187,7 @@ class Clients(SynchronousTestCase):
         call = self.channel.unary_unary("/relay.v1.Relay/Publish", **kinds)
         self.assertEqual(call(asked(channel="a", text="x"), timeout=WAIT_S).reached, 0)
 
-    def test_health(self):
+    def test_health_check_is_served(self):
         """As load balancers ask for it."""
         pool = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(self.channel))
         asked, answered = (
@@ -202,7 +202,7 @@ class Clients(SynchronousTestCase):
         self.assertEqual(next(watch).status, 1)
         watch.cancel()
 
-    def test_follow(self):
+    def test_streaming_operation_ends_on_cancel(self):
         """An operation that goes on: messages as they pass; cancelling ends it in the node."""
         following = self.stub.Trace(self.messages.Follow(channel="seen.*"), metadata=READER, timeout=WAIT_S)
         found: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -220,7 +220,7 @@ class Clients(SynchronousTestCase):
         following.cancel()
         thread.join()
 
-    def test_deadline(self):
+    def test_deadline_reaches_provider(self):
         """The provider hears how long the caller waits; the caller hears in time, and the call is taken back."""
         provider = Talker(self.node.stream)
         provider.ask(kind="register", name="slow")
@@ -252,7 +252,7 @@ class Clients(SynchronousTestCase):
                 error = self.failed(grpc.StatusCode.UNIMPLEMENTED, stub.Publish, self.messages.Publish(channel="a"))
                 self.assertIn(words, error.details())
 
-    def test_garbage(self):
+    def test_garbage_closes_only_its_connection(self):
         """What is no HTTP/2 after all is cut off; others go on."""
         with socket.create_connection(("127.0.0.1", self.node.web), WAIT_S) as client:
             client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 100_000)
@@ -281,7 +281,7 @@ class Clients(SynchronousTestCase):
         self.assertEqual(self.messages.Frame.Kind.Name(found.kind), kind, found)
         return found
 
-    def test_session(self):
+    def test_full_session_works_over_grpc(self):
         """Subscribe, hear from a client of another kind, provide a procedure, ask one, say goodbye."""
         frame = self.messages.Frame
         call, out = self.session(frame(kind="SUBSCRIBE", seq=1, name="room.1"))
@@ -305,7 +305,7 @@ class Clients(SynchronousTestCase):
         self.assertEqual([each for each in call if each.kind != frame.GOODBYE], [])
         self.assertEqual(call.code(), grpc.StatusCode.OK)
 
-    def test_token(self):
+    def test_token_is_read_from_metadata(self):
         """A client's token in the call's metadata, as libraries send it; the hello's own one counts before it."""
         token, other = (jwt.encode({"sub": user}, SECRET, "HS256") for user in ("ann", "bob"))
         for body, user in ((None, "ann"), ('{"device": "till"}', "ann"), (f'{{"token": "{other}"}}', "bob")):
@@ -432,7 +432,7 @@ class WithoutTests(SynchronousTestCase):
 class StopTests(SynchronousTestCase):
     """A node that stops."""
 
-    def test_goodbye(self):
+    def test_stop_says_goodbye_and_finishes_calls(self):
         """Clients hear that they are to go elsewhere, and calls are answered before the end."""
         messages, services = generated()
         node = NodeProcess(CONFIG | {"timing": {"unready_s": 0, "drain_s": 1}})

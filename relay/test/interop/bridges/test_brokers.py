@@ -312,7 +312,7 @@ class BrokerTests(SynchronousTestCase):
         sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
         Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}]).run(both_ways)
 
-    def test_workers(self):
+    def test_bridge_covers_all_workers(self):
         """What is published on any worker goes out, and what comes in reaches the clients of all."""
         with contextlib.closing(BROKERS["nats"]()) as broker:
             routes = {name: [each | {"jetstream": False} for each in found] for name, found in THROUGH.items()}

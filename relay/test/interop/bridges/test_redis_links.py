@@ -154,7 +154,7 @@ class RedisLinkTests(LinksTestCase):
         yield self.until(lambda: at_a.up == {3})
 
     @inlineCallbacks
-    def test_goodbye(self):
+    def test_stopping_node_is_unlinked_immediately(self):
         """Who stops is not linked any more, at once."""
         (_, at_a), (b, _) = (self.node(number) for number in (1, 2))
         yield self.until(lambda: at_a.up)

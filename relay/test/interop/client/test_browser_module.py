@@ -52,7 +52,7 @@ class BrowserModule(TestCase):
             await node.stop()
         self.assertEqual((out.strip(), status), (b"ok", 0), err.decode())
 
-    async def test_queues(self) -> None:
+    async def test_queues_work_across_reconnects(self) -> None:
         """Handlers, keys, the inbox, a lost connection and a lost session."""
         await self.check("queues.mjs", timing=Timing(resume_window_s=1.5))
 

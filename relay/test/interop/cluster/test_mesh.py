@@ -45,7 +45,7 @@ class MeshTests(SynchronousTestCase):
         """Until it is linked to so many."""
         node.wait_until(lambda: linked(node) == others)
 
-    def test_names(self) -> None:
+    def test_nodes_find_each_other_by_name(self) -> None:
         """By a list in which each finds itself, too. One that dies is forgotten, one that comes is found; who has
         another secret, or one node too many, stays outside and is told in the log."""
         nodes = [self.node({}) for _ in range(3)]

@@ -121,7 +121,7 @@ class BackEnds(SynchronousTestCase):
                 text = error.read()
                 return error.code, json.loads(text) if text.startswith(b"{") else {}
 
-    def test_messages(self) -> None:
+    def test_publish_broadcast_and_history_work(self) -> None:
         """Publish and broadcast; what is kept is found again, by pages."""
         first = self.publish("kept:cent", {"text": "é"}, tags={"a": "b"})
         self.assertEqual(first.offset, 1)

@@ -20,7 +20,7 @@ def spelled(text: str) -> bytes:
 class CapturedBytesTests(SynchronousTestCase):
     """The clients write and read what was captured of the originals, so that they can stand for them."""
 
-    def test_due(self) -> None:
+    def test_due_client_matches_captured_bytes(self) -> None:
         """Frames of two formats, and the heartbeat."""
         for form, frame, text in (
             (due.Format(), due.Frame(1, 1, b"hello world"), "00000010 00 0001 0001 |hello world|"),
@@ -30,7 +30,7 @@ class CapturedBytesTests(SynchronousTestCase):
         ):
             self.assertEqual((form.pack(frame), form.unpack(spelled(text))), (spelled(text), frame))
 
-    def test_teleport(self) -> None:
+    def test_teleport_client_matches_captured_bytes(self) -> None:
         """Versions 3 and 7."""
         test, ok = "/group/home/test", "0006 |code=0|"
         for version, message, text in (
@@ -63,7 +63,7 @@ class CapturedBytesTests(SynchronousTestCase):
             data = spelled(text)
             self.assertEqual((teleport.pack(message, version), teleport.unpack(data, version)), (data, message))
 
-    def test_cable(self) -> None:
+    def test_cable_client_matches_captured_bytes(self) -> None:
         """Each type of packet, and a length of three bytes."""
         for fields, text in (
             ((cable.CONNECT, (1, "1", "2", "tok")), "000a 01 0131 0132 03746f6b 00"),
@@ -82,7 +82,7 @@ class CapturedBytesTests(SynchronousTestCase):
             packet, data = cable.Packet(*fields), spelled(text)
             self.assertEqual((cable.pack(packet), cable.unpack(data), cable.size(data)), (data, packet, len(data)))
 
-    def test_fabrica(self) -> None:
+    def test_fabrica_client_matches_captured_bytes(self) -> None:
         """The login of the library's example."""
         self.assertEqual(
             fabrica.to_json(fabrica.Packet(1, 0, 1, data=b"Hi! 100")),

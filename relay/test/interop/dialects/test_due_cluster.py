@@ -102,7 +102,7 @@ class FrameTests(SynchronousTestCase):
 
     @given(st.integers(1, 17), st.binary(max_size=30))
     @runs(500)
-    def test_garbage(self, route: int, body: bytes) -> None:
+    def test_garbage_is_refused_or_round_trips(self, route: int, body: bytes) -> None:
         """A body is refused, or means what is written as one that means the same."""
         try:
             request = link.read(link.HEAD.pack(10 + len(body), 0, route, 1) + body)
@@ -287,7 +287,7 @@ class GateTests(LinkedCase):
             self.assertEqual([self.said(each) for each in clients], [HI * each for each in reached])
         self.assertEqual(self.ask(link.PUBLISH, text="empty", frame=HI), "0000")
 
-    def test_ends(self) -> None:
+    def test_gate_closes_client_sessions(self) -> None:
         """By a request, behind a push, and when the user connects again: then the nodes hear of nobody's end."""
         clients = [self.door.connect() for _ in range(4)]
         self.ask(link.DISCONNECT, link.CONNECTION, 1)
@@ -397,7 +397,7 @@ class NodeTests(LinkedCase):
         self.deliver(3)
         self.assertEqual((session.user, self.heard()), ("", []))
 
-    def test_ends(self) -> None:
+    def test_node_closes_client_sessions(self) -> None:
         """A client that is sent away leaves its gate too, unless this node drains; those of a lost gate end."""
         for cid, reason, told in ((3, kinds.KICKED, [link.DISCONNECT]), (4, kinds.DRAIN, [])):
             self.deliver(cid)
@@ -412,7 +412,7 @@ class NodeTests(LinkedCase):
         second.lose()
         self.assertEqual((len(self.core.hub.sessions), self.core.gate.addresses.total), (1, 1))
 
-    def test_refused(self) -> None:
+    def test_bad_frames_and_excess_clients_are_refused(self) -> None:
         """Half a frame costs no later one; clients count as connections."""
         self.join(Limits(connections_max=2))
         self.provide("due.1")

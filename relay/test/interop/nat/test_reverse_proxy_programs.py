@@ -82,7 +82,7 @@ class Spawning(Clock):
 class OrderTests(SynchronousTestCase):
     """The limits of ``proxy.acme``."""
 
-    def test_limits(self):
+    def test_hook_runs_are_limited(self):
         """One at a time, for ``command_s``, each host once in ``again_s``, ``runs_per_hour_max`` of all."""
         clock = Spawning()
         acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, again_s=2 * HOUR_S, runs_per_hour_max=2)
@@ -98,7 +98,7 @@ class OrderTests(SynchronousTestCase):
         self.assertEqual((look(0), look(10), len(clock.signals)), ("ab", "ab", 1))
         self.assertEqual((look(HOUR_S), look(10), look(HOUR_S)), ("abc", "abc", "abca"))
 
-    def test_tunnels(self):
+    def test_tunnel_hosts_cannot_starve_operator_hosts(self):
         """Their hosts come last, and however many there are, they leave runs for the operator's."""
         clock = Spawning()
         acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, runs_per_hour_max=4)

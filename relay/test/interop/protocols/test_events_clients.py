@@ -39,7 +39,7 @@ def node() -> NodeProcess:
 class Clients(SynchronousTestCase):
     """Programs that know nothing of relay."""
 
-    def test_curl(self) -> None:
+    def test_curl_streams_and_polls(self) -> None:
         """curl receives a stream of events, as in the quick start, and can also poll."""
         curl = require("curl")
         page = node().page

@@ -42,7 +42,7 @@ OPERATOR = Caller(who="test", realm="default")
 class TableTests(SynchronousTestCase):
     """What every face relies on."""
 
-    def test_rows(self):
+    def test_operations_are_well_formed(self):
         """Names are those of procedures; requests refuse what they do not know; both sides have words for all."""
         for name, operation in OPERATIONS.items():
             self.assertRegex(name, r"\A[a-z]+(\.[a-z]+)?\Z")
@@ -171,7 +171,7 @@ class SessionTests(OperationsCase):
         page = self.ask(operations.LIST_SESSIONS, ListSessions(idle_s=heartbeat_s))
         self.assertEqual([(each.user, each.client) for each in page.sessions], [("bob", "other/1")])
 
-    def test_pages(self):
+    def test_paging_is_stable_under_changes(self):
         """A page goes on behind the one before, whoever came or went meanwhile."""
         guests = [self.guest(f"u{number}") for number in range(5)]
         page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2))
@@ -195,7 +195,7 @@ class SessionTests(OperationsCase):
         self.core.clock.advance(0)
         self.assertEqual(self.successResultOf(looking).sessions, ())
 
-    def test_end(self):
+    def test_ending_sessions_reports_reason_and_count(self):
         """Clients hear why, and the count is told; who says nothing means nobody."""
         ann, bob = self.guest("ann"), self.guest("bob")
         self.refused(errors.BadBody, operations.END_SESSIONS, EndSessions())
@@ -225,7 +225,7 @@ class SessionTests(OperationsCase):
 class RevocationTests(OperationsCase):
     """A thief is thrown out, and stays out."""
 
-    def test_token(self):
+    def test_revoked_token_stays_revoked_after_restart(self):
         """Its sessions are closed, it is let in no more, also by a node that was started again; other tokens are."""
         thief, honest = self.guest("ann", token="stolen"), self.guest("ann", token="own")
         self.assertEqual(self.ask(operations.REVOKE_TOKEN, RevokeToken(token="stolen")).sessions, 1)
@@ -284,7 +284,7 @@ class RevocationTests(OperationsCase):
 class DeskTests(OperationsCase):
     """What holds for all operations."""
 
-    def test_permission(self):
+    def test_operation_needs_its_permission(self):
         """A caller needs the operation's."""
         reader = Caller(who="key", permissions=frozenset(("read",)))
         self.ask(operations.LIST_SESSIONS, ListSessions(), reader)
@@ -332,7 +332,7 @@ class ProcedureTests(OperationsCase):
         guest.peer.transport = "tcp"
         return guest.answer(guest.send(kinds.PULL, f"{PREFIX}.{name}", {}))
 
-    def test_permission(self):
+    def test_admin_permission_must_be_explicit(self):
         """Everything is not enough, ``$admin.…`` is; a session acts in its own realm."""
         self.guest("eve", realm="elsewhere")
         for pattern, name in (("**", "session.list"), ("$admin.session.list", "session.end")):

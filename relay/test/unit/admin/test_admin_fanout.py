@@ -116,7 +116,7 @@ class ListTests(ClusterCase):
         self.assertEqual([each.user for each in only], ["u7", "u4", "u1"])
         self.assertEqual([each.user for each in self.desks.ask(3, "session.list", user="u1").sessions], ["u1"])
 
-    def test_names(self):
+    def test_rows_are_summed_across_nodes(self):
         """A channel, a user or a procedure on several nodes is one row with their sum."""
         self.guest(1, "ann", "a", "c")
         ann = self.guest(2, "ann", "b", "c")
@@ -218,7 +218,7 @@ class PageTests(SynchronousTestCase):
 class OneTests(ClusterCase):
     """One thing is found wherever it is."""
 
-    def test_session(self):
+    def test_session_is_managed_through_other_node(self):
         """Shown, sent a message, refreshed and ended through another node."""
         bob = self.guest(2, "bob", "news")
         id_ = self.id_of(bob)
@@ -242,7 +242,7 @@ class OneTests(ClusterCase):
         self.assertEqual(self.desks.ask(2, "token.revoke", user="eve").sessions, 3)
         self.assertEqual([each.goodbye().reason for each in guests], [kinds.REVOKED] * 3)
 
-    def test_refused(self):
+    def test_invalid_request_or_node_is_refused(self):
         """What a request lacks is said by the node that is asked, and so is a node that is not there."""
         with self.assertRaises(errors.BadBody):
             self.desks.ask(1, "session.end")
@@ -272,7 +272,7 @@ class MissingTests(ClusterCase):
         with self.assertRaisesRegex(errors.NotFound, "no answer from node 3"):
             self.desks.ask(1, "session.show", session=self.id_of(self.users[2]))
 
-    def test_silent(self):
+    def test_silent_node_times_out(self):
         """One that says nothing is waited for until the time is over, and its late answer is dropped."""
         self.cluster.transports[3].held.add(1)
         page, missing = self.missing(1, "user.list", wait_s=3)
@@ -283,7 +283,7 @@ class MissingTests(ClusterCase):
         self.cluster.settle(1)
         self.assertEqual(len(self.desks.ask(1, "user.list").users), 3)
 
-    def test_broken(self):
+    def test_exception_loses_only_one_nodes_reply(self):
         """An exception on one node costs its part of the answer alone."""
         self.patch(self.cluster.cores[2].hub, "sessions", None)
         _, missing = self.missing(1, "session.list")

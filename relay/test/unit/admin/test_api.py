@@ -61,7 +61,7 @@ class MessageTests(ApiCase):
         ):  # fmt: skip
             self.problem(status, "publish/room.1", body, Content_Type=content_type)
 
-    def test_history(self):
+    def test_publish_returns_history_position(self):
         """A channel that keeps history says where the message stands; a durable one when it is safe. The same key
         twice is one message, and the second answer says so."""
         self.core.guest("ann")

@@ -43,7 +43,7 @@ class ChannelTests(ApiCase):
         found = msgspec.json.decode(self.answer().body)
         self.assertEqual([each["channel"] for each in found["channels"]], ["c.4001", "c.4002", "c.4003"])
 
-    def test_presence(self):
+    def test_presence_lists_members_with_info(self):
         """Who is there, with what they tell about themselves."""
         guest = self.core.guest("ann", device="phone")
         guest.send(kinds.SUBSCRIBE, "room.1", {"info": {"mood": "good"}, "role": "host"})
@@ -54,7 +54,7 @@ class ChannelTests(ApiCase):
         found = self.json("channel.presence?channel=room.1&count_only=true", method="GET")
         self.assertEqual(found, {"count": 1, "members": []})
 
-    def test_history(self):
+    def test_history_is_paged(self):
         """What was published, by whom, a page at a time; a channel without history says so."""
         guest = self.core.guest("ann")
         guest.send(kinds.PUBLISH, "kept.1", {"n": 1}, metadata={"a": "b"})
@@ -70,7 +70,7 @@ class ChannelTests(ApiCase):
         self.assertNotIn("next", found)
         self.assertIn("no history", self.problem(409, "channel.history?channel=a", method="GET")["detail"])
 
-    def test_purge(self):
+    def test_purge_starts_new_epoch(self):
         """What was published is forgotten, and clients can tell: another epoch begins."""
         self.json("publish/kept.1", b"one")
         before = self.json("channel.history?channel=kept.1", method="GET")
@@ -93,7 +93,7 @@ class ChannelTests(ApiCase):
         self.assertEqual(self.json("channel.unsubscribe", wanted), {"changed": False})
         self.assertEqual(self.json("publish/room.1", b"x"), {"reached": 0})
 
-    def test_names(self):
+    def test_key_adds_members_only_within_its_names(self):
         """A key makes members only of channels within its names: a user cannot be let into others by it."""
         self.use(ApiConfig(keys=(key("room", role="operate", names=("room.*",)),)))
         bearer = {"Authorization": "Bearer room"}

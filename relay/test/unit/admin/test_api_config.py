@@ -63,7 +63,7 @@ class ConfigTests(ApiCase):
         assert isinstance(found, Identity)
         return attrs.evolve(found, realm="default")
 
-    def test_settings(self):
+    def test_settings_are_listed_without_secrets(self):
         """Each with its place, whether it is the default, and what it does; no secret is among them."""
         found = self.json("node.config", method="GET")
         self.assertNotIn(SECRET, msgspec.json.encode(found).decode())
@@ -87,7 +87,7 @@ class ConfigTests(ApiCase):
         self.file.path = None
         self.assertIn("--config", self.problem(409, "node.reload")["detail"])
 
-    def test_token(self):
+    def test_created_token_authenticates_and_is_not_logged(self):
         """One that is made lets its user in, with what it may do; the log has neither it nor what is looked into."""
         asked = {"user": "שרה", "permissions": {"publish": ["room.*"]}, "lifetime_s": 60}
         made = self.json("token.issue", msgspec.json.encode(asked))

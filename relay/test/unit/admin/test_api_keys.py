@@ -180,7 +180,7 @@ class WhoTests(ApiCase):
             self.assertEqual(answer.status, 401)
             self.assertIn(b"ticket", answer.body)
 
-    def test_token(self):
+    def test_client_token_opens_api_if_issuer_allows(self):
         """A client's token opens the API where its issuer says so, for what the client may."""
         self.use(ApiConfig(), AWAY)
         config = Jwt(algorithms=("HS256",), secret="s" * 32, role_claim="relay")

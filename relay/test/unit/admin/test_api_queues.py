@@ -72,7 +72,7 @@ class QueueTests(ApiCase):
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
         self.assertEqual(self.done("queue.remove", queue="mail"), {"messages": 1})
 
-    def test_inbox(self):
+    def test_operator_can_inspect_and_empty_inbox(self):
         """Operators look into the inbox of a user, and empty it; clients have their own only."""
         self.done("push", name="letter", user="ann", level=1, text="one")
         (queue,) = self.done("queue.list")["queues"]

@@ -33,7 +33,7 @@ AGAIN = "`python -m relay.test.tools.make_proto` writes it"
 class SchemaTests(SynchronousTestCase):
     """The ``.proto`` file."""
 
-    def test_released(self):
+    def test_released_schema_is_preserved(self):
         """Methods, fields and numbers that programs were generated with are what they were; there may be more."""
         self.assertEqual(broken(json.loads(RECORD.read_text()), dict(declared(schema.file()))), [])
 
@@ -84,7 +84,7 @@ class ValuesTests(SynchronousTestCase):
         )
         self.assertEqual(self.read(messages.Batch).steps, ())
 
-    def test_refused(self):
+    def test_invalid_messages_are_refused(self):
         """Broken messages, fields of a later version, and what the HTTP API refuses."""
         for data, words in ((b"\xff", "relay.v1.Publish"), (b"\xa2\x01\x01a\xf8\x07\x01", "no field 127")):
             error = self.assertRaises(BadBody, self.values.reader(messages.Publish), data)
@@ -118,12 +118,12 @@ class FrameTests(SynchronousTestCase):
 
     @runs(100)
     @given(st.binary(max_size=200))
-    def test_garbage(self, data: bytes):
+    def test_garbage_gives_messages_or_one_error(self, data: bytes):
         """Whatever comes: messages, or one error."""
         machine = GrpcFrames()
         machine.receive(framed(data))
 
-    def test_refused(self):
+    def test_invalid_large_or_compressed_frames_are_refused(self):
         """What no frame can have, and what is too large or compressed."""
         frame = grpc_frames.Frame
         for wrong in (frame(), frame(kind=32, body="1", text="1"), frame(kind=32, outcome="?"), frame(kind=300),

@@ -65,7 +65,7 @@ class SiteTests(SynchronousTestCase):
                 found = re.findall(rb'^(?:import|export)\b[^;]*?"/[^"]*"|(?:src|href)="/', body, re.MULTILINE)
                 self.assertEqual(found, [], path)
 
-    def test_health(self):
+    def test_health_and_readiness_are_uncached_json(self):
         """Health and readiness are JSON with a status, and never from a cache."""
         self.assertEqual(self.get("/healthz").body, b'{"status":"ok"}\n')
         self.ready = (503, {"status": "draining"})

@@ -144,7 +144,7 @@ class TraceTests(ApiCase):
         names = sorted((each.kind, each.user) for each in following.seen if each.kind != "subscribe")
         self.assertEqual(names, [("event", ""), ("event", ""), ("event", "ann"), ("push", "ann")])
 
-    def test_api(self):
+    def test_api_messages_are_traced(self):
         """What comes over HTTP is accepted like everything else."""
         following = self.follow(channel="a")
         self.json("publish/a", b"3")
@@ -174,7 +174,7 @@ class TraceTests(ApiCase):
         self.assertEqual((len(following.seen), sum(each.skipped for each in following.seen)), (21, 30))
         self.assertLess(20, WAITING_MAX)
 
-    def test_realms(self):
+    def test_traces_stay_within_realm(self):
         """Who belongs to another realm sees nothing of this one."""
         following = Following(self.traces, "tenant")
         self.addCleanup(following.stop)
@@ -192,7 +192,7 @@ class TraceTests(ApiCase):
         self.assertEqual([each.outcome for each in following.seen], ["waiting"])
         self.assertGreater(TIMEOUT_S, 1)
 
-    def test_events(self):
+    def test_traces_stream_as_server_sent_events(self):
         """Over HTTP they are server-sent events, until the client has gone."""
         self.send("trace?channel=a", method="GET")
         self.ann.send(kinds.PUBLISH, "a", {"n": 1})

@@ -300,7 +300,7 @@ class WaitingTests(AppTestCase):
         self.clock.advance(1.5)
         self.assertEqual(answer.replies, [(b'"awake"', kinds.JSON, False)])
 
-    def test_slow(self):
+    def test_blocking_handler_is_reported(self):
         """One that does not give way for ``slow_operation_ms`` is reported with route and time; waiting is free."""
         self.call("waits.blocks")
         self.assertEqual(len(self.texts("slow: waits.blocks took 250 ms, and blocked the node for 250 ms")), 1)
@@ -408,7 +408,7 @@ class StreamTests(AppTestCase):
         self.assertEqual(len(answer.replies), REPLIES_PER_TURN_MAX)
         answer.cancel()
 
-    def test_breaks(self):
+    def test_error_ends_reply_stream(self):
         """An error after some replies ends them."""
         answer = self.call("streams.breaks")
         self.assertEqual(answer.replies, [(b"1", kinds.JSON, True)])

@@ -84,7 +84,7 @@ class BodyTests(AppTestCase):
         self.assertEqual(self.result("maybe", None), None)
         self.assertEqual(self.result("nothing", {"not": "looked at"}), "nothing")
 
-    def test_keys(self):
+    def test_parameters_are_read_from_object_keys(self):
         """Several parameters are the keys of an object; unknown keys are ignored."""
         self.assertEqual(self.result("several", {"x": 1}), [1, 2, []])
         self.assertEqual(self.result("several", {"x": 1, "y": 3, "tags": ["a"], "z": 0}), [1, 3, ["a"]])

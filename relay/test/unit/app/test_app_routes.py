@@ -100,7 +100,7 @@ class RouteTests(AppTestCase):
         self.home = Home()
         self.app.add(self.home, "group")
 
-    def test_names(self):
+    def test_route_names_derive_from_class_and_method(self):
         """A method answers prefix, class and method in snake_case; decorators name it otherwise."""
         self.assertEqual(
             set(self.app.providers()),

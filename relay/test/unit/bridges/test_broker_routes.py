@@ -186,7 +186,7 @@ class SourceTests(SynchronousTestCase):
         world.core.pass_time(6)
         self.assertEqual((world.broker.committed, bodies(worker)), (["1", "2"], [b"b"]))
 
-    def test_names(self):
+    def test_keys_and_topics_map_to_names(self):
         """A key is one segment, whatever it holds; a topic keeps its own."""
         world = World(kind="mqtt").source(channel="{topic}.{key}")
         world.guest.send(kinds.SUBSCRIBE, "**")

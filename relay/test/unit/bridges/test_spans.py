@@ -189,7 +189,7 @@ class SpanTests(ApiCase):
         spans.end()
         self.assertEqual(self.core.hub.local, before)
 
-    def test_api(self):
+    def test_api_headers_continue_trace(self):
         """Headers of the HTTP API; what is no ``traceparent`` is as if it were not there."""
         self.begin(one_in=0)
         self.bob.send(kinds.SUBSCRIBE, "a")
@@ -283,7 +283,7 @@ class SpanTests(ApiCase):
         self.ann.send(kinds.PUBLISH, "a")
         self.assertEqual(self.memory.names(), ["deliver", "accept publish"])
 
-    def test_ends(self):
+    def test_span_ends_without_reply(self):
         """A span ends without an answer, too: a second later where none is wanted, else after a while,
         also when the clock is set back meanwhile."""
         spans = self.begin()

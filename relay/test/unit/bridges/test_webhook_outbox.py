@@ -182,7 +182,7 @@ class OrderTests(SynchronousTestCase):
 class LimitTests(SynchronousTestCase):
     """What is dropped, and counted."""
 
-    def test_pending(self):
+    def test_events_over_pending_limits_are_dropped(self):
         """Over ``pending_max`` or ``pending_bytes_max`` events are dropped; there is room again afterwards."""
         for config in ({"pending_max": 2}, {"pending_bytes_max": 2 * (OVERHEAD_BYTES + 2)}):
             world = World(**config)
@@ -213,7 +213,7 @@ class LimitTests(SynchronousTestCase):
         world.outbox.failed(world.next(), refused=False)
         self.assertEqual((told(world.next()), world.counts.dropped), (["a2"], {"attempts": 1}))
 
-    def test_age(self):
+    def test_old_events_are_dropped(self):
         """An event that waited too long is dropped, those after it are not; in the store it expires by itself."""
         world = World(age_s_max=10.0)
         world.take("a1", "b1")

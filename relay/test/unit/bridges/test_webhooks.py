@@ -327,7 +327,7 @@ class TellingTests(SynchronousTestCase):
 class ConfigurationTests(SynchronousTestCase):
     """What cannot be."""
 
-    def test_refused(self):
+    def test_errors_name_their_setting(self):
         """Each mistake has a sentence that names the setting."""
         for wrong, setting in (
             ({"url": "ftp://host/"}, "url"), ({"url": "http:///path"}, "url"), ({"url": "https://hé/"}, "url"),

@@ -47,7 +47,7 @@ class HelpTests(SynchronousTestCase):
         ):
             self.assertEqual(set(listed(*group)) & (shown | hidden), shown)
 
-    def test_suggestions(self):
+    def test_unknown_command_suggests_similar_ones(self):
         """An unknown command is a usage error that names similar commands, if there are any."""
         for typed, ending in (
             ("subscibe", "Did you mean 'subscribe'?"),

@@ -65,7 +65,7 @@ class OutputTests(SynchronousTestCase):
         """A program gets the text as it was sent."""
         self.assertEqual(self.shown("utf-8", False), f"room.1  <eve>  {NASTY}\n")
 
-    def test_errors(self) -> None:
+    def test_error_text_is_escaped(self) -> None:
         """So does the text of an error, which may be a provider's."""
         screen = Screen("utf-8", True)
         self.patch(sys, "stderr", screen)

@@ -30,7 +30,7 @@ class DueTests(SynchronousTestCase):
         self.assertEqual(self.due(delay_s=60), 1_790_000_060_500)
         self.assertEqual([self.due(delay_s=0), self.due(delay_s=None), self.due()], [None] * 3)
 
-    def test_refused(self) -> None:
+    def test_ambiguous_time_is_refused(self) -> None:
         """What leaves the time open."""
         for wrong in ({"deliver_at": datetime(2026, 9, 21)}, {"deliver_at": 5, "delay_s": 5},
                       {"delay_s": -1}, {"delay_s": float("inf")}, {"delay_s": float("nan")}):  # fmt: skip

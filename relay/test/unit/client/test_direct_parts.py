@@ -71,7 +71,7 @@ class CountedTests(SynchronousTestCase):
 
     @runs(200)
     @given(st.binary(max_size=60), st.sampled_from([TextEncoding(), BinaryEncoding()]))
-    def test_garbage(self, data, form):
+    def test_garbage_round_trips_or_raises_protocol_error(self, data, form):
         """It is lines that are written back alike, or a ``RemoteProtocolError``."""
         try:
             lines = form.split(data)

@@ -54,7 +54,7 @@ class Verdicts(SynchronousTestCase):
         self.troubled(status(view("1", outgoing=("1", "2", "9"))), "still counts node 9")
         self.troubled(status(view("1", voters=("1", "2", "9"))), "still counts node 9", "does not count the voter 3")
 
-    def test_groups(self):
+    def test_unhealthy_groups_are_reported(self):
         """No leader, no snapshot, too far behind, not there at all."""
         self.troubled(status(view("1", leader="")), "group 2 on node 1 has no leader")
         self.troubled(status(view("1", voters=())), "is waiting for its first snapshot")
@@ -63,7 +63,7 @@ class Verdicts(SynchronousTestCase):
         self.troubled(status(View(node="1", sees=structs.replace(sees, groups=sees.groups[:1]))), "the groups 2 yet")
         self.troubled(status(View(node="1", sees=structs.replace(sees, groups=(), begun=False))), "not bootstrapped")
 
-    def test_links(self):
+    def test_lost_links_are_reported(self):
         """A link that is lost, also where messages go round it; a node that does not answer."""
         self.troubled(status(view("1", {"up": False})), "node 1 does not reach node 3")
         detour = status(view("1", {"via": ("2",)}), Missing(node="4", why="no link"))

@@ -322,7 +322,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertEqual(self.states(some), [STANDBY, ON_DUTY, STANDBY])
         self.assertGreater(some[1].token, before)
 
-    def test_garbage(self) -> None:
+    def test_garbage_is_protocol_error(self) -> None:
         """What is no heartbeat is a protocol error; those of unknown elections are not remembered."""
         for data in (b"", b"\x00", b"\xc1", b"\x95\x02\xa1a\xa1b\x00\xa4busy"):
             self.assertRaises(RemoteProtocolError, self.elections["a"].receive, data)

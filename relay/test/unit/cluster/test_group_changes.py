@@ -87,7 +87,7 @@ class MemberTests(SynchronousTestCase):
         self.assertEqual(members.voters, tuple(each.node for each in others(cluster, leader)))
         cluster.until(lambda: cluster.leader() not in (None, leader))
 
-    def test_refused(self):
+    def test_invalid_membership_changes_are_refused(self):
         """On followers, for members that are there or are not, and one at a time."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -207,7 +207,7 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(behind.machines[1].restored, 1)
         self.assertEqual(leader.group().term, term)
 
-    def test_window(self):
+    def test_chunks_in_flight_are_limited(self):
         """No more than ``snapshot_window`` chunks are on their way."""
         cluster, _, behind = self.lagging(snapshot_window=3)
         cluster.delay_s = lambda lane, frame: 0.2 if lane == SNAPSHOT else 0.001

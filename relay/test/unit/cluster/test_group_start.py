@@ -220,7 +220,7 @@ class MarkTests(SynchronousTestCase):
         for node, incarnation in ((2, 5), (1, 6)):
             self.assertRaises(ConfigError, mark_log, self.disk.stores, node, incarnation, used=True)
 
-    def test_removed(self):
+    def test_missing_log_is_refused(self):
         """A log that was there and is not any more is refused: it held votes and acknowledgements."""
         error = self.assertRaises(ConfigError, mark_log, self.disk.stores, 1, 5, used=True)
         self.assertIn("cannot return", str(error))

@@ -53,7 +53,7 @@ class KeyTests(MachineTests):
         self.assertIsNotNone(KeyValueClient)  # whose module says so
         verifyObject(IStateMachine, self.machine)
 
-    def test_numbers(self) -> None:
+    def test_key_tracks_revisions_and_version(self) -> None:
         """A key remembers when it was made and last changed, and how often; a deleted one begins anew."""
         for key in ("a", "b", "a"):
             self.put(key, b"x")
@@ -414,7 +414,7 @@ class EncodingTests(SynchronousTestCase):
         )
         self.assertEqual(c.decode(c.encode(command)), command)
 
-    def test_numbers(self) -> None:
+    def test_limit_field_order_is_stable(self) -> None:
         """Limits have the fields that the configuration has; a change of their order would change old entries."""
         self.assertEqual(msgspec.structs.fields(c.Limits)[0].name, "keys_max")
         self.assertEqual(len(msgspec.structs.fields(c.Limits)), 16)

@@ -93,7 +93,7 @@ class ProcedureTests(PullTestCase):
         self.assertEqual((self.code(answer), answer.body), (1234, b"no"))
         self.nothing_is_left()
 
-    def test_cancel(self):
+    def test_cancel_reaches_remote_provider(self):
         """A pull that is taken back, and one whose caller leaves, is cancelled at the provider."""
         provider = self.provider(2)
         seq = self.pull()
@@ -109,7 +109,7 @@ class ProcedureTests(PullTestCase):
         self.assertEqual(len(provider.take(kinds.CANCEL)), 1)
         self.nothing_is_left()
 
-    def test_deadline(self):
+    def test_callers_node_enforces_deadline(self):
         """The caller's node owns the deadline."""
         provider = self.provider(2)
         seq = self.pull(deadline_ms=300)

@@ -212,7 +212,7 @@ class PushTests(MessageTestCase):
         self.assertEqual(self.all.messages[1].delivery.find("default", Target(USER, "eve")), 0)
         self.assertEqual(len(self.all.cores[2].hub.sessions), 1)
 
-    def test_session(self):
+    def test_session_push_is_authorized_by_its_node(self):
         """By the id of a session; its own node decides whether the sender may."""
         session = self.bob.connection.session.id
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session)), (1, 1))
@@ -297,7 +297,7 @@ class DeviceTests(MessageTestCase):
         cluster.settle(1.5)
         self.assertEqual(self.sessions(), [3])
 
-    def test_refused(self):
+    def test_second_session_is_refused_while_first_is_connected(self):
         """Where the second is to be refused, it is, unless the first has lost its connection."""
         self.cluster(config=Config(auth=Auth(duplicate_device="refuse")))
         one = self.connect(1)

@@ -285,7 +285,7 @@ class Bytes(SynchronousTestCase):
             self.assertEqual([(op, end) for op, _, _, end in records_of(frame)], [(frame[codec.OP_AT], len(frame))])
         self.assertEqual(len(codec.passed(1, 2, 3, (4, 5, 6, 7), b"")), codec.PASSED_BYTES_MAX)
 
-    def test_nonsense(self):
+    def test_invalid_record_ends_link(self):
         """It ends the link, and nothing is passed on for a node that is not on the path."""
         routes = World(3).nodes[1].routes
         whole = codec.passed(1, 1, 0, (2, 1, 3), b"")

@@ -91,7 +91,7 @@ class AccessTests(SynchronousTestCase):
         self.successResultOf(self.run_for(0.2, waiting))
         self.assertEqual(self.version(), 1)
 
-    def test_unknown(self) -> None:
+    def test_partition_during_write_gives_unknown_outcome(self) -> None:
         """When the node is cut off with a write under way the end is unknown, also if later attempts surely failed."""
         self.successResultOf(self.run_for(0.1, self.put()))
         waiting = self.put()
@@ -115,7 +115,7 @@ class AccessTests(SynchronousTestCase):
         self.cluster.run(2)
         self.assertIsNone(self.keys.state.leases.get(lease))
 
-    def test_refused(self) -> None:
+    def test_rejected_write_is_not_retried(self) -> None:
         """What the state refuses is an error that was not done, and is not tried again."""
         waiting = self.start(self.keys.execute(Grant(1)))
         error = self.failureResultOf(self.run_for(0.1, waiting), errors.LimitExceeded).value
@@ -434,7 +434,7 @@ class ProcedureTests(SynchronousTestCase):
         self.call("session_close", session=client)
         self.assertEqual(self.call("put", key="a", value="1", client=client, seq=3), "not_found")
 
-    def test_elections(self) -> None:
+    def test_clients_can_be_candidates(self) -> None:
         """Clients can be candidates, too."""
         lease = self.call("lease_grant", ttl_s=10)["lease"]
         answer = self.call("campaign", election="job", candidate="me", lease=lease, value="here")
@@ -473,7 +473,7 @@ class ProcedureTests(SynchronousTestCase):
         self.core.permit = Permit(call=("math.**", "*.status"))
         self.assertEqual(self.call("status", self.member()), "denied")
 
-    def test_permission(self) -> None:
+    def test_raft_permission_must_be_explicit(self) -> None:
         """With the door shut, only a permission that literally begins with $raft opens it, for what it names."""
         self.core.hub.doors["$raft"] = SystemProcedureGuard("$raft", local=False)
         self.core.permit = EVERYTHING

@@ -65,7 +65,7 @@ class MembershipTests(SynchronousTestCase):
         self.membership.look()
         return set(self.links.dialers)
 
-    def test_removed(self):
+    def test_removed_node_is_not_dialled(self):
         """A node that was removed is dialled no more, and has no metrics; nodes that may join are, and have."""
         others_of = set(self.links.dialers)
         self.assertEqual(self.dialled(), others_of)

@@ -56,7 +56,7 @@ class BatchTests(SynchronousTestCase):
 
     @runs(60)
     @given(st.lists(messages(), max_size=5), st.booleans(), st.binary(max_size=20), st.integers(0, 2**32 - 1))
-    def test_messages(self, sent: list[Message], stamped: bool, target: bytes, number: int) -> None:
+    def test_messages_round_trip_in_order(self, sent: list[Message], stamped: bool, target: bytes, number: int) -> None:
         """Messages come back as they were, in order, with their sender."""
         records = []
         for message in sent:
@@ -97,7 +97,7 @@ class BatchTests(SynchronousTestCase):
 
     @runs(300)
     @given(st.binary(max_size=60))
-    def test_garbage(self, data: bytes) -> None:
+    def test_garbage_decodes_or_raises_protocol_error(self, data: bytes) -> None:
         """Whatever comes is read, or a ``RemoteProtocolError``."""
         with contextlib.suppress(RemoteProtocolError):
             list(records_of(b"\x10" + data))

@@ -105,7 +105,7 @@ class Slots(SynchronousTestCase):
         self.cluster.until(lambda: again.begun)
         self.assertEqual(again.known, {"new": b"2"})
 
-    def test_refused(self) -> None:
+    def test_oversized_value_does_not_affect_others(self) -> None:
         """One that is too large is not stored, those beside it are; before the cluster has begun they wait for it."""
         node = Node(self.cluster, 1)
         early = node.keep(value("early", b"1"))

@@ -170,14 +170,14 @@ class ProcessTests(SynchronousTestCase):
             world.run(0.3)
             self.assertLess(world.all[source].under.waiting_bytes(target, 0), 200)
 
-    def test_silent(self):
+    def test_unlisted_workers_are_dropped(self):
         """Workers that their node names no more are gone."""
         world = World()
         world.held.add((1, 2))
         world.run(SILENT_S + 2)
         self.assertEqual([each for each in world.all[process_of(2, 1)].ways if node_of(each) == 1], [1])
 
-    def test_nonsense(self):
+    def test_invalid_frame_ends_link(self):
         """It ends the link."""
         nodes = World().all[1].under.nodes
         for frame in (handed(3, 1, 0, b"x"), handed(2, 1, 0, b""), frame_of([plain_record(CREW, "text")])):

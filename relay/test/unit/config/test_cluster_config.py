@@ -47,7 +47,7 @@ class CheckTests(SynchronousTestCase):
 class OptionTests(SynchronousTestCase):
     """From the configuration to the parts."""
 
-    def test_groups(self):
+    def test_group_options_derive_from_settings(self):
         """The limits arrive, times as ticks of the profile."""
         config = cluster(
             proposal_bytes_max=2000, proposals_max=7, uncommitted_bytes_max=3000, snapshot_log_bytes=4000,
@@ -61,7 +61,7 @@ class OptionTests(SynchronousTestCase):
         self.assertEqual(found.request_ticks, 40)
         self.assertEqual(group_options(cluster(profile="wan", request_timeout_s=2.0)).request_ticks, 20)
 
-    def test_links(self):
+    def test_link_options_derive_from_settings(self):
         """The queue of entries and the number of links."""
         found = link_options(cluster(link_queue_bytes_max=5_000_000, links_max=3))
         self.assertEqual((found.lane_bytes_max[1], found.links_max), (5_000_000, 3))

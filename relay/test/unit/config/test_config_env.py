@@ -154,7 +154,7 @@ class EnvironmentTests(ConfigCase):
         )
     )
     @PROPERTY
-    def test_garbage(self, environ):
+    def test_any_variables_load_or_give_clear_error(self, environ):
         """Any variables are a configuration or one sentence that names a variable."""
         try:
             config_load.load(None, environ)

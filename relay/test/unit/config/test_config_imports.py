@@ -77,7 +77,7 @@ class Imports(CommandCase):
         self.assertEqual(problems(found), [])
         return found, "\n".join(each for each in result.output.splitlines() if each.startswith("#"))
 
-    def test_cable(self) -> None:
+    def test_cable_configuration_is_converted(self) -> None:
         """Listeners, kinds and Redis are carried over; the rest is named, without its values."""
         found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", "redis"))
         addresses = ["tcp:2883", "tcp:1881", "udp:0.0.0.0:1885", "tcp:2888", "tcp:1887"]
@@ -101,7 +101,7 @@ class Imports(CommandCase):
         text = CABLE.replace("clusterSize: 1", "clusterSize: 3").replace("enabled: true, db", "enabled: false, db")
         self.assertIsNotNone(self.imported("cable", "config.yaml", text)[0].mesh)
 
-    def test_due(self) -> None:
+    def test_due_servers_become_listeners(self) -> None:
         """Each server is a listener with the form of the packets."""
         found, remarks = self.imported("due", "etc.toml", DUE)
         web, kcp = found.listeners

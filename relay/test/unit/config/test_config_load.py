@@ -38,7 +38,7 @@ class FileTests(ConfigCase):
         ):
             self.assertEqual(self.load(text, name), expected, name)
 
-    def test_empty(self):
+    def test_empty_file_gives_defaults(self):
         """An empty file, one with comments only, and no file are the defaults."""
         for name in ("a.yaml", "a.json", "a.toml"):
             self.assertEqual(self.load("", name), Config())
@@ -116,7 +116,7 @@ class FileTests(ConfigCase):
 
     @given(st.text() | st.binary().map(lambda data: data.decode("latin-1")))
     @PROPERTY
-    def test_garbage(self, text):
+    def test_any_text_loads_or_gives_clear_error(self, text):
         """Any text is a configuration or one sentence."""
         for name in ("a.yaml", "a.json", "a.toml"):
             path = self.file(text.encode("utf-8", "replace"), name)
@@ -372,7 +372,7 @@ class DifferenceTests(ConfigCase):
         )
         self.assertEqual((set(permissions) - set(live), restart), (set(), []))
 
-    def test_restart(self):
+    def test_some_settings_need_restart(self):
         """The data directory, the reactor, plugins and where the log goes need a restart."""
         new = Config(data="x", reactor="epoll", log=Log(format="json", level="warn"), auth=Auth(scrypt_threads_max=5))
         self.assertEqual(

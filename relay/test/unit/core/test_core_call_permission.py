@@ -13,7 +13,7 @@ from relay.wire import kinds
 class Asking(SynchronousTestCase):
     """A pull from a user or a session."""
 
-    def test_permission(self):
+    def test_calling_needs_call_permission(self):
         """``call`` allows it, ``push`` does not."""
         for permit, expected in ((Permit(call=("bob",)), None), (Permit(push=("bob",)), 21)):
             core = Core(permit=permit)

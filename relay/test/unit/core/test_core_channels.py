@@ -274,7 +274,7 @@ class Presence(SynchronousTestCase):
         for user, expected in (("bob", UserPresence(True, 2)), ("eve", UserPresence(False, 0))):
             self.assertEqual(read(ann.answer(ann.send(kinds.PRESENCE, user=user)), UserPresence), expected)
 
-    def test_refused(self):
+    def test_presence_checks_permission_and_size(self):
         """Presence needs the permission; a large info and presence where it is off are refused; long lists are cut."""
         core = Core(
             Config(

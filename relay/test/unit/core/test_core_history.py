@@ -127,7 +127,7 @@ class InMemory(SynchronousTestCase):
 class InPassing(SynchronousTestCase):
     """A store that takes events as they are (``IEventHistory``), beside one that is given frames."""
 
-    def test_same(self):
+    def test_all_readers_see_same_publication(self):
         """Whatever is published in a channel in memory, members, publisher and a later reader get the same."""
         seen = []
         for passing in (False, True):

@@ -166,7 +166,7 @@ class Reading(SynchronousTestCase):
             self.assertEqual(seen[0].get(kinds.METADATA), {"k": "v"})
             self.assertEqual((seen[0].body, seen[0].get(kinds.FROM_USER)), (b"7", "publisher"))
 
-    def test_ranges(self):
+    def test_history_is_filtered_by_range_time_and_tags(self):
         """Bounds, time, tags, limits, and the ends alone."""
         core = core_of()
         publish(core, "mem.1", 5)

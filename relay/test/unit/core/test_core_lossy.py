@@ -147,7 +147,7 @@ class Counting(SynchronousTestCase):
         self.assertEqual([m.body for m in guest.got if m.kind == kinds.EVENT], [b"x" * 100])
         self.assertEqual(guest.connection.session.sent, 2)
 
-    def test_filters(self):
+    def test_filters_are_decoded_for_receiver(self):
         """What a receiver cannot unwrap is unwrapped for it; a broken body reaches nobody."""
         core = Core()
         able, unable = LossyGuest(core), LossyGuest(core)

@@ -79,7 +79,7 @@ class Pulling(SynchronousTestCase):
         self.bob.send(kinds.ERROR, "", b"x", seq=asked(self.bob).seq)
         self.assertEqual(code(self.ann.answer(seq)), 1000)
 
-    def test_deadline(self):
+    def test_timeout_fails_call_and_cancels_provider(self):
         """Without an answer in time the caller hears so, outcome unknown, and the provider is told to stop."""
         seq = self.ann.send(kinds.PULL, "add", deadline_ms=1000)
         pull = asked(self.bob)
@@ -91,7 +91,7 @@ class Pulling(SynchronousTestCase):
         self.assertEqual([(m.kind, m.seq) for m in self.bob.take()], [(kinds.CANCEL, pull.seq)])
         self.assertEqual(len(self.core.hub.wheel), 2)  # the heartbeats of two connections
 
-    def test_cancel(self):
+    def test_cancel_reaches_both_ends(self):
         """A pull taken back ends as cancelled, at both ends; cancelling twice is no mistake."""
         seq = self.ann.send(kinds.PULL, "add")
         pull = asked(self.bob)
@@ -142,7 +142,7 @@ class Pulling(SynchronousTestCase):
         self.core.sessions.close(session, kinds.KICKED)
         self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
 
-    def test_refused(self):
+    def test_invalid_calls_are_refused(self):
         """Pulls without seq, with one in use, without permission, of nobody, and over the limit are refused."""
         core = Core(Config(limits=Limits(pending_pulls_max=2)), Permit(call=("ok",), register=("**",)))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -337,7 +337,7 @@ class Local(SynchronousTestCase):
         self.assertEqual((told, answer.done), ([1], True))
         self.assertEqual([code(m) for m in self.ann.take()], [34])
 
-    def test_deadline(self):
+    def test_slow_handler_is_cancelled_at_deadline(self):
         """A handler that waits too long is told to stop, and its caller hears of the deadline."""
         seq = self.ann.send(kinds.PULL, "upper", b"wait", deadline_ms=1000)
         (answer,) = self.upper.waiting
@@ -392,7 +392,7 @@ class Pushing(SynchronousTestCase):
         self.assertEqual(reply.fields, {kinds.ADDRESSED: 3, kinds.REACHED: 2})
         self.assertEqual([m.name for m in phone.take(kinds.PUSH)], ["note"])
 
-    def test_refused(self):
+    def test_denied_or_undeliverable_push_is_refused(self):
         """Without permission, or with nobody there, the sender hears so."""
         core = Core(permit=Permit(push=("bob", "{user}"), broadcast=("news",)))
         ann = core.guest("ann")
@@ -403,7 +403,7 @@ class Pushing(SynchronousTestCase):
         self.assertIsNone(code(ann.answer(ann.send(kinds.PUSH, "news", b"", all=True))))
         self.assertIsNone(code(ann.answer(ann.send(kinds.PUSH, "note", b"", user="ann"))))
 
-    def test_names(self):
+    def test_route_must_be_valid_name(self):
         """A route is a name, whatever the target: no pattern, no control characters, none of the server's own."""
         core = Core()
         ann = core.guest("ann")

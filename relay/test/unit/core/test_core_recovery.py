@@ -23,7 +23,7 @@ class Recovering(SynchronousTestCase):
 
     channels = ("mem.1", "disk.1")
 
-    def test_since(self):
+    def test_since_replays_before_live_events(self):
         """Everything behind the position, in order, before what is live; the reply comes first."""
         for name in self.channels:
             core = core_of(page_messages_max=3)
@@ -345,7 +345,7 @@ class Recovering(SynchronousTestCase):
             self.assertEqual(outcome(ann.answer(ann.send(kinds.SUBSCRIBE, "mem.*", options)))[0], 12)
         self.assertEqual(list(ann.connection.session.subscriptions), ["plain"])
 
-    def test_retained(self):
+    def test_retained_value_comes_first_and_once(self):
         """The last value comes first, marked, when it is asked for; not twice when it is recovered anyway."""
         core = core_of()
         publish(core, "mem.1", 1, flags=kinds.RETAINED)

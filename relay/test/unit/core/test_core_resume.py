@@ -155,7 +155,7 @@ class Resuming(SynchronousTestCase):
         self.assertEqual(ann.answer(under_way).body, b"!")
         self.assertEqual([m.kind for m in ann.take()], [kinds.REPLY])
 
-    def test_window(self):
+    def test_session_ends_after_resume_window(self):
         """When the window is over the session ends: presence says so, and it cannot be resumed."""
         core = Core()
         device = Device(core, "device")
@@ -171,7 +171,7 @@ class Resuming(SynchronousTestCase):
         self.assertEqual([m.kind for m in ann.take(kinds.LEFT)], [kinds.LEFT])
         self.assertFalse(device.break_and_resume(False).resumed)
 
-    def test_refused(self):
+    def test_invalid_resume_starts_new_session(self):
         """A wrong secret, an unknown session, a count that cannot be, a session without the feature: a new session."""
         core = Core()
         device = Device(core, "device")
@@ -227,7 +227,7 @@ class Resuming(SynchronousTestCase):
         second.guest.vanish()
         self.assertEqual([s.user for s in core.hub.sessions.values()], ["a"])
 
-    def test_goodbye(self):
+    def test_goodbye_ends_session_unless_reconnecting(self):
         """A goodbye ends the session; one with ``reconnect`` leaves it to be resumed."""
         core = Core()
         device = Device(core, "device")

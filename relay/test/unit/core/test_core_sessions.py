@@ -101,7 +101,7 @@ class Handshake(SynchronousTestCase):
         self.assertEqual(guest.peer.pauses, set())
         self.assertEqual(core.hub.metrics.frames_in[kinds.PUBLISH], 1)
 
-    def test_refused(self):
+    def test_each_refusal_has_its_reason(self):
         """Each way of being refused has its reason; our own mistake is logged and said as such."""
         for error, reason in (
             (errors.Unauthenticated("no"), kinds.UNAUTHORIZED), (errors.Expired(), kinds.EXPIRED),
@@ -382,7 +382,7 @@ class Identities(SynchronousTestCase):
         guest = core.guest("")
         self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"token": "other"}))), 21)
 
-    def test_expiry(self):
+    def test_session_expires_without_refresh(self):
         """A refresh is asked for before the end; with it the session goes on, without it ends as expired."""
         core = Core()
         core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.wall() + 100)

@@ -82,7 +82,7 @@ class LaneCase(SynchronousTestCase):
 class TakenTests(LaneCase):
     """What takes the lane. After each read both nodes have written the same bytes, and have the same state."""
 
-    def test_kinds(self) -> None:
+    def test_common_frames_take_fast_path(self) -> None:
         """Pulls, replies, pushes and publications, over TCP and WebSocket, with and without resume."""
         for ann, bob, resume in (("tcp", "ws", True), ("ws", "joined", True), ("joined", "ws", False)):
             self.meet(ann, bob, resume)
@@ -98,7 +98,7 @@ class TakenTests(LaneCase):
         reached = [each.fields for each in self.ann.take()]
         self.assertEqual(reached, [{kinds.ADDRESSED: 2, kinds.REACHED: 2}, {kinds.REACHED: 1}])
 
-    def test_deadlines(self) -> None:
+    def test_call_with_deadline_expires_on_time(self) -> None:
         """A pull with a deadline takes it, and ends at that time."""
         self.assertEqual(self.ann.send(self.pull(deadline_ms=100), self.pull(deadline_ms=100), self.pull()), 0)
         self.twins.both(lambda side: side.core.pass_time(0.2))
@@ -161,7 +161,7 @@ class TakenTests(LaneCase):
         self.assertEqual(self.ann.send(*[PUSH] * 9, *(self.pull(name) for name in ("add", "own.echo") * 4)), 0)
         self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.got if each.kind == kinds.PONG], [4, 8, 12, 16])
 
-    def test_resume(self) -> None:
+    def test_fast_path_frames_are_resent_on_resume(self) -> None:
         """What the lane has sent is sent again after a resume, also in another form."""
         self.ann.send(self.pull(deadline_ms=9000), PUSH, PUBLISH)
         sent = self.bob.take()
@@ -215,7 +215,7 @@ class ChangeTests(LaneCase):
 
         return self.after(reload)
 
-    def test_permissions(self) -> None:
+    def test_reduced_permissions_apply(self) -> None:
         """A new identity may do less."""
         less = Identity("ann", "default", permissions_for(Permit(push=("eve",)), "ann"), "test")
         self.assertEqual(self.after(lambda side: session_of(side, "ann").bind(less)), ALL)
@@ -267,7 +267,7 @@ class ChangeTests(LaneCase):
         self.assertLessEqual(session_of(self.twins.sides[0], "bob").unacked_bytes, 1000)
         self.assertIn("pull", self.long_ways())
 
-    def test_hooks(self) -> None:
+    def test_message_hooks_are_honoured(self) -> None:
         """Each of those that see messages."""
         hooks: dict[str, tuple[Any, set[str]]] = {
             "before_message": (lambda session, message: message, ALL),

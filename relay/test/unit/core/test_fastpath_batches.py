@@ -17,7 +17,7 @@ from relay.wire.message import Message
 class SeriesTests(LaneCase):
     """Ann publishes to ``safe``. Both nodes have to agree after each step."""
 
-    def test_durable(self) -> None:
+    def test_durable_batch_is_delivered_after_storing(self) -> None:
         """Publications in a row are stored as they would be alone, and delivered and answered only then."""
         for members in ((), (self.bob,)):
             for each in members:

@@ -132,7 +132,7 @@ class LeavingTests(LinksCase):
         self.assertEqual(self.sends(PUSH), 1)
         self.assertEqual([len(self.bob.take()), *(len(each.take()) for each in others)], [1] * 3)
 
-    def test_refused(self) -> None:
+    def test_undeliverable_or_denied_push_is_refused(self) -> None:
         """Nobody is there, the node is lost, or the sender may not."""
         self.sends(msgspec.structs.replace(AWAY, fields={kinds.USER: "nobody"}))
         self.twins.both(lambda side: setattr(side.core, "permit", NARROW))

@@ -131,7 +131,7 @@ class Subscribing(SynchronousTestCase):
         _, events = subscribe(core, ann, "**", retained=True)
         self.assertEqual(shown(events), {f"pos.{number}": b"here" for number in range(3)})
 
-    def test_removed(self) -> None:
+    def test_empty_value_clears_last_value(self) -> None:
         """An empty one takes the value away, and is delivered like others."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -239,7 +239,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(len(subscribe(core, ann, "mem.1", retained=True)[1]), 1)
         self.assertEqual(core.router.last_values.bytes, 0)
 
-    def test_permission(self) -> None:
+    def test_reading_needs_subscribe_permission(self) -> None:
         """Who may not subscribe may not read; the server's own names have none."""
         core = core_of()
         core.permit = Permit(publish=("**",), subscribe=("a.*",))
@@ -254,7 +254,7 @@ class Limits(SynchronousTestCase):
 class Asking(SynchronousTestCase):
     """``last_values``."""
 
-    def test_pages(self) -> None:
+    def test_last_values_are_paged_by_name(self) -> None:
         """In the order of the names, page by page, everything once."""
         core = core_of(history=HistoryLimits(page_messages_max=4))
         ann = core.guest("ann")
@@ -344,7 +344,7 @@ class OnDisk(SynchronousTestCase):
         disk.work()
         self.assertEqual([each.channel for each in disk.values.values()], ["a.1"])
 
-    def test_restart(self) -> None:
+    def test_unexpired_values_survive_restart(self) -> None:
         """Everything is there again, but for what has expired meanwhile or was for chosen receivers."""
         disk = Disk()
         core = core_of(disk)
@@ -402,7 +402,7 @@ class OnSqlite(FileCase):
         store = self.restarted(store)
         self.assertEqual({each.channel for each in store.last_values.take()}, {"h", "c"})
 
-    async def test_full(self) -> None:
+    async def test_full_store_refuses_publication(self) -> None:
         """Without room the publisher hears of it, and what is removed makes room."""
         store = self.store(file_bytes_max=1_048_576)
         large = LastValue("default", "a", bytes(700_000), 1)

@@ -312,7 +312,7 @@ class UserTests(SynchronousTestCase):
         self.core.guest("bob")
         self.assertEqual(told(self.ann), [])
 
-    def test_refused(self):
+    def test_watching_user_needs_permission(self):
         """Without the permission for that user; other names of relay's own; nobody publishes there."""
         core = Core(permit=Permit(subscribe=("**",), publish=("**",), presence=("team.*",)))
         ann = core.guest("ann")

@@ -97,7 +97,7 @@ class RouteTests(PullTestCase):
         self.all.settle(0.1)
         self.assertEqual(self.asked(providers, ordering_key="42"), [0, 12])
 
-    def test_refused(self):
+    def test_invalid_key_binding_is_refused(self):
         """Who has not registered, a body that says something else, and more keys than the limit."""
         self.cluster(config=Config(limits=Limits(routes_max=1)))
         room = self.provider(1)

@@ -274,7 +274,7 @@ class Restarts(SynchronousTestCase):
         self.disk.work()
         self.assertEqual((node.said(bob), node.said(ann)), (["ok 7", "ok 8"], ["event 1 a one", "event 2 a two"]))
 
-    def test_crashes(self) -> None:
+    def test_acknowledged_messages_survive_crashes(self) -> None:
         """Whenever the node is killed: what was answered arrives, in order, and under one number at most once."""
         for seed in range(30):
             draw = random.Random(seed)
@@ -417,7 +417,7 @@ class OnSqlite(FileCase):
         rows = store.writer.connection.execute("SELECT count(*) FROM session_frames").fetchone()
         self.assertEqual(rows, (1,))
 
-    async def test_full(self) -> None:
+    async def test_full_store_still_removes_messages(self) -> None:
         """Without room nothing is added, but what is done with goes."""
         store = self.store(file_bytes_max=1_048_576)
         await self.changed(store, SessionChange(1, self.owner("a"), {"core": b"x"}, [(1, bytes(700_000))]))

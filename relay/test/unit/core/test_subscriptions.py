@@ -75,7 +75,7 @@ class Groups(SynchronousTestCase):
         self.assertEqual(ann.answer(seq).get(kinds.REACHED), 0)
         self.assertEqual((len(core.router.channels.groups), core.router.channels.groups._patterns), (0, {}))
 
-    def test_refused(self) -> None:
+    def test_invalid_shared_subscription_is_refused(self) -> None:
         """Without permission for the pattern, with options, with a wrong name, or over the limit."""
         core = Core(Config(limits=Limits(patterns_max=2)))
         core.permit = Permit(subscribe=("a.*",))
@@ -182,7 +182,7 @@ class Tokens(SynchronousTestCase):
         """Subscribe with it."""
         return self.ann.answer(self.ann.send(kinds.SUBSCRIBE, name, {"token": token}))
 
-    def test_ends(self) -> None:
+    def test_subscription_ends_with_its_token(self) -> None:
         """It allows that one subscription, which the next token prolongs; at its end the client is told."""
         self.assertEqual(outcome(self.ann.answer(self.ann.send(kinds.SUBSCRIBE, "room.1")))[0], errors.Denied.code)
         self.assertEqual(self.ask("ann room.1 10").kind, kinds.REPLY)
@@ -198,7 +198,7 @@ class Tokens(SynchronousTestCase):
         self.ann.send(kinds.PUBLISH, "room.1", b"x", seq=0)
         self.assertEqual((bodies(self.ann), len(self.core.router.channels.permits)), ([], 0))
 
-    def test_refused(self) -> None:
+    def test_token_for_other_channel_or_user_is_refused(self) -> None:
         """Another channel's, or another user's; and who has left is told nothing."""
         self.assertEqual(outcome(self.ask("ann room.2 10"))[0], errors.Denied.code)
         self.assertEqual(outcome(self.ask("bob room.1 10"))[0], errors.Denied.code)
@@ -248,7 +248,7 @@ class Wills(SynchronousTestCase):
         self.core.pass_time(40)
         self.assertEqual((bodies(self.eve), self.core.sessions.wills._left), ([], {}))
 
-    def test_refused(self) -> None:
+    def test_denied_or_oversized_will_is_refused(self) -> None:
         """Where the client may not publish, and what is too large; it is asked again when it is published."""
         ann = self.core.guest("ann")
         refused = ann.answer(ann.send(kinds.WILL, "gone", bytes(1000)))

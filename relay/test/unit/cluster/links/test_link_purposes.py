@@ -57,7 +57,7 @@ class PurposeTests(SynchronousTestCase):
         protocol.dataReceived(framed(dialler.receive(hello) or b""))
         return protocol, wire
 
-    def test_received(self):
+    def test_frames_are_routed_by_link_purpose(self):
         """Frames go to whom the link is for, and that one dials the node, too."""
         for number, purpose in enumerate((RAFT, MESSAGES)):
             link, _ = self.accepted(purpose)
@@ -65,7 +65,7 @@ class PurposeTests(SynchronousTestCase):
             self.assertEqual(self.receivers[number].told, [("received", 2, b"frame")])
         self.assertEqual((list(self.raft.dialers), list(self.messages.dialers)), ([2], [2]))
 
-    def test_removed(self):
+    def test_removed_node_gets_no_message_links(self):
         """A node that was removed has no links for messages, whoever dials."""
         link, wire = self.accepted(MESSAGES)
         self.raft.add(2, "tcp:h2:1")

@@ -147,7 +147,7 @@ class TransportTests(SynchronousTestCase):
         self.assertEqual(list(opener.receive(wire.value())), [framed(b"x")])
         self.assertFalse(self.transport.send(9, URGENT, b"x"))
 
-    def test_keys(self):
+    def test_each_link_has_random_key(self):
         """Each link has a key of its own, a random one, whichever side this is."""
         keys = []
         for _ in range(3):
@@ -442,7 +442,7 @@ class TransportTests(SynchronousTestCase):
             self.accepted(node)
         self.assertEqual(len([each for each in self.transport.incoming if each.node]), 17)
 
-    def test_silent(self):
+    def test_silent_peer_is_disconnected(self):
         """Who does not shake hands, or says nothing any more, is cut off."""
         factory: Any = AcceptFactory(self.transport)
         idle = factory.buildProtocol(None)

@@ -149,7 +149,7 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual(self.assertRaises(LinkRefused, acceptor.receive, hello).refusal, REFUSED_PROTOCOL)
 
     @given(st.binary(max_size=100))
-    def test_garbage(self, frame: bytes) -> None:
+    def test_garbage_is_refused(self, frame: bytes) -> None:
         """Garbage is refused."""
         self.assertRaises(LinkRefused, side(b"s", hello_of(2), anybody).receive, frame)
 
@@ -206,7 +206,7 @@ class DeframerTests(SynchronousTestCase):
         found += deframer.add(stream)
         self.assertEqual(found, frames)
 
-    def test_limits(self):
+    def test_oversized_or_empty_frame_is_refused_early(self):
         """Longer than allowed, or empty: refused at its head, before anything of it is kept."""
         deframer = Deframer(20)
         self.assertEqual(deframer.add(framed(b"x" * 20)), [b"x" * 20])
@@ -282,7 +282,7 @@ class OutgoingTests(SynchronousTestCase):
         self.link.resumeProducing()
         self.assertEqual(self.taken(), framed(b"s0", b"u"))
 
-    def test_full(self):
+    def test_full_lane_does_not_block_others(self):
         """A full lane takes no more, the others do."""
         self.up()
         self.link.pauseProducing()
@@ -298,7 +298,7 @@ class OutgoingTests(SynchronousTestCase):
         self.assertEqual(self.events[1][0], "lost")
         self.assertIn("after the handshake", self.events[1][1])
 
-    def test_refused(self):
+    def test_refusal_closes_link_without_reply(self):
         """A refusal ends the link with its reason, and is not answered."""
         self.taken()
         self.link.dataReceived(framed(msgspec.msgpack.encode(Refusal(REFUSED_INCARNATION, "emptied"))))

@@ -75,7 +75,7 @@ class MessageTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(st.binary(max_size=60))
-    def test_garbage(self, garbage: bytes) -> None:
+    def test_garbage_decodes_or_raises_codec_error(self, garbage: bytes) -> None:
         """Arbitrary bytes are a message or a CodecError, nothing else."""
         try:
             message = decode_message(garbage)
@@ -156,7 +156,7 @@ class ConfChangeTests(SynchronousTestCase):
 
     @settings(max_examples=60, deadline=None)
     @given(st.sampled_from([ENTRY_CONF_CHANGE, ENTRY_CONF_CHANGE_V2]), st.binary(max_size=20))
-    def test_garbage(self, kind: int, garbage: bytes) -> None:
+    def test_garbage_decodes_or_raises_codec_error(self, kind: int, garbage: bytes) -> None:
         """Arbitrary bytes are a change of known steps or a CodecError."""
         try:
             change = decode_conf_change(Entry(kind, 1, 1, garbage))

@@ -254,7 +254,7 @@ class MemoryStorageTests(SynchronousTestCase):
         self.assertRaises(Unavailable, storage.term, 4)
         self.assertRaises(Unavailable, storage.entries, 4, 4, NO_LIMIT)
 
-    def test_snapshots(self) -> None:
+    def test_only_newer_snapshot_replaces_log(self) -> None:
         """One is made of an entry that is there, taken only if it is newer, and replaces the log."""
         storage = stored(entries(1, 2))
         made = storage.create_snapshot(2, None, b"s")

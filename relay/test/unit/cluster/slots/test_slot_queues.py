@@ -218,7 +218,7 @@ class NodeTests(ThreeNodes):
         self.cluster.run(2)
         self.assertEqual(self.got(eve), [(1, b"1", 2)])
 
-    def test_inbox(self):
+    def test_inbox_is_same_on_all_nodes(self):
         """A user's inbox is the same on all nodes."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         seq = ann.send(kinds.PUSH, "note", b"hello", user="bob", level=1)

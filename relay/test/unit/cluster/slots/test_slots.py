@@ -179,7 +179,7 @@ class SlotTests(SynchronousTestCase):
         self.assertIsInstance(batch[1].error, LimitExceeded)
         self.assertIn("cluster.proposal_bytes_max", str(batch[1].error))
 
-    def test_purge(self):
+    def test_purge_starts_same_epoch_on_all_nodes(self):
         """A purged channel begins another epoch, the same on all nodes."""
         cluster = self.cluster
         (first,) = cluster.publish(1, "c", b"1")

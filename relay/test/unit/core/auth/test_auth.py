@@ -145,7 +145,7 @@ class AnonymousTests(AuthTestCase):
         self.assertRaises(BadName, check_user, "\ud800")
         self.assertRaises(BadName, check_user, "")
 
-    def test_realms(self):
+    def test_realm_comes_from_hello_or_listener(self):
         """The realm is the one that hello names, else the listener's."""
         for hello, expected in [(Hello(), "tenant"), (Hello(realm="other"), "other")]:
             identity = self.authentication().identify(hello, self.peer, "tenant")
@@ -207,7 +207,7 @@ class StaticTests(AuthTestCase):
         authentication = self.authentication(Auth(static=self.users), plugin)
         self.assertIsInstance(authentication.identify(Hello(user="ann", token="t"), self.peer), Identity)
 
-    def test_realms(self):
+    def test_credentials_are_scoped_to_realm(self):
         """A name that is there in two realms needs its realm; a proof is good in its realm only."""
         two = self.successResultOf(self.ask(Hello(user="eve", realm="two", password="other")))
         self.assertEqual(two.realm, "two")

@@ -185,7 +185,7 @@ class TimesTests(TokenTestCase):
         for nobody in (None, "", list[str]()):
             self.identify(sign_raw({"sub": "ann", "aud": nobody}))
 
-    def test_audience(self):
+    def test_audience_must_match(self):
         """With an audience configured, the token must be for it, alone or among others."""
         for audience in ("relay", ["other", "relay"]):
             self.identify(sign({"sub": "ann", "aud": audience}), audience="relay")

@@ -68,7 +68,7 @@ class PasswordTests(SynchronousTestCase):
 
     @settings(max_examples=200, deadline=None)
     @given(st.text("scrypt$0123456789AB=+/", max_size=60))
-    def test_garbage(self, line: str):
+    def test_garbage_parses_or_raises_value_error(self, line: str):
         """Whatever the text, the answer is a hash or ``ValueError``."""
         try:
             self.assertEqual(parse(parse(line).line()), parse(line))

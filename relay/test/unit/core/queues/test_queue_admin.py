@@ -51,7 +51,7 @@ class Commands(SynchronousTestCase):
         found = self.core.command(ann, "peek", "large")
         self.assertEqual((len(found["messages"]), found["more"]), (1, True))
 
-    def test_pause(self):
+    def test_paused_queue_delivers_nothing(self):
         """Nothing is delivered until it is resumed; what is held may be settled."""
         worker = self.core.worker()
         self.core.put(self.ann)
@@ -66,7 +66,7 @@ class Commands(SynchronousTestCase):
         self.assertEqual([n for n, _ in self.core.deliveries(worker)], [2])
         self.assertTrue(seq)
 
-    def test_purge(self):
+    def test_purge_removes_all_earlier_messages(self):
         """All that wait, those that are held, delayed and on their way too; what comes later is not touched."""
         worker = self.core.worker(credits=1)
         for deliver_at in (0, 0, int(self.core.hub.wall() * 1000) + 1000):
@@ -125,7 +125,7 @@ class Commands(SynchronousTestCase):
         self.assertEqual(core.command(ann, "info")["dead"], 2)
         self.assertEqual([line["error"] for line in lines if line.get("queue") == "jobs"], ["no", "no room"])
 
-    def test_refused(self):
+    def test_unknown_command_is_refused(self):
         """What is no command is refused; a queue that is not there is empty."""
         numbers = [{"op": "remove", "offsets": [each]} for each in (0, 2**63)]
         for body in ({"op": "drop"}, {}, {"op": "peek", "limit": 0}, {"op": "peek", "after": 2**63}, *numbers):
@@ -204,7 +204,7 @@ class Targets(SynchronousTestCase):
         bob.vanish()
         self.assertTrue(stored("call.1"))
 
-    def test_permissions(self):
+    def test_each_operation_needs_its_permission(self):
         """push for putting, consume and manage for the rest; the own inbox is always allowed, others' never."""
         permit = Permit(push=("jobs.*", "{user}"), consume=("jobs.a",), manage=("jobs.{user}",))
         core = QueueCore(permit=permit)

@@ -31,7 +31,7 @@ class Renewing(SynchronousTestCase):
         self.core.turn()
         return guest.answer(seq)
 
-    def test_renewed(self):
+    def test_renewed_lease_prevents_redelivery(self):
         """A consumer that is at work for longer than its lease says so, and nobody else gets the message; also when it
         says so late, while the message waits for another delivery."""
         self.begin()

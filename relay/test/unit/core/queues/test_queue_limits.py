@@ -78,7 +78,7 @@ class Limits(SynchronousTestCase):
     def limited(self, *rules, **limits):
         return QueueCore(*(rules or (JOBS,)), config=Config(queue_limits=QueueLimits(**limits)))
 
-    def test_queues(self):
+    def test_number_of_queues_is_limited(self):
         """``queues_max``: of puts and of consumers; temporary."""
         here = self.limited(queues_max=2)
         ann = here.guest("ann")
@@ -116,7 +116,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(fields, {kinds.CREDITS: 4, kinds.LEASE_MS: 3_600_000})
         self.assertEqual(ann.answer(ann.send(kinds.CREDIT, "jobs", credits=9)).fields, {kinds.CREDITS: 4})
 
-    def test_pending(self):
+    def test_pending_writes_are_limited(self):
         """``pending_max`` and ``pending_bytes_max`` of puts under way; settlements under way stop delivering."""
         for limits, body in (({"pending_max": 2}, b""), ({"pending_bytes_max": 1000}, b"x" * 300)):
             here = QueueCore(JOBS, later=True, config=Config(queue_limits=QueueLimits(**limits)))

@@ -17,7 +17,7 @@ class Sessions(SynchronousTestCase):
         self.core = core(backoff_s_min=0)
         self.ann = self.core.guest("ann")
 
-    def test_end(self):
+    def test_ended_session_returns_its_messages(self):
         """A session that ends gives back what it holds, at once, in order."""
         worker = self.core.guest("w")
         worker.send(kinds.CONSUME, "jobs", credits=3)
@@ -32,7 +32,7 @@ class Sessions(SynchronousTestCase):
             [(1, 2), (2, 2), (3, 2), (4, 1)],
         )
 
-    def test_resume(self):
+    def test_resumable_session_keeps_its_messages(self):
         """While a silent session may come back nobody else gets what it holds, and it gets nothing new; back, it goes
         on."""
         worker = Guest(self.core)
@@ -74,7 +74,7 @@ class Sessions(SynchronousTestCase):
         self.core.pass_time(2)
         self.assertEqual([n for n, _ in self.core.deliveries(other)], [1])
 
-    def test_died(self):
+    def test_lost_connection_releases_messages_soon(self):
         """A connection that is closed without a goodbye is that of a process that died: others get what it held soon,
         and that delivery counts. Whoever is back in time keeps it; whoever is back later, what nobody else has got."""
         for away_s, others in ((4, False), (6, True), (6, False)):
@@ -106,7 +106,7 @@ class Sessions(SynchronousTestCase):
             self.core.turn()
             self.core.command(self.ann, "purge")
 
-    def test_unconsume(self):
+    def test_unconsume_stops_delivery_but_allows_settling(self):
         """No more messages; what is held may still be settled."""
         worker = self.core.worker()
         self.core.put(self.ann)
@@ -136,7 +136,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(self.core.queues.desk.queues, {})
         self.assertLessEqual(len(self.core.hub.wheel), timers)
 
-    def test_inbox(self):
+    def test_inbox_follows_bound_user(self):
         """Only a bound session has one, its own; bound to another user it has the other's."""
         nobody = self.core.guest()
         self.assertEqual(nobody.answer(nobody.send(kinds.CONSUME, "$inbox")).get(kinds.ERROR_CODE), errors.Denied.code)

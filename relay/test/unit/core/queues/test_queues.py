@@ -43,7 +43,7 @@ class Delivering(SynchronousTestCase):
         }  # fmt: skip
         self.assertEqual({kinds.FIELDS[key][0]: value for key, value in message.fields.items()}, expected)
 
-    def test_credit(self):
+    def test_credits_limit_deliveries(self):
         """A consumer holds at most ``credits``; ack, nack and ``credit`` make room."""
         worker = self.core.worker(credits=2)
         self.put(b"1", b"2", b"3", b"4", b"5")
@@ -81,7 +81,7 @@ class Delivering(SynchronousTestCase):
         self.assertEqual(seen, list(range(1, 31)))
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 0)
 
-    def test_priority(self):
+    def test_higher_priority_is_delivered_first(self):
         """Level 0 goes first, 1 is the default, 2 last; an urgent one overtakes what is not read yet."""
         self.core = core(window=8)
         self.ann = self.core.guest("ann")
@@ -129,7 +129,7 @@ class Delivering(SynchronousTestCase):
                 seen.append(int(body))
         self.assertEqual(seen, list(reversed(range(30))))
 
-    def test_expiry(self):
+    def test_expired_message_is_not_delivered(self):
         """What has expired is not delivered; the time counts from when it is due, the rule's is the longest."""
         self.core = core(ttl_s=5)
         self.ann = self.core.guest("ann")
@@ -225,7 +225,7 @@ class Settling(SynchronousTestCase):
         (dead,) = self.core.command(self.ann, "dead")["messages"]
         self.assertEqual((dead["deliveries"], dead["reason"]), (5, "broken, delivery 5"))
 
-    def test_lease(self):
+    def test_expired_lease_causes_redelivery(self):
         """After the lease somebody else gets it; who was late is told, and gets no more until then."""
         self.core = core(backoff_s_min=0)
         self.ann, self.worker = self.core.guest("ann"), self.core.worker(credits=1)
@@ -252,7 +252,7 @@ class Settling(SynchronousTestCase):
         self.core.pass_time(5)
         self.assertEqual(self.core.deliveries(self.worker), [])
 
-    def test_released(self):
+    def test_released_message_does_not_count_as_attempt(self):
         """Given back unseen: at once, and it does not count."""
         self.put()
         for _ in range(5):
@@ -318,7 +318,7 @@ class Settling(SynchronousTestCase):
             (message,) = self.worker.take(kinds.PUSH)
             self.assertEqual(message.get(kinds.DELIVERIES), 1)
 
-    def test_refused(self):
+    def test_invalid_settlement_has_no_effect(self):
         """What makes no sense is refused, and nothing happens."""
         self.put()
         stranger = self.core.guest("eve")

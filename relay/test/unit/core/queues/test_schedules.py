@@ -36,7 +36,7 @@ class TimesTests(SynchronousTestCase):
             self.assertEqual(datetime.fromtimestamp(after, BERLIN).hour, 2)
             self.assertEqual([times.last(found), times.last(found - 1), times.last(after - 1)], [found, before, found])
 
-    def test_refused(self) -> None:
+    def test_errors_name_their_setting(self) -> None:
         """A mistake is told with its setting."""
         for cron, zone, told in (
             ("0 3 * *", "UTC", "cron: '0 3 \\* \\*': Wrong number of fields"),

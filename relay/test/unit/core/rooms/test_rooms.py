@@ -89,7 +89,7 @@ class PureTests(SynchronousTestCase):
 class MatchTests(RoomCase):
     """Who comes into which room."""
 
-    def test_fills(self):
+    def test_concurrent_joins_fill_rooms(self):
         """Those who come at the same moment fill rooms; others get one of their own kind."""
         players = [self.player(f"u{number}", number % self.count + 1) for number in range(5)]
         asked = [each.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for each in players]
@@ -116,7 +116,7 @@ class MatchTests(RoomCase):
         self.assertIn("locked", str(self.assertRaises(errors.Full, cat.join, "game.a")))
         self.assertNotEqual(cat.join(), "game.a")
 
-    def test_private(self):
+    def test_private_room_needs_its_code(self):
         """Neither matched nor listed, and only with its code."""
         ann, bob = self.player("ann"), self.player("bob", 1)
         name = ann.join(join=False, private=True)
@@ -126,7 +126,7 @@ class MatchTests(RoomCase):
             self.assertRaises(errors.Denied, bob.join, name, **wish)
         self.assertEqual(bob.join(name, code=ann.seat["code"]), name)
 
-    def test_refused(self):
+    def test_refused_join_leaves_no_room(self):
         """By the room in its own words, or for what cannot be; no room is left behind."""
         ann = self.player("ann")
         error = self.assertRaises(errors.ApplicationError, ann.join, info="rude")
@@ -140,7 +140,7 @@ class MatchTests(RoomCase):
             self.assertRaises(kind, ann.join, **wish)
         self.assertEqual(self.homes(), [])
 
-    def test_limits(self):
+    def test_room_counts_are_limited(self):
         """Rooms of a session, of the nodes, and in a list."""
         self.start(rooms_per_session_max=1, rooms_max=2, listed_max=1)
         for number in range(2 * self.count):
@@ -198,7 +198,7 @@ class PlayTests(RoomCase):
         self.ann.read()
         self.assertEqual({each.base for each in self.ann.came}, {0})
 
-    def test_still(self):
+    def test_unchanged_state_is_not_resent(self):
         """Nothing is sent while nothing changes, once that is confirmed."""
         self.begin(properties={"still": True})
         self.ann.read()
@@ -230,7 +230,7 @@ class PlayTests(RoomCase):
         ):  # fmt: skip
             self.assertRaises(error, self.ann.answer, guest.send(kinds.PUSH, name, body, user="bob"))
 
-    def test_views(self):
+    def test_each_member_gets_own_view(self):
         """Each sees its own; a view that fails costs its member alone."""
         class Hidden(Game):
             def view(self, member: Member) -> Any:
@@ -243,7 +243,7 @@ class PlayTests(RoomCase):
         self.assertEqual((self.ann.read()["own"], self.bob.read()), (0, {"own": 4, "part": -1}))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_spectator(self):
+    def test_spectator_has_no_seat_or_input(self):
         """Needs no seat, gets fewer pictures, and has no input."""
         cat = self.player("cat")
         cat.join(spectator=True)
@@ -275,7 +275,7 @@ class PlayTests(RoomCase):
         self.wait(5.2)
         self.assertEqual(Game.heard, ["away ann", "back ann", "away ann", "back ann", "away ann", "expired ann"])
 
-    def test_ends(self):
+    def test_kick_and_close_notify_members(self):
         """Who is kicked is told; a room that closes sends its last state first."""
         self.bob.ask("kick", self.ann.seat["member"])
         self.bob.ask("close")
@@ -287,7 +287,7 @@ class PlayTests(RoomCase):
         self.assertEqual((Game.heard, self.homes()), (["kicked ann", "closed"], []))
         self.assertRaises(errors.NotFound, self.ann.ask, "anything")
 
-    def test_empty(self):
+    def test_empty_room_closes_after_delay(self):
         """It goes on for ``empty_s`` after the last seat is free; that of a session which ends is held."""
         self.begin(type("Patient", (Game,), {"empty_s": 2, "hold_s": 1}))
         for each in (self.ann, self.bob):
@@ -299,7 +299,7 @@ class PlayTests(RoomCase):
             (Game.heard[-1], [each.rooms.gateway.places for each in self.nodes]), ("closed", [{}] * self.count)
         )
 
-    def test_permission(self):
+    def test_room_placeholder_follows_membership(self):
         """``{room}`` is the room that one is in, also as another user, and no longer than that."""
         own = ("{room}.chat",)
         self.begin(permit=Permit(call=("game.a",), publish=own, subscribe=own, register=own, bind=("**",)))

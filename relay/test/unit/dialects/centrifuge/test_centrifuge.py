@@ -59,7 +59,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
     @runs(300)
-    def test_garbage(self, data: bytes | int) -> None:
+    def test_garbage_parses_or_raises_protocol_error(self, data: bytes | int) -> None:
         """Commands, or one kind of error; an int is the seed of a mutation."""
         if isinstance(data, int):
             rng = random.Random(data)
@@ -102,7 +102,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual([each for each in others if each.get("id") != 4], [push, {"id": 3, "publish": {}}])
         self.assertIn({"id": 4, "unsubscribe": {}}, others)
 
-    def test_errors(self) -> None:
+    def test_recoverable_errors_keep_connection(self) -> None:
         """A mistake that the application can live with."""
         client = self.node.client()
         client.ask(subscribe={"channel": "a"})
@@ -130,7 +130,7 @@ class Sessions(SynchronousTestCase):
         found = client.ask(history={"channel": "kept:a", "limit": -1})["history"]
         self.assertEqual([each["data"] for each in found["publications"]], wanted)
 
-    def test_broken(self) -> None:
+    def test_protocol_violation_closes_only_offender(self) -> None:
         """Who breaks the protocol does not come back; others go on."""
         witness = self.node.client()
         for said, code in (
@@ -155,7 +155,7 @@ class Sessions(SynchronousTestCase):
         client.say({"id": 9, "refresh": {"token": "e30.eyJjaGFubmVscyI6WyJiIl19.x"}})
         self.assertEqual(self.closed(client), 3010)
 
-    def test_infos(self) -> None:
+    def test_connection_and_channel_info_are_shared(self) -> None:
         """What others see of the connection, and of one subscription; the server has a word for the client, too."""
         own = {"a": {"info": 1, "data": [2]}, "b": {"b64info": "Mw==", "b64data": "NA=="}, "c": {}, "d": None}
         client = self.node.client(token=token(info={"n": 1}, subs=own))
@@ -169,7 +169,7 @@ class Sessions(SynchronousTestCase):
         (member,) = bare.ask(presence={"channel": "e"})["presence"]["presence"].values()
         self.assertEqual((member["chan_info"], "conn_info" in member), ("x", False))
 
-    def test_filters(self) -> None:
+    def test_tag_filters_apply_live_and_recovered(self) -> None:
         """A client gets what has the tags that it wants, live and recovered."""
         node = CentrifugeNode(filter_nodes_max=4)
         native = node.core.guest("ann")
@@ -231,7 +231,7 @@ class Sessions(SynchronousTestCase):
         self.node.core.pass_time(60)
         self.assertEqual(self.closed(late), 3502)
 
-    def test_limits(self) -> None:
+    def test_commands_publications_and_buffers_are_limited(self) -> None:
         """Commands of a frame, publications of an answer, bytes that wait for the reply to connect."""
         node = CentrifugeNode(commands_max=3, history_max=2, held_bytes_max=200)
         client = node.client()

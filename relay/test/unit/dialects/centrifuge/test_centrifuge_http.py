@@ -149,7 +149,7 @@ class TwoWays(SynchronousTestCase):
 
     @given(st.binary(max_size=80) | st.integers(0, 2**32))
     @runs(200)
-    def test_garbage(self, body: bytes | int) -> None:
+    def test_garbage_causes_no_internal_error(self, body: bytes | int) -> None:
         """Whatever is sent for a session, or to begin one, is answered without an error of our own."""
         node = Node()
         stream = Stream(node, "/connection/http_stream", CONNECT)
@@ -175,7 +175,7 @@ class TwoWays(SynchronousTestCase):
         cluster.settle()
         self.assertEqual(stream.heard(), [{"id": 2, "subscribe": {}}])
 
-    def test_ends(self) -> None:
+    def test_close_code_arrives_as_push(self) -> None:
         """What is a close code on a WebSocket comes as a push; a token that has expired is an error before."""
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
         (session,) = self.node.core.hub.sessions.values()
@@ -241,7 +241,7 @@ class OneWay(SynchronousTestCase):
         query = "?cf_connect=" + _text(self.request)
         self.expected(Stream(self.node, "/connection/uni_sse", method="GET", query=query).first)
 
-    def test_filters(self) -> None:
+    def test_filters_are_given_at_connect(self) -> None:
         """What a client wants of a channel it says when it connects; a filter that cannot be is a broken command."""
         wish = {"tf": {"key": "t", "cmp": "eq", "val": "a"}}
         stream = Stream(self.node, "/connection/uni_sse", {"subs": {"news:a": wish}})
@@ -253,7 +253,7 @@ class OneWay(SynchronousTestCase):
         self.assertEqual(last["disconnect"]["code"], 3501)
         self.assertIn("news:a: a filter's op", last["disconnect"]["reason"])
 
-    def test_websocket(self) -> None:
+    def test_one_way_websocket_delivers_messages(self) -> None:
         """The same as messages."""
         transport = self.node.door.connect()
         transport.feed(request_head("/connection/uni_websocket", ""))

@@ -54,7 +54,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.lists(st.sampled_from(SEEDS), max_size=6))
     @runs(100)
-    def test_commands(self, said: list[Json]) -> None:
+    def test_commands_match_json_meaning(self, said: list[Json]) -> None:
         """They mean what they mean in JSON."""
         found = list(protobuf.read(b"".join(map(encoded, said)), 10))
         plain = [json.loads(json.dumps(each), object_hook=_with_bytes) for each in said]
@@ -81,7 +81,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
     @runs(300)
-    def test_garbage(self, data: bytes | int) -> None:
+    def test_garbage_parses_or_raises_protocol_error(self, data: bytes | int) -> None:
         """Commands, or one kind of error; an int is the seed of a mutation."""
         if isinstance(data, int):
             rng = random.Random(data)

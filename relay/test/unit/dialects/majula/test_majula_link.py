@@ -113,7 +113,7 @@ class Routing(MajulaCase):
             self.relay.second()
         self.assertNotIn("majula:far", self.relay.nodes())
 
-    def test_limits(self) -> None:
+    def test_links_and_nodes_are_limited(self) -> None:
         """Of links and nodes."""
         self.use(links_max=3, nodes_max=2)
         self.n1.send(frames.HEARTBEAT, link_set(*(("n1", each, 1, 1) for each in "abcd")))
@@ -202,7 +202,7 @@ class Topics(MajulaCase):
             self.eve.send(kinds.PUBLISH, "t", b"hi", codec=kinds.TEXT)
             self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], expected)
 
-    def test_bodies(self) -> None:
+    def test_bodies_are_converted_to_json(self) -> None:
         """MessagePack arrives as JSON; bytes that are no text cannot."""
         self.n1.send(frames.TOPIC_INIT, "t")
         self.eve.send(kinds.PUBLISH, "t", b"\x91\x01", codec=kinds.MSGPACK)
@@ -221,7 +221,7 @@ class Topics(MajulaCase):
         self.n1.send(frames.PUBLISH, "t|1")
         self.assertEqual((len(self.eve.take(kinds.EVENT)), n2.take(frames.PUBLISH)), (1, []))
 
-    def test_permissions(self) -> None:
+    def test_denied_topics_are_not_forwarded(self) -> None:
         """What nodes may not use is neither announced nor passed."""
         self.use(permissions=Permit(publish=("open",), subscribe=("open",)), topics=("always",))
         for each in ("open", "secret"):

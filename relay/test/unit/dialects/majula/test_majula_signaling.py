@@ -105,7 +105,7 @@ class Requests(SignalingCase):
         self.assert_fails(a.take(), "")
         self.assertEqual(calls_of(self.core.hub), 0)
 
-    def test_permission(self) -> None:
+    def test_request_needs_direct_permission(self) -> None:
         """A node needs the permission ``direct``."""
         self.use(auth=Auth(anonymous=Anonymous(permissions=Permit())))
         self.node("b")
@@ -155,7 +155,7 @@ class Nodes(SignalingCase):
         self.pass_time(4)
         self.assertEqual(self.ask("/api/nodes")[1]["nodes"], listed[:1])
 
-    def test_keys(self) -> None:
+    def test_remote_hosts_need_a_key(self) -> None:
         """Other machines need one; a second register with an id replaces the first."""
         self.assertEqual([self.said(self.upgrade("/ws", True))[0], self.ask("/api/nodes", far=True)[0]], [401, 401])
         first = self.node("a")
@@ -163,7 +163,7 @@ class Nodes(SignalingCase):
         self.assertEqual((first.take(), first.closed), ([], (4000 + kinds.REPLACED, ANY)))
         self.assertEqual(self.ask("/api/nodes?api_key=read", far=True)[1]["count"], 1)
 
-    def test_refused(self) -> None:
+    def test_refused_register_closes_connection(self) -> None:
         """A register that is refused is answered with the cause, and the connection ends."""
         for target, said, words in (
             ("/ws", {"type": "heartbeat"}, "register is expected first"),
@@ -176,7 +176,7 @@ class Nodes(SignalingCase):
             self.assertIn(words, socket.send(said)[0]["data"]["error"])
             self.assertIsNotNone(socket.closed)
 
-    def test_garbage(self) -> None:
+    def test_garbage_closes_only_its_connection(self) -> None:
         """It costs its own connection at most."""
         values = st.none() | st.booleans() | st.integers() | st.sampled_from(["", "a", "b", "i1", "*", "\0", "x" * 300])
         data = st.dictionaries(st.sampled_from([*response("a")["data"], "node_id", "name"]), values) | values
@@ -226,7 +226,7 @@ class Addresses(SignalingCase):
         self.assertEqual([*map(json.loads, self.told(QUESTION, "::ffff:192.0.2.7"))], [whole])
         self.assertIn(b'"[2001:db8::1]:1"', reflected(QUESTION, "2001:db8::1", 1, None) or b"")
 
-    def test_garbage(self) -> None:
+    def test_garbage_and_responses_get_no_reply(self) -> None:
         """It gets no answer; nor does an answer, or two servers could be made to talk for ever."""
         (answer,) = self.told(QUESTION, "127.0.0.1")
         for each in (b"{", b"{}", b'{"node_id":1}', b'{"node_id":"\xff"}', QUESTION + b" " * 1024, answer):

@@ -92,7 +92,7 @@ class Streams(StreamCase):
                 self.piece(stub.id, each["seq"], sent[each["seq"]])
         self.assertEqual(end.got, b"".join(sent.values()))
 
-    def test_window(self) -> None:
+    def test_sending_respects_window(self) -> None:
         """relay sends a window, the rest as it is acknowledged, and its close after all; the last is sent again."""
         self.use(stream_window_bytes=2 * CHUNK_BYTES)
         stub, end = self.accept()
@@ -142,7 +142,7 @@ class Streams(StreamCase):
         self.assertEqual((bool(first.why), second.why, self.n1.take(frames.CLOSE)), (True, None, []))
         self.assertIn("majula.streams_max", str(self.assertRaises(Full, self.accept, "stub-2")))
 
-    def test_refused(self) -> None:
+    def test_unconfigured_targets_are_refused(self) -> None:
         """Nothing is dialled or opened that is not configured, here or at other nodes."""
         self.use(targets=(MajulaTarget(address="tunnel:demo"),))
         for function, params, words in (
@@ -219,7 +219,7 @@ class Files(StreamCase):
         self.relay.home.folder.tidy()
         self.assertEqual(self.names(), ["there"])
 
-    def test_refused(self) -> None:
+    def test_unsafe_paths_are_refused(self) -> None:
         """Nothing outside of the folder, no link or pipe, and will not be replaced."""
         outside = self.folder.parent / "outside"
         outside.write_bytes(b"secret")

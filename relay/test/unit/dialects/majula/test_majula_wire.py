@@ -77,7 +77,7 @@ class Names(SynchronousTestCase):
         elif name and not set("%*|\n") & set(name):
             self.assertEqual(topic, name)
 
-    def test_empty(self) -> None:
+    def test_empty_topic_is_not_a_channel(self) -> None:
         """The empty topic is no channel."""
         self.assertRaises(BadName, check_name, names.channel_of(""))
 
@@ -140,7 +140,7 @@ class Frames(MajulaCase):
 
         cut()
 
-    def test_garbage(self) -> None:
+    def test_garbage_at_most_closes_link(self) -> None:
         """Injured bytes cost their link at most; any ``Data`` of any type costs not even that."""
         data = frames.write(Frame(frames.HEARTBEAT, HEARTBEAT, source="n2"), 64)
 
@@ -196,7 +196,7 @@ class Registers(MajulaCase):
         self.assertEqual(bool(transport.ended), link.failed is not None)
         return str(link.failed or "")
 
-    def test_refused(self) -> None:
+    def test_each_refusal_has_its_cause(self) -> None:
         """Each with its cause."""
         now = 10**9
         good = frames.register("n2", TOKEN, now - 300, -1)

@@ -23,7 +23,7 @@ class Publishing(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
-    def test_filters(self) -> None:
+    def test_wildcards_match_whole_levels(self) -> None:
         """Wildcards stand for whole levels, ``#`` also for the level above; topics with ``$`` are not for them."""
         client, publisher = self.node.connected("a"), self.node.connected("b")
         topics = ("a", "a/b", "a/b/c", "/a", "a/", "x.y/z*", "%24x")
@@ -87,7 +87,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(self.node.connected("a", V5).publish("t", b"x", 1), [(0x40, 1, 0x10)])
         self.assertEqual(self.node.connected("a", V3).publish("t", b"x", 1), [(0x40, 1, 0)])
 
-    def test_refused(self) -> None:
+    def test_denied_publish_gets_reason_code(self) -> None:
         """What is not allowed, or has no name in relay, is acknowledged with a code; 3.1.1 has none."""
         permit = Permit(publish=("mine.**",), subscribe=("mine.**",))
         self.node.core.identify = lambda hello, peer: Identity("", "default", permissions_for(permit, ""), "test")
@@ -262,7 +262,7 @@ class Publishing(SynchronousTestCase):
         (fourth,) = client.asked(b"\x50\x03" + second.id.to_bytes(2) + b"\x80")
         self.assertEqual(fourth.payload, b"3")
 
-    def test_slow(self) -> None:
+    def test_slow_reader_drops_qos0_or_is_disconnected(self) -> None:
         """Who reads too slowly misses messages with QoS 0; others cost it the connection, and its session waits."""
         sender = self.node.connected("b")
         for qos, ended in ((0, ""), (1, "half")):
@@ -428,7 +428,7 @@ class LastValues(SynchronousTestCase):
                 self.client.raw(ack(0x40, each.id)) if each.qos else None
             self.client.asked(unsubscribe(9, filter_, level=V5))
 
-    def test_removed(self) -> None:
+    def test_empty_payload_clears_retained_message(self) -> None:
         """An empty one takes it away, and is delivered like others."""
         self.sender.publish("t", b"x", retain=True)
         self.client.subscribe("t")
