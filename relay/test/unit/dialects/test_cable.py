@@ -79,7 +79,7 @@ class CableTests(FramedCase):
         self.said(self.client("ann"), TO_USER)
         self.assertEqual((self.said(new), self.said(other)), (TO_USER, TO_USER))
 
-    def test_ends(self) -> None:
+    def test_connection_close_and_idle_ping(self) -> None:
         """A client leaves without an answer, hears why it is closed, and is pinged when it is silent."""
         leaves, kicked = self.client("a"), self.client("b")
         self.core.sessions.close(self.core.hub.sessions[self.session()], kinds.KICKED)
@@ -127,7 +127,7 @@ class CableTests(FramedCase):
             ann.feed(answer[:2] + request[2:4] + answer[4:])
             self.assertEqual(self.native.answer(seq).kind, kind)
 
-    def test_websocket(self) -> None:
+    def test_packets_may_span_websocket_messages(self) -> None:
         """With its subprotocol; a packet may span messages."""
         self.use("websocket")
         client = self.door.connect()

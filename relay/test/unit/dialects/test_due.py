@@ -112,7 +112,7 @@ class DueTests(FramedCase):
         self.pass_time(10)
         self.assertNotEqual(client.ended, "")
 
-    def test_websocket(self) -> None:
+    def test_websocket_and_tcp_share_port(self) -> None:
         """On / and on the listener's path, without a subprotocol; the same port takes TCP, also if it begins as GET."""
         self.use("websocket", due=Due(byte_order="little"))
         beat = bytes.fromhex("01000000 80")
@@ -124,7 +124,7 @@ class DueTests(FramedCase):
 
     @given(st.integers(-(2**15), 2**15 - 1), st.text("due.-0123"))
     @runs(200)
-    def test_names(self, route: int, name: str) -> None:
+    def test_routes_and_names_map_one_to_one(self, route: int, name: str) -> None:
         """Each route has one name, and each name one route at most."""
         form = FrameLayout(Due(routes=ROUTES))
         self.assertEqual(form.route_of(form.meaning(route)[1]), route)

@@ -187,7 +187,7 @@ class JanusTests(FramedCase):
         got = [(each.mod, each.seq, each.data) for each in self.packets(client)]
         self.assertEqual(got, [(1, 3, b""), (3, 9, b"news"), (1, 4, b"\x08\x04")])
 
-    def test_refused(self) -> None:
+    def test_invalid_handshake_closes_silently(self) -> None:
         """A wrong signature, token or clock, and a token that has expired: the end, without an answer."""
         for data, ahead_s in (
             (HANDSHAKE.replace(b"\x1e\x05", b"\x1e\x06"), 0), (HANDSHAKE.replace(b"8Uzi", b"9Uzi"), 0), (HANDSHAKE, 6),
@@ -208,7 +208,7 @@ class JanusTests(FramedCase):
         self.said(client, framed(flat((1, zlib.compress(bytes(2**21))), (20, 1))))
         self.assertEqual(client.ended, "half")
 
-    def test_keys(self) -> None:
+    def test_pem_keys_are_accepted_and_validated(self) -> None:
         """They may be in PEM; what is none is a mistake of the configuration."""
         client = CLIENT_SIGNS.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
         server = SERVER_SIGNS.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()

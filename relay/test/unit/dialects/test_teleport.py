@@ -102,7 +102,7 @@ class Frames(FramedCase):
 
     @given(st.sampled_from(("http", "rpc")), st.text("/.a%*$2E", max_size=20))
     @runs(300)
-    def test_names(self, naming: Naming, text: str) -> None:
+    def test_route_names_are_unique(self, naming: Naming, text: str) -> None:
         """No two routes of one naming have the same name."""
         route = f"/{text}" if naming == "http" else text.lstrip("/")
         self.assertEqual(route_of(name_of(route), naming), route)
@@ -152,7 +152,7 @@ class Peers(FramedCase):
         self.assertEqual(len(self.reply(b"\x91\x01", codec=kinds.MSGPACK).body), 581)
         self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"[1]"))
 
-    def test_errors(self) -> None:
+    def test_errors_use_each_versions_format(self) -> None:
         """Each version is told in its own way, through the pipe of the call; applications keep their numbers."""
         for name, version in VERSIONS.items():
             self.use(teleport=Teleport(version=name))  # type: ignore[arg-type]  # they are those of the setting
@@ -209,7 +209,7 @@ class Peers(FramedCase):
         seq = self.native.send(kinds.PULL, "Math.Add", b"\xc1", codec=kinds.MSGPACK)
         self.assertEqual((self.said(client), self.native.answer(seq).kind), (b"", kinds.ERROR))
 
-    def test_auth(self) -> None:
+    def test_auth_call_is_always_answered(self) -> None:
         """AUTH_CALL brings a token or a password, where the listener wants it; it is always answered."""
         self.assertEqual(read(self.said(self.door.connect(), AUTH)).status.code, 401)  # type: ignore[union-attr]
         self.use(teleport=Teleport(auth=True))

@@ -213,7 +213,7 @@ class Http2Tests(SynchronousTestCase):
         found = self.ask("/each", framed(b"a") + framed(b"b"))
         self.assertEqual((found.messages, found.status), ([b"A", b"B"], 0))
 
-    def test_refused(self):
+    def test_error_is_sent_in_one_header_block(self):
         """A sentence, its code and what else there is to say, in one head."""
         answer = self.ask("/unknown")
         self.assertEqual((answer.status, answer.headers[b"grpc-message"], answer.headers[b"x"]), (12, b"n%C3%B6", b"y"))
@@ -237,7 +237,7 @@ class Http2Tests(SynchronousTestCase):
         self.assertEqual(self.answers[1].headers[b":status"], b"415")
         self.assertIn(b"HTTP/1.1", self.answers[1].data)
 
-    def test_deadline(self):
+    def test_call_and_request_deadlines_apply(self):
         """The client's; and that of a request that does not end."""
         answer = self.ask("/never", grpc_timeout="300m")
         self.pass_time(0.2)
@@ -248,7 +248,7 @@ class Http2Tests(SynchronousTestCase):
         self.pass_time(BODY_S)
         self.assertEqual(slow.status, status.DEADLINE_EXCEEDED)
 
-    def test_cancel(self):
+    def test_reset_cancels_the_call(self):
         """Who resets a call, or goes, ends the work on it."""
         self.ask("/never")
         self.client.reset_stream(1, ErrorCodes.CANCEL)
@@ -267,7 +267,7 @@ class Http2Tests(SynchronousTestCase):
         self.transport.lose()
         self.assertEqual((self.cancelled, self.ends), (3, 1))
 
-    def test_goodbye(self):
+    def test_client_goaway_ends_its_calls(self):
         """A client that says it is about to close ends all of its calls."""
         self.ask("/never")
         self.client.close_connection()

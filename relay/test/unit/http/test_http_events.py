@@ -27,7 +27,7 @@ class EventTests(SynchronousTestCase):
         for event in (ServerSentEvent("", "1\n2"), ServerSentEvent("", "", "a\rb"), ServerSentEvent("", "\0")):
             self.assertRaises(ValueError, encode, event)
 
-    def test_stream(self):
+    def test_events_are_flushed_immediately(self):
         """The head and each event leave at once; in silence a comment goes out; the source ends with the client."""
         news: list[Deferred[str]] = []
         closed: list[bool] = []

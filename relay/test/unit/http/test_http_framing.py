@@ -107,7 +107,7 @@ class FramingTests(SynchronousTestCase):
             twin.parser.feed_data(data[: len(data) - len(rest)])
             self.assertEqual((twin.done, twin.body), (True, body))
 
-    def test_refused(self):
+    def test_malformed_chunk_lines_are_refused(self):
         """The lines that deceived other servers."""
         for data in (
             b"0x5\r\nhello\r\n", b"+5\r\nhello\r\n", b"-5\r\n", b" 5\r\nhello\r\n", b"5 \r\nhello\r\n", b"5_0\r\n",

@@ -54,7 +54,7 @@ class HeadTests(SynchronousTestCase):
         for first in (b"FETCH / HTTP/1.1", b"get / HTTP/1.1"):
             self.assertEqual(self.refusal(first), 501)
 
-    def test_host(self):
+    def test_exactly_one_host_header_is_required(self):
         """Exactly one Host that names a host; HTTP/1.0 may do without."""
         for host in (
             b"", HOST * 2, HOST + b"host: other\r\n", b"Host: a b\r\n", b"Host: a/b\r\n", b"Host: u@a\r\n",
@@ -152,7 +152,7 @@ class HeadTests(SynchronousTestCase):
             max_size=6,
         ),
     )
-    def test_garbage(self, first, fields):
+    def test_garbage_is_parsed_or_refused(self, first, fields):
         """Any head is read or refused with a 4xx or 5xx, and nothing else is raised."""
         data = b"\r\n".join([first, *(name + b": " + value for name, value in fields)])
         data = data.split(b"\r\n\r\n")[0] + b"\r\n\r\n"

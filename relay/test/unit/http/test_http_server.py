@@ -107,7 +107,7 @@ class RequestTests(SynchronousTestCase):
             max_size=20,
         )
     )  # fmt: skip
-    def test_garbage(self, pieces):
+    def test_garbage_raises_nothing(self, pieces):
         """Anything is answered by whole responses or waited for; nothing is raised, logged or kept without bound."""
         talk = Talk(MIRROR, Route("GET", "/", mirror))
         for piece in pieces:
@@ -323,7 +323,7 @@ class AnswerTests(SynchronousTestCase):
         (answer,) = talk.ask(b"PUT /mirror HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assertEqual((answer.status, answer.body), (405, b"no"))
 
-    def test_tunnel(self):
+    def test_handler_can_take_over_connection(self):
         """A function may take the connection over, with what was read already."""
         taken: list[Any] = []
 

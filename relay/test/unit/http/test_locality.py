@@ -38,7 +38,7 @@ class MachineTests(SynchronousTestCase):
         """Whether a request with these headers is from this machine."""
         self.assertIs(on_this_machine(address, headers), local, (address, headers))
 
-    def test_address(self):
+    def test_loopback_and_unix_sockets_are_local(self):
         """Loopback addresses and Unix sockets; also without HTTP."""
         for address, local in (
             ("127.0.0.1", True), ("127.8.8.8", True), ("::1", True), ("", True),
@@ -47,7 +47,7 @@ class MachineTests(SynchronousTestCase):
             self.assert_local(local, HOST, address=address)
             self.assertIs(on_this_machine(address, None), local)
 
-    def test_host(self):
+    def test_host_header_must_name_this_host(self):
         """Host names this machine, once; the address of another one came through something on this one."""
         for host, local in (
             (b"localhost", True), (b"127.0.0.1:8080", True), (b"[::1]:8080", True), (b"0.0.0.0:8080", True),
@@ -57,7 +57,7 @@ class MachineTests(SynchronousTestCase):
         self.assert_local(False)
         self.assert_local(False, HOST, HOST)
 
-    def test_proxies(self):
+    def test_any_proxy_header_makes_request_remote(self):
         """Whatever a proxy has left says that there is one, also when it is empty or names this machine."""
         for name in (*PROXY_HEADERS, b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto", b"x-forwarded"):
             for value in (b"", b"127.0.0.1"):
@@ -76,7 +76,7 @@ class MachineTests(SynchronousTestCase):
         self.assert_local(True, host, browser, (b"referer", b"http://0.0.0.0:8080/console/"))
         self.assert_local(True, host, (b"user-agent", b"curl/8"))
 
-    def test_origin(self):
+    def test_origin_must_be_local(self):
         """The node's own page, or one on this machine that is listed; a listed site is somewhere else."""
         pages = ("http://localhost:3000", "https://chat.example.org", "null")
         for origin, local, listed in (
@@ -181,7 +181,7 @@ class ListenerTests(SynchronousTestCase):
         transport.feed(b"GET /metrics HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % each for each in headers) + b"\r\n")
         return transport.take().partition(b"\r\n")[0]
 
-    def test_websocket(self):
+    def test_websocket_peer_gets_client_address(self):
         """The peer has the client's address; it is local only when nothing speaks against it. Autobahn's way, too."""
         for more in ({}, {"X-Odd": "\xe9"}):
             for headers, address, local in (
@@ -206,7 +206,7 @@ class ListenerTests(SynchronousTestCase):
         transport = self.opened(self.door(), {"X-Forwarded-For": "203.0.113.7"}, UNIXAddress(None))
         self.assertEqual((transport.protocol.peer.address, transport.protocol.peer.local), ("203.0.113.7", False))
 
-    def test_limits(self):
+    def test_limits_apply_to_client_not_proxy(self):
         """Connections are counted for the client, not for the proxy; networks are those of the client, too."""
         for more in ({}, {"X-Odd": "\xe9"}):
             door = self.door(trusted=("10.0.0.1",), limits=Limits(connections_per_address_max=2))

@@ -213,7 +213,7 @@ class OfferTests(ProxyCase):
         self.proxy.withdraw("demo")
         self.assertEqual((status(self.get()), self.places[A].wires[0].disconnecting), (503, True))
 
-    def test_refused(self):
+    def test_conflicting_or_excess_offer_is_refused(self):
         """Nobody takes another's place, and there is a limit."""
         self.use([{"host": "a", "pool": "p"}, {"host": "b", "path": "/api", "pool": "p"}], [{"name": "p"}])
         self.options(routes_max=2)

@@ -133,7 +133,7 @@ class SignalingTests(CallTestCase):
         self.assertEqual(self.bob.take(kinds.PUSH) + self.ann.take(kinds.PUSH), [])
         self.assertEqual(len(self.calls), 1)
 
-    def test_end(self):
+    def test_ending_call_notifies_other_side(self):
         """The other side is told when one ends the call, or its session; nothing of it stays."""
         for kind, name in ((kinds.PULL, "$direct.end"), (kinds.GOODBYE, "")):
             id_ = self.connected()
@@ -163,7 +163,7 @@ class SignalingTests(CallTestCase):
         self.assertEqual([m.seq for m in self.bob.take(kinds.CANCEL)], [pull.seq])
         self.assertEqual((len(self.calls), self.calls._of), (0, {}))
 
-    def test_limits(self):
+    def test_calls_are_limited(self):
         """Calls of one session and of the node are bounded; the message names the setting."""
         self.connected()
         self.connected()
@@ -252,7 +252,7 @@ class AcrossNodes(CallTestCase):
         self.assertEqual(self.pushed(self.bob), [("$direct.frames", call + b" \xff")])
         self.assertEqual(self.pushed(self.ann), [("$direct.signal", call + b" {}")])
 
-    def test_end(self):
+    def test_ending_call_reaches_other_node(self):
         """It reaches the other node, and no node keeps anything."""
         call = self.connected()
         self.bob.send(kinds.PULL, "$direct.end", call)

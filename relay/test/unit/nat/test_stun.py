@@ -108,7 +108,7 @@ class CodecTests(SynchronousTestCase):
         st.integers(0, len(REQUEST) - 1),
         st.integers(0, 255),
     )
-    def test_garbage(self, garbage, at, byte):
+    def test_garbage_raises_one_error_type(self, garbage, at, byte):
         """Anything else is one kind of error, and a server is silent or gives a short answer."""
         for datagram in (garbage, REQUEST[:at], REQUEST[:at] + bytes((byte,)) + REQUEST[at + 1 :]):
             try:

@@ -330,7 +330,7 @@ class Lies(SynchronousTestCase):
 
     @settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 2), st.integers(0, 9), st.binary(max_size=9))))
-    def test_garbage(self, parts: list[tuple[int, int, int, bytes]]) -> None:
+    def test_garbage_raises_only_protocol_error(self, parts: list[tuple[int, int, int, bytes]]) -> None:
         """Nothing but ``RemoteProtocolError`` comes of it."""
         pair = Pair()
         pair.stream()

@@ -171,7 +171,7 @@ class RelayingTests(SynchronousTestCase):
         self.ann.allocation.channel_data([bytes((0x40, number, 0, 1, at)) for at, number in enumerate((0, 0, 1, 0))])
         self.assertEqual(self.ann.sent(), [(b"\0", PEER), (b"\1", PEER), (b"\2", other), (b"\3", PEER)])
 
-    def test_expiry(self):
+    def test_permissions_channels_and_allocations_expire(self):
         """A permission after 300 s, a channel after 600, an allocation when it is not refreshed."""
         self.ann.bind(PEER)
         self.assertEqual(self.ann.ask(stun.REFRESH, {stun.LIFETIME: 99_999})[stun.LIFETIME], 3600)

@@ -33,7 +33,7 @@ class Formats(SynchronousTestCase):
             self.assertEqual(json.loads(stored(text, form))["value"], {"shop": {"tag": ["a", "b"]}})
         self.assertEqual(json.loads(stored('<a n="1"> x </a>', "xml"))["value"], {"a": {"@n": "1", "#text": "x"}})
 
-    def test_refused(self):
+    def test_invalid_documents_are_refused(self):
         """Mistakes, what would grow without bounds, and what JSON has no form for."""
         for form, text in (
             ("json", "{"), ("json", '{"a": 1, "a": 2}'), ("json", "[" * 60_000), ("toml", "a ="), ("xml", "<a>"),

@@ -185,7 +185,7 @@ class CounterTests(SynchronousTestCase):
         cluster.until(lambda: late)
         self.assertEqual(self.outcomes(leader), {"ok": 5, "not_done": 2, "unknown": 2})
 
-    def test_overwritten(self):
+    def test_overwritten_proposal_counts_as_not_done(self):
         """One whose place another leader took was not done."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -200,7 +200,7 @@ class CounterTests(SynchronousTestCase):
         cluster.until(lambda: all(told))
         self.assertEqual(self.outcomes(leader), {"ok": 0, "not_done": 2, "unknown": 0})
 
-    def test_elections(self):
+    def test_elections_and_leader_changes_are_counted(self):
         """An election counts where it was begun, a leader wherever it became known."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -229,7 +229,7 @@ class CounterTests(SynchronousTestCase):
             for each in ("taken", "sent", "received")
         ]
 
-    def test_snapshots(self):
+    def test_snapshots_are_counted(self):
         """A learner gets a snapshot that the leader takes for it."""
         cluster = GroupCluster(4, founders=3)
         leader = cluster.elect()

@@ -30,7 +30,7 @@ def listening(*listeners: Listener, auth: Auth = CLOSED) -> Config:
 class MeshTests(SynchronousTestCase):
     """Nodes that find each other."""
 
-    def test_settings(self):
+    def test_secret_and_discovery_are_validated(self):
         """What could be guessed is no secret; each way to find others is looked at."""
         self.assertEqual(problems(Config(mesh=Mesh(secret="0123456789abcdef"))), [])
         wrong = Mesh(
@@ -245,7 +245,7 @@ class AuthTests(SynchronousTestCase):
             "auth.order: 'anonymus' is not an authenticator, did you mean 'anonymous'?",
         )
 
-    def test_keys(self):
+    def test_issuer_needs_one_valid_key_source(self):
         """A token's issuer has exactly one source of keys, and a shared secret is long enough."""
         self.assertIn(
             "exactly one of secret, public_key_file and jwks_url", self.one(jwt=(Jwt(algorithms=("RS256",)),))
@@ -276,7 +276,7 @@ class AuthTests(SynchronousTestCase):
 class OtherTests(SynchronousTestCase):
     """Everything else."""
 
-    def test_queues(self):
+    def test_queue_rules_are_validated(self):
         """Patterns, the channel of dead letters, and pairs of times are checked."""
         config = Config(
             queues=(QueueRule(pattern="a.**.b"), QueueRule(pattern="$inbox", lease_s=10, lease_s_max=5)),

@@ -74,7 +74,7 @@ class AdviceTests(SynchronousTestCase):
             lines = self.said(listeners=ELSEWHERE, redis=Redis(users=users))
             self.assertEqual(["redis.users.auth_prefix is configured" in each for each in lines], [True] * count)
 
-    def test_proxies(self):
+    def test_possible_unnamed_proxy_is_warned_about(self):
         """A listener that a proxy on this machine may be in front of, until the proxy has a name."""
         auth = Auth(jwt=TOKENS, order=("jwt",))
         (line,) = self.said(auth=auth)

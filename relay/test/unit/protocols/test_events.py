@@ -137,7 +137,7 @@ class ServerSentEvents(SynchronousTestCase):
         self.assertEqual(len(self.node.core.hub.sessions), 1, "only ann is left")
         self.assertNotEqual(listener.transport.ended, "")
 
-    def test_end(self) -> None:
+    def test_closed_stream_leaves_no_state(self) -> None:
         """An operator ends it with a word; a client that goes leaves nothing."""
         listener = self.node.ask("?channel=news.a")
         listener.heard()
@@ -265,7 +265,7 @@ class Requests(SynchronousTestCase):
 
     @given(st.lists(st.tuples(st.sampled_from((*FIELDS, "x")), st.text(max_size=8) | st.sampled_from(SEEDS))))
     @runs(150)
-    def test_garbage(self, fields: list[tuple[str, str]]) -> None:
+    def test_garbage_causes_no_internal_error(self, fields: list[tuple[str, str]]) -> None:
         """Whatever is asked, there is a stream or an error with a sentence, and none of our own."""
         node = EventsNode()
         listener = node.ask("?" + urlencode([("channel", "news.a"), *fields]))
@@ -290,7 +290,7 @@ class Requests(SynchronousTestCase):
             self.assertEqual(self.node.ask(query).problem(), (401, "the token has expired"))
         self.assertEqual(self.node.core.hub.sessions, {})
 
-    def test_keys(self) -> None:
+    def test_api_key_limits_channels(self) -> None:
         """A key that may read hears what its names allow; another is refused; a token is looked at as a client's."""
         bearer = {"Authorization": f"Bearer {READER}"}
         listener = self.node.ask("?channel=news.a", CLIENT, **bearer)
@@ -344,7 +344,7 @@ class Requests(SynchronousTestCase):
         refused = self.node.ask("?channel=secret.a", Origin=page).answer()
         self.assertEqual((refused.status, refused.headers[b"access-control-allow-origin"]), (403, page.encode()))
 
-    def test_limits(self) -> None:
+    def test_head_works_and_channels_are_limited(self) -> None:
         """HEAD gets the head; the number of channels is the listener's."""
         self.node = EventsNode(http=Http(event_channels_max=1))
         self.assertEqual(self.node.ask("?channel=news.a&channel=news.b").problem()[0], 422)

@@ -85,7 +85,7 @@ class HttpTests(HttpCase):
         self.assertNotIn(b"secret", response)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_end(self):
+    def test_closed_connection_is_not_counted(self):
         """A connection that ends is not counted any more, and the time-out of the handshake does not touch one that
         goes on."""
         transport = self.door.connect()
@@ -134,7 +134,7 @@ class HttpTests(HttpCase):
         transport.feed(large)
         self.assertEqual(transport.ended, "lost")
 
-    def test_bodies(self):
+    def test_unread_body_is_skipped_or_refused(self):
         """A small body is read over, in chunks, too; one over the limit, or whose end cannot be known, is refused
         before it is kept, and nothing after it is a request."""
         for fields, status in (

@@ -194,7 +194,7 @@ class SessionTests(SynchronousTestCase):
         self.assertEqual(len(world.port.sessions), 0)
         self.assertIn("too many retransmissions", world.gate.last.ends[0][0])
 
-    def test_pause(self):
+    def test_paused_peer_loses_no_data(self):
         """What comes for a paused peer stays with KCP, whose window closes; all of it comes after the pause."""
         world = World(on_receive=None)
         client = Client(world)
@@ -427,7 +427,7 @@ class SmuxTests(SynchronousTestCase):
         world.pass_time(20)
         self.assertEqual(len(world.port.sessions), 0)
 
-    def test_pause(self):
+    def test_paused_stream_does_not_block_others(self):
         """A paused stream keeps what came, within its window; the others go on; all comes after the pause."""
         world = World(on_receive=None)
         client, machine = self.opened(world, 2, 2)

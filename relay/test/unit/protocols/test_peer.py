@@ -204,7 +204,7 @@ class ClosingTests(PeerCase):
         peer.pause("hook")
         self.assertEqual(self.transport.producerState, "producing")
 
-    def test_tls(self):
+    def test_tls_closes_without_half_close(self):
         """Inside of TLS the whole connection is closed, with no producer in the way: it has no half-close."""
         peer = self.peer("wss")
         peer.close(kinds.KICKED)

@@ -75,7 +75,7 @@ class ParserTests(SynchronousTestCase):
 
     @settings(max_examples=300, deadline=None)
     @given(st.sampled_from(BEGINNINGS), st.binary(max_size=120))
-    def test_garbage(self, begin, data):
+    def test_garbage_is_refused_or_bounded(self, begin, data):
         """Anything else is refused as a broken protocol, or asks for no more than the limit."""
         try:
             info = parse(begin + data)
@@ -104,7 +104,7 @@ class ParserTests(SynchronousTestCase):
         data = version_2(ipaddress.ip_address("192.0.2.1"), 5, b"\x03\x00\x04abcd")
         self.assertEqual(parse(data + REST), ProxyInfo(len(data), "192.0.2.1", 5))
 
-    def test_limits(self):
+    def test_oversized_header_is_refused_early(self):
         """A line is at most 107 bytes, a binary header 4096: one that is longer is refused before it has come."""
         self.assertIsNone(parse(b"PROXY UNKNOWN ".ljust(V1_BYTES_MAX - 1, b"x")))
         for data in (
@@ -116,7 +116,7 @@ class ParserTests(SynchronousTestCase):
             self.assertRaises(RemoteProtocolError, parse, data)
         self.assertIsNone(parse(V2_SIGNATURE + b"\x21\x11" + (V2_BYTES_MAX - 16).to_bytes(2)))
 
-    def test_refused(self):
+    def test_malformed_headers_are_refused(self):
         """Wrong words, addresses of the other family, numbers that are none, and headers too short for addresses."""
         for data in (
             b"PROXY  TCP4 1.2.3.4 1.2.3.4 1 2\r\n",
@@ -145,7 +145,7 @@ class ListenerTests(SynchronousTestCase):
 
     HEADER = version_2(ipaddress.ip_address(CLIENT.host), CLIENT.port)
 
-    def test_address(self):
+    def test_peer_gets_client_address(self):
         """The peer's address is the client's; the gate is asked for the proxy first, then for the client."""
         for header in (self.HEADER, version_1(ipaddress.ip_address(CLIENT.host), CLIENT.port)):
             door = Door(proxy_protocol=True)

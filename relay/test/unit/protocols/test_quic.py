@@ -122,7 +122,7 @@ class Session(SynchronousTestCase):
         self.assertEqual(client.connection.outcome, ("No common ALPN protocols", False))
         self.assertEqual((world.peers, world.port.transports, world.entrance.open), ([], set(), 0))
 
-    def test_mqtt(self):
+    def test_mqtt_has_its_own_alpn(self):
         """Where the listener names it, a client of MQTT has the session's stream, by an ALPN of its own. What it sends
         early waits for the handshake."""
         world = World(on_receive=lambda connection, message: None, protocols=("relay", "mqtt"))
@@ -220,7 +220,7 @@ class Addresses(SynchronousTestCase):
         self.assertNotEqual(before, set(world.port.connections))
         self.assertEqual(len(world.port.connections), len(before))
 
-    def test_retry(self):
+    def test_retry_follows_its_setting(self):
         """Always, never, or from so many on that are in the middle of their handshake."""
         for retry, count in (("always", 3), ("never", 0), ("load", 2)):
             world = World(retry=retry, retry_from=1)
@@ -273,7 +273,7 @@ class Addresses(SynchronousTestCase):
         world.give((answer.ljust(1200, b"\0"), HOME), (head, HOME))
         self.assertEqual(world.wire.take(), [])
 
-    def test_limits(self):
+    def test_connections_and_handshakes_are_limited(self):
         """The listener's limits hold, and the number in the middle of their handshake."""
         world = World(limits=Limits(connections_per_address_max=1))
         self.assertTrue(Client(world).connect().complete)

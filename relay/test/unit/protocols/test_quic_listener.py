@@ -171,7 +171,7 @@ class ClientCertificates(SynchronousTestCase):
         _, world = self.came(None, False)
         self.assertEqual([peer.certificate for peer in world.peers], [""])
 
-    def test_refused(self):
+    def test_invalid_client_certificate_is_refused(self):
         """One that is missing though required, of another authority, or for servers alone: nothing is heard."""
         for authority, required, usage, said in (
             (None, True, None, "a client certificate is required"),

@@ -143,7 +143,7 @@ class Channel(SynchronousTestCase):
         one.pass_time(0.1)
         self.assertEqual((client.transport.ended, one.gate.connections[0].ends[0][1]), ("aborted", False))
 
-    def test_ends(self):
+    def test_truncation_differs_from_clean_close(self):
         """With a last word the end is an orderly one; without it something was cut off."""
         for said in (True, False):
             one = door()

@@ -83,7 +83,7 @@ class FirstBytesTests(SynchronousTestCase):
         ):
             self.assertEqual(host_of(address), host)
 
-    def test_unknown(self):
+    def test_unknown_protocol_closes_connection(self):
         """First bytes of no protocol close the connection; nobody in the core hears of it."""
         door = Door()
         transport = door.connect()

@@ -226,7 +226,7 @@ class FilesTests(TlsCase):
 class ConnectionTests(TlsCase):
     """Connections inside of TLS."""
 
-    def test_stream(self):
+    def test_stream_works_over_tls(self):
         """The stream form, both ways; the label says TLS."""
         door = self.door(on_receive=echo)
         client = TlsClient(door.connect())
@@ -236,7 +236,7 @@ class ConnectionTests(TlsCase):
         client.pump()
         self.assertEqual(client.received, encode_stream(publication("one")))
 
-    def test_websocket(self):
+    def test_websocket_works_over_tls(self):
         """WebSocket, with frames right behind the handshake; the label says so."""
         door = self.door()
         client = TlsClient(door.connect())
@@ -244,7 +244,7 @@ class ConnectionTests(TlsCase):
         self.assertIn(b" 101 ", client.received)
         self.assertEqual((door.gate.last.names, door.gate.last.peer.transport), (["one"], "wss"))
 
-    def test_settings(self):
+    def test_tls_1_2_is_minimum_version(self):
         """TLS 1.3 is spoken, 1.2 too, older versions are not; of protocols HTTP/1.1 is chosen."""
         client = TlsClient(self.door().connect())
         client.pump()
@@ -369,7 +369,7 @@ class ClientCertificateTests(TlsCase):
         self.assertEqual(self.name(False, self.device), "device-7")
         self.assertEqual(self.name(True, self.device), "device-7")
 
-    def test_websocket(self):
+    def test_certificate_applies_to_websocket(self):
         """On WebSocket, too."""
         door = self.door(tls=self.options(client_ca=self.trusted))
         TlsClient(door.connect(), *self.device).send(request_head())
@@ -437,7 +437,7 @@ class ReloadTests(TlsCase):
         self.listener.pass_time(10)
         self.assertEqual(self.served(), "new.example")
 
-    def test_removed(self):
+    def test_removed_file_does_not_stop_serving(self):
         """A file that is gone is no reason to stop serving."""
         os.unlink(self.key)
         self.listener.pass_time(10)

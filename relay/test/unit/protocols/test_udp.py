@@ -193,7 +193,7 @@ class Opening(SynchronousTestCase):
         post.clock.advance(packets.COOKIE_S + 1)
         self.assertEqual(post.give(old)[0][0], packets.RETRY)
 
-    def test_limits(self):
+    def test_rejected_client_leaves_no_state(self):
         """The listener's limits hold: who is not admitted gets nothing and leaves nothing."""
         post = Post(limits=Limits(connections_per_address_max=1))
         Client(post)
@@ -209,7 +209,7 @@ class Opening(SynchronousTestCase):
         self.assertEqual(post.give(hello), [])
         self.assertEqual(post.port._random_bytes.__self__.getstate(), before)  # type: ignore[attr-defined]
 
-    def test_secure(self):
+    def test_peer_exists_only_after_secure_handshake(self):
         """In the secure channel a peer is there once the client has finished; its key is known then."""
         post = Post(secure=True)
         client = Client(post, private=bytes(range(1, 33)))
@@ -386,7 +386,7 @@ class Talking(SynchronousTestCase):
 
     @given(st.lists(st.binary(max_size=80), max_size=20))
     @settings(max_examples=50, deadline=None)
-    def test_garbage(self, datagrams: list[bytes]):
+    def test_garbage_does_not_end_secure_connection(self, datagrams: list[bytes]):
         """Garbage, also with the right connection id, ends nothing in the secure channel."""
         post = Post(secure=True)
         client = Client(post)
@@ -441,7 +441,7 @@ class Ending(SynchronousTestCase):
         post.give(client.head + client.link.end())
         self.assertFalse(post.wire.open)
 
-    def test_kinds(self):
+    def test_content_kinds_match_documentation(self):
         """The kinds of a content are numbered as the page says."""
         self.assertEqual((RELIABLE, CHALLENGE, CONTENT.size), (1, 4, 21))
         self.assertEqual(packets.SEAL_BYTES, OVERHEAD_BYTES)

@@ -115,7 +115,7 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual(status_of(self.response(request_head("/other"))), 404)
         self.assertIn(b" 101 ", self.response(request_head("/other"), websocket=WebSocket(path="/other")))
 
-    def test_origin(self):
+    def test_unlisted_origin_is_refused(self):
         """Pages of other hosts are refused, unless they are listed."""
         same, other = {"Origin": "http://relay.example:8080"}, {"Origin": "https://other.example"}
         self.assertIn(b" 101 ", self.response(request_head(headers=same)))
@@ -212,7 +212,7 @@ class HandshakeTests(SynchronousTestCase):
             max_size=10,
         ),
     )  # fmt: skip
-    def test_garbage(self, method, target, fields):
+    def test_garbage_gets_one_http_error(self, method, target, fields):
         """Any head gets one whole HTTP error, or waits for its end; nothing is raised or logged as our mistake."""
         listener = door()
         transport = listener.connect()

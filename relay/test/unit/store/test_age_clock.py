@@ -50,7 +50,7 @@ class SetClock(Contract):
         self.now_ms += by_ms
         self.ahead_ms += by_ms
 
-    async def test_age(self) -> None:
+    async def test_history_age_ignores_clock_jump(self) -> None:
         """A history is as old as it is: with the clock a day ahead it stays for the rest of its time, then it goes."""
         store = self.store()
         for by_ms in (DAY_MS, -DAY_MS):
@@ -69,7 +69,7 @@ class SetClock(Contract):
             await self.trimmed(store)
             self.assertNotIn(1, await self.offsets(store, channel))
 
-    async def test_keys(self) -> None:
+    async def test_key_window_ignores_clock_jump(self) -> None:
         """What is sent again is known for as long as it was to be."""
         store = self.store()
         for by_ms in (HOUR_MS, -HOUR_MS):

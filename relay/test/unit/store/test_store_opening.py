@@ -79,7 +79,7 @@ class OpenTests(FileCase):
         self.refused("relay.db is in use by another process: is a node running")
         self.restarted(store)
 
-    async def test_garbage(self) -> None:
+    async def test_non_database_file_is_refused(self) -> None:
         """A file that is no database is refused."""
         self.path = os.path.join(self.mktemp())
         self.write(b"garbage " * 1000)
@@ -170,7 +170,7 @@ class OpenTests(FileCase):
         connection.close()
         return found
 
-    async def test_settings(self) -> None:
+    async def test_file_is_synced_and_private(self) -> None:
         """Commits are synced, in the log's mode; the file is for its owner only."""
         store = self.store()
         store.stop()

@@ -254,7 +254,7 @@ class ViewTests(SynchronousTestCase):
         self.assertEqual(result.return_value, 0, result.output)
         return str(result.output)
 
-    def test_refused(self):
+    def test_node_refuses_to_hide_standalone_history(self):
         """A node of several does not start over histories that its clients would not see, and says what to do."""
         data = self.mktemp()
         store = SqliteStore(os.path.join(data, "relay.db"), Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)

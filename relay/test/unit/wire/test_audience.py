@@ -67,7 +67,7 @@ class WampOptions(SynchronousTestCase):
 class AudienceInCluster(MessageTestCase):
     """Subscribers on several nodes."""
 
-    def test_audience(self) -> None:
+    def test_audience_applies_across_nodes(self) -> None:
         """Only who is meant gets it, wherever it is, from channels with history, too."""
         cluster = self.cluster(3, KEPT)
         ann, bob, eve = (cluster.guest(node, user) for node, user in enumerate(("ann", "bob", "eve"), 1))

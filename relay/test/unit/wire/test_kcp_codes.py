@@ -52,7 +52,7 @@ class CipherTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(st.sampled_from(CIPHERS[:-1]), st.binary(max_size=100), st.data())
-    def test_garbage(self, name, noise, data):
+    def test_garbage_does_not_decrypt(self, name, noise, data):
         """Noise, a wrong key and a damaged byte do not open (the CRC of the ciphers without authentication sees it)."""
         cipher = cipher_of(name, KEY)
         self.assertIsNone(cipher.open(noise))
@@ -63,7 +63,7 @@ class CipherTests(SynchronousTestCase):
         datagram[at] ^= data.draw(st.integers(1, 255))
         self.assertIsNone(cipher.open(bytes(datagram)))
 
-    def test_names(self):
+    def test_cipher_settings_are_validated(self):
         """Only AES-GCM authenticates; unknown names and bad keys are mistakes of the configuration."""
         self.assertEqual([name for name in CIPHERS if cipher_of(name, KEY).authenticated], list(AUTHENTICATED))
         self.assertEqual(key_of("hex:" + KEY.hex()), KEY)
@@ -78,7 +78,7 @@ class CipherTests(SynchronousTestCase):
 class ReedSolomonTests(SynchronousTestCase):
     """The code of klauspost/reedsolomon."""
 
-    def test_rows(self):
+    def test_parity_rows_match_go(self):
         """The check rows are Go's."""
         self.assertEqual(
             [list(row) for row in matrix_of(10, 3)],
@@ -175,7 +175,7 @@ class FecTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None)
     @given(st.lists(st.tuples(st.integers(0, 60), st.sampled_from([0xF1, 0xF2, 0xF3, 7]), st.binary(max_size=20))))
-    def test_garbage(self, packets):
+    def test_garbage_decodes_or_raises_protocol_error(self, packets):
         """Any packets: payloads, or the protocol's error."""
         decoder = FecDecoder(2, 1)
         for number, kind, rest in packets:

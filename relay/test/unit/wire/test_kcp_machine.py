@@ -353,7 +353,7 @@ class NetworkTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None)
     @given(st.binary(max_size=200), st.integers(0, 3), st.integers(0, 2**32))
-    def test_garbage(self, noise, kind, seed):
+    def test_garbage_is_counted_and_ignored(self, noise, kind, seed):
         """Broken input counts as wrong, and nothing else happens."""
         rng = random.Random(seed)
         session = KcpSession(7, PROFILES["game"], cipher_of("null", b""), rng.randbytes)

@@ -36,7 +36,7 @@ def halves(rows: list[list[str]], width: int) -> list[list[str]]:
 class Tables(TestCase):
     """Numbers are never given twice."""
 
-    def test_kinds(self) -> None:
+    def test_kinds_match_documentation(self) -> None:
         """Section 3: numbers and names of kinds."""
         written = {int(row[0]): row[1] for row in table("## 3. Kinds") if row[0].isdigit()}
         self.assertEqual(written, kinds.KINDS)
@@ -50,7 +50,7 @@ class Tables(TestCase):
         written = {int(row[0]): (row[1], row[2]) for row in halves(table("### Fields"), 3)}
         self.assertEqual(written, kinds.FIELDS)
 
-    def test_errors(self) -> None:
+    def test_errors_match_documentation(self) -> None:
         """Section 8: number, name, temporary and outcome of errors; the configuration's never leaves the node."""
         written = {
             int(row[0]): (row[1], row[2] == "yes", row[3]) for row in halves(table("## 8. Errors and close reasons"), 4)

@@ -59,7 +59,7 @@ def counted(table: PatternTable[str]) -> list[str]:
 class Grammar(TestCase):
     """docs/reference/protocol.md section 4."""
 
-    def test_names(self) -> None:
+    def test_names_are_validated(self) -> None:
         """1-255 bytes of UTF-8, no control characters, segments joined by dots, also empty ones."""
         for text in ("a", "room.1", "zürich.日本", ".", "a..b", "a*b", "***", "$relay.x", "n" * 255, "é" * 127):
             check_name(text)

@@ -143,7 +143,7 @@ class Attacks(SynchronousTestCase):
         self.assertRaises(RemoteProtocolError, server.receive, b"\x01\x01\x01" + bytes(32))
 
     @given(st.binary(max_size=200))
-    def test_garbage(self, data: bytes):
+    def test_garbage_is_protocol_error(self, data: bytes):
         """Garbage as any message is a protocol error and nothing else."""
         self.assertRaises(RemoteProtocolError, ClientHandshake(key("c"), trusting(SERVER)).receive, data)
         server = ServerHandshake(SERVER, key("s"))
@@ -216,7 +216,7 @@ class Streams(SynchronousTestCase):
         self.assertRaises(RemoteProtocolError, list, StreamOpener(1, SECRET).receive(unknown))
 
     @given(st.binary(max_size=400))
-    def test_garbage(self, data: bytes):
+    def test_garbage_buffers_at_most_one_record(self, data: bytes):
         """Garbage is a protocol error or too short to tell, and holds back at most a record."""
         opener = StreamOpener(1, SECRET)
         try:
@@ -247,7 +247,7 @@ class Datagrams(SynchronousTestCase):
         if count <= every:
             self.assertEqual(set(got), {bytes([number]) for number in near})
 
-    def test_window(self):
+    def test_number_outside_replay_window_is_refused(self):
         """A number behind the window is refused; one just inside is not."""
         sealer, opener = DatagramSealer(1, SECRET), DatagramOpener(1, SECRET)
         sent = [sealer.seal(b"") for _ in range(REPLAY_WINDOW + 2)]
@@ -257,7 +257,7 @@ class Datagrams(SynchronousTestCase):
         self.assertIsNone(opener.open(sent[2]))
         self.assertEqual(opener.refused, 2)
 
-    def test_epochs(self):
+    def test_forged_epoch_changes_nothing(self):
         """The epoch before is still read; a forged next epoch changes nothing."""
         sealer, opener = DatagramSealer(2, SECRET), DatagramOpener(2, SECRET)
         late = sealer.seal(b"late")
@@ -270,7 +270,7 @@ class Datagrams(SynchronousTestCase):
             self.assertEqual(opener.open(sealer.seal(b"on")), b"on")
         self.assertIsNone(opener.open(late))
 
-    def test_context(self):
+    def test_associated_data_is_authenticated(self):
         """What goes in clear beside it may not be changed."""
         sealer, opener = DatagramSealer(1, SECRET), DatagramOpener(1, SECRET)
         datagram = sealer.seal(b"x", b"one")

@@ -170,7 +170,7 @@ class PlainTests(SynchronousTestCase):
 
     @settings(max_examples=200, deadline=None)
     @given(websockets, st.lists(st.integers(0, 200), max_size=3), st.sampled_from([10, 125, 1 << 20]))
-    def test_websocket(self, data: bytes, cuts: list[int], size_max: int) -> None:
+    def test_websocket_parser_matches_python(self, data: bytes, cuts: list[int], size_max: int) -> None:
         """A server's side with compiled code and one without: the same events and error, however the bytes come."""
         edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
 

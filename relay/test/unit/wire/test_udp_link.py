@@ -113,7 +113,7 @@ class Links(SynchronousTestCase):
             link.receive(CONTENT.pack(number + 1, 0, 0, udp_link.LATEST, number << 16), 0.0)
         self.assertEqual(len(link.received.streams), udp_link.STREAMS_MAX)
 
-    def test_window(self):
+    def test_window_grows_and_shrinks_with_loss(self):
         """No more is under way than the window; it grows without loss, and shrinks with it."""
         network = Network(3, 0.0, 0.0, window_max=128)
         for _ in range(2000):
@@ -264,14 +264,14 @@ class Links(SynchronousTestCase):
         network.run(1.0)
         self.assertEqual((network.links[0].proved, network.got), (b"12345678", ([], [])))
 
-    def test_end(self):
+    def test_close_reaches_other_side(self):
         """The other side hears of the end."""
         one, other = UdpLink(MTU), UdpLink(MTU)
         other.receive(one.end(), 0.0)
         self.assertTrue(other.ended)
 
     @given(st.lists(st.binary(max_size=60), max_size=30), st.data())
-    def test_garbage(self, packets: list[bytes], data: Any):
+    def test_garbage_does_not_disturb_delivery(self, packets: list[bytes], data: Any):
         """Garbage is a protocol error or changes nothing that lasts: what was sent still arrives, in order."""
         network = Network(6, 0.0, 0.0)
         network.links[0].send(b"one")
@@ -283,7 +283,7 @@ class Links(SynchronousTestCase):
                 continue
         self.assertLess(len(network.links[1].received.early), udp_link.WINDOW_MAX)
 
-    def test_refused(self):
+    def test_malformed_packets_are_refused(self):
         """A packet that is cut off, of an unknown kind, or that acknowledges what was never sent."""
         link = UdpLink(MTU)
         for bad in (b"", b"x" * (CONTENT_BYTES - 1), CONTENT.pack(1, 0, 0, 7, 0), CONTENT.pack(1, 1, 0, 1, 1),
@@ -321,7 +321,7 @@ class Datagrams(SynchronousTestCase):
         short = udp_packets.encode_hello(udp_packets.Hello(bytes(8)))[: shortest - 1]
         self.assertRaises(RemoteProtocolError, udp_packets.decode_hello, short)
 
-    def test_cookies(self):
+    def test_cookie_is_bound_to_address_nonce_and_time(self):
         """A cookie is good for its address, nonce and time, and for nothing else."""
         cookies = udp_packets.Cookies(b"secret")
         cookie = cookies.make(b"a", b"n", 100.0)

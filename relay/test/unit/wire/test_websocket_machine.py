@@ -235,7 +235,7 @@ class Against(TestCase):
 
     @given(st.binary(max_size=200), cut_places, st.booleans())
     @runs(120)
-    def test_garbage(self, data: bytes, cuts: list[int], server: bool) -> None:
+    def test_garbage_is_handled_like_autobahn(self, data: bytes, cuts: list[int], server: bool) -> None:
         """Bytes of no sort."""
         self.compare(server, chunks(data, cuts))
 

@@ -135,7 +135,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)), LEVELS, st.integers(1, 60))
     @runs(400)
-    def test_garbage(self, data: bytes | int, level: int, step: int) -> None:
+    def test_garbage_parses_or_raises_protocol_error(self, data: bytes | int, level: int, step: int) -> None:
         """Packets, or one kind of error; an int is the seed of mutations."""
         if isinstance(data, int):
             data = b"".join(mqtt_garbage.units(level, random.Random(data), 3))

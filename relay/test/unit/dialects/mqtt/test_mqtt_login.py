@@ -62,7 +62,7 @@ class Connecting(SynchronousTestCase):
             self.assertEqual((other.heard(), other.ended), ([refused], True))
         self.assertEqual(self.node.client("a\nb", V5).heard()[0][:3], (0x20, 0, 0x85))
 
-    def test_refused(self) -> None:
+    def test_refused_client_gets_reason(self) -> None:
         """Who may not come in hears why."""
 
         def refuse(hello: object, peer: object) -> Identity:
@@ -195,7 +195,7 @@ class Authenticating(SynchronousTestCase):
             self.node.core.pass_time(0.1)
             self.assertTrue(client.ended)
 
-    def test_passwords(self) -> None:
+    def test_password_may_be_a_jwt(self) -> None:
         """A JSON Web Token as password is one; a password with two dots is a password."""
         seen: list[tuple[str, str, str]] = []
 

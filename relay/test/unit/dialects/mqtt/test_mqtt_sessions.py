@@ -90,7 +90,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(len(receiver.heard()), 1)
         self.assertEqual(sender.asked(ack(0x62, 7)), [(0x70, 7, 0)])
 
-    def test_durable(self) -> None:
+    def test_ack_follows_durable_write(self) -> None:
         """PUBACK and PUBREC come when the message is on the disk; over a new connection, too, and then once."""
         receiver = self.node.connected("r")
         receiver.raw(subscribe(1, "disk/t"))
@@ -105,7 +105,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(sender.heard(), [(0x50, 2, 0)])
         self.assertEqual([each.payload for each in receiver.heard()], [b"1", b"2"])
 
-    def test_expiry(self) -> None:
+    def test_expired_message_is_not_sent(self) -> None:
         """What is over before it could be sent is not sent; else the client hears how long it still counts."""
         receiver = self.node.connected("r", V5, clean=False, properties={codec.SESSION_EXPIRY: 100})
         receiver.subscribe("t", options=1)

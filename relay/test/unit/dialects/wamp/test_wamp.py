@@ -78,7 +78,7 @@ class Sessions(SynchronousTestCase):
         self.assertTrue(client.transport.ended)
         return str(reason)
 
-    def test_refused(self) -> None:
+    def test_each_refusal_has_its_reason(self) -> None:
         """Each with its reason."""
         roles = {"roles": ROLES}
         self.assertEqual(self.refused(1, "nosuch", roles), "wamp.error.no_such_realm")
@@ -88,7 +88,7 @@ class Sessions(SynchronousTestCase):
         for message in ([16, 1, {}, "x"], [5, "x", {}], [99], ["hello"], []):
             self.assertEqual(self.refused(*message), "wamp.error.protocol_violation")
 
-    def test_realms(self) -> None:
+    def test_only_configured_realms_are_joinable(self) -> None:
         """Configured ones are the only ones; a realm of null is the listener's."""
         for realm in ("default", "realm1", None, ""):
             client = WampClient(self.node)
@@ -101,7 +101,7 @@ class Sessions(SynchronousTestCase):
         client.say(1, "shop", {"roles": ROLES})
         self.assertEqual(client.heard()[0][2]["realm"], "shop")
 
-    def test_goodbye(self) -> None:
+    def test_goodbye_is_answered_then_closed(self) -> None:
         """Answered, then the connection is closed."""
         client = self.node.client()
         client.say(6, {"message": "bye"}, "wamp.close.logout")
@@ -120,7 +120,7 @@ class Sessions(SynchronousTestCase):
             self.node.core.sessions.close(session, reason, "x")
             self.assertEqual((client.heard(), client.closed), (said, code))
 
-    def test_violations(self) -> None:
+    def test_protocol_violation_is_explained(self) -> None:
         """In a session, too; the reason comes in words."""
         for message in ([1, "realm1", {"roles": ROLES}], [16, 1, {"acknowledge": 1}, "x"], [16, 1], [36, 1, 1, {}]):
             client = self.node.client()
@@ -128,7 +128,7 @@ class Sessions(SynchronousTestCase):
             ((code, details, reason),) = client.heard()
             self.assertEqual((code, reason), (3, "wamp.error.protocol_violation"), details)
 
-    def test_tolerated(self) -> None:
+    def test_harmless_deviations_are_tolerated(self) -> None:
         """null for what is not there, elements too many, options that nobody knows."""
         client = self.node.client()
         client.say(32, 1, None, "x")
@@ -290,7 +290,7 @@ class Calls(SynchronousTestCase):
             self.callee.say(70, request, {}, [42])
             self.assertEqual(self.caller.heard(), [[50, 1, {}, [42]]])
 
-    def test_errors(self) -> None:
+    def test_errors_cross_protocols(self) -> None:
         """A callee's as it is; a native client reads them, and its own get a URI."""
         self.callee.register("p")
         self.caller.say(48, 1, {}, "p")

@@ -52,7 +52,7 @@ class Parsing(SynchronousTestCase):
 
     @given(FORMS, st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
     @runs(600)
-    def test_garbage(self, form: serializers.Serializer, data: bytes | int) -> None:
+    def test_garbage_parses_or_raises_protocol_error(self, form: serializers.Serializer, data: bytes | int) -> None:
         """A message, or one kind of error; an int is the seed of a mutation."""
         if isinstance(data, int):
             rng = random.Random(data)
@@ -84,7 +84,7 @@ class Again(SynchronousTestCase):
 class Keys(SynchronousTestCase):
     """What JSON cannot say."""
 
-    def test_keys(self) -> None:
+    def test_non_string_map_keys_are_refused(self) -> None:
         """A map in args whose keys are no texts is refused as other broken messages are."""
         args = msgspec.Raw(msgspec.msgpack.encode([{(1, 2): 3}]))
         self.assertRaises(RemoteProtocolError, serializers.MSGPACK.body, args, msgspec.Raw(b""))

@@ -65,7 +65,7 @@ class Topics(SynchronousTestCase):
                 self.assertEqual(self.one.ask(code, {"match": match}, uri)[4], f"wamp.error.{error}")
 
 
-    def test_limits(self) -> None:
+    def test_prefix_subscriptions_are_limited(self) -> None:
         """Prefixes that are one pattern in the core count each, as the node has to keep them; a long one is no URI."""
         most = self.node.core.config.limits.patterns_max
         ids = [self.one.subscribe(f"a.{number}", match="prefix") for number in range(most)]

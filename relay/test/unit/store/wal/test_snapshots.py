@@ -153,7 +153,7 @@ class SnapshotTests(unittest.TestCase):
         self.assertRaises(ValueError, writer.write, bytes(CHUNK_BYTES_MAX + 1))
         self.assertRaises(ValueError, self.store.create, 7, 10, 1, ConfState(tuple(range(1 << 32, (1 << 32) + 9000))))
 
-    def test_names(self):
+    def test_other_files_are_ignored(self):
         """Other files in the directory are no snapshots."""
         for name in ("x", "1-2-3.snap", "00000007-000000000000000a.snap", SnapshotId(7, 10, 1).file_name + ".tmp"):
             self.assertIsNone(SnapshotId.from_name(name))

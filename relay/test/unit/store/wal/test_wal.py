@@ -76,7 +76,7 @@ class FormatTests(unittest.TestCase):
 
     @few
     @given(st.binary(max_size=200), u64)
-    def test_garbage(self, data, salt):
+    def test_garbage_is_reported_without_raising(self, data, salt):
         """Bytes that are no record are called so and raise nothing."""
         found = decode_record(data, 0, salt)
         self.assertTrue(found is None or isinstance(found, str))
@@ -129,7 +129,7 @@ class FormatTests(unittest.TestCase):
 
     @few
     @given(st.text(max_size=20) | u64.map(segment_name))
-    def test_names(self, name):
+    def test_only_segment_names_are_recognized(self, name):
         """Only names that a segment can have are taken for one."""
         sequence = segment_sequence(name)
         self.assertTrue(sequence is None or segment_name(sequence) == name)
