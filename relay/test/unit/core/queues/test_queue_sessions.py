@@ -74,7 +74,7 @@ class Sessions(SynchronousTestCase):
         self.core.pass_time(2)
         self.assertEqual([n for n, _ in self.core.deliveries(other)], [1])
 
-    def test_lost_connection_releases_messages_soon(self):
+    def test_died(self):
         """A connection that is closed without a goodbye is that of a process that died: others get what it held soon,
         and that delivery counts. Whoever is back in time keeps it; whoever is back later, what nobody else has got."""
         for away_s, others in ((4, False), (6, True), (6, False)):
@@ -106,7 +106,7 @@ class Sessions(SynchronousTestCase):
             self.core.turn()
             self.core.command(self.ann, "purge")
 
-    def test_unconsume_stops_delivery_but_allows_settling(self):
+    def test_unconsume(self):
         """No more messages; what is held may still be settled."""
         worker = self.core.worker()
         self.core.put(self.ann)
