@@ -1,10 +1,10 @@
-"""A plugin that looks after chat rooms: hooks that rewrite and refuse publications, and procedures to steer it.
+"""A chat moderation plugin, with hooks that rewrite or reject publications and procedures for moderators.
 
 handlers: {plugins: ["chat_moderation:ChatModeration"]}      with this directory on PYTHONPATH
 
-room.*                 publications: words of the list are replaced, muted users are refused
-moderation.rooms.mute  {"user": "eve", "seconds": 60} → when it ends; for moderators
-moderation.rooms.muted → who is muted now
+room.*                 unwanted words are masked, and muted users cannot publish
+moderation.rooms.mute  {"user": "eve", "seconds": 60} returns when the mute ends; moderators only
+moderation.rooms.muted returns the muted users
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ NOT_A_MODERATOR: Final = 1403
 
 
 class Mute(msgspec.Struct):
-    """Body of moderation.rooms.mute."""
+    """The request body of moderation.rooms.mute."""
 
     user: str
     seconds: float = 60.0
 
 
 class Rooms:
-    """Its methods are procedures; the prefix and the class name them."""
+    """Each method is a procedure, named after the prefix, the class and the method."""
 
     prefix = "moderation"
 
@@ -44,23 +44,23 @@ class Rooms:
         self._muted = muted
 
     async def mute(self, ctx: Context, request: Mute) -> float:
-        """Refuse what a user publishes, for a while. A struct as the only argument is the whole body."""
+        """Mute a user for a while. A struct that is the only argument receives the whole body."""
         if ctx.user not in MODERATORS:
-            raise ApplicationError("only moderators mute", app_code=NOT_A_MODERATOR, outcome="not_done")
+            raise ApplicationError("only moderators can mute users", app_code=NOT_A_MODERATOR, outcome="not_done")
         if len(self._muted) >= MUTED_MAX:
-            raise ApplicationError("too many are muted", temporary=True, outcome="not_done")
+            raise ApplicationError("too many users are muted", temporary=True, outcome="not_done")
         self._muted[request.user] = time.time() + request.seconds
         await ctx.push_user(request.user, "muted", {"by": ctx.user, "seconds": request.seconds})
         return self._muted[request.user]
 
     def muted(self) -> list[str]:
-        """Who is muted now."""
+        """Return the muted users."""
         return sorted(self._muted)
 
 
 @implementer(IRelayPlugin)
 class ChatModeration:
-    """The plugin: what it has of ``IRelayPlugin`` is used."""
+    """The plugin. It implements only the parts of ``IRelayPlugin`` that it needs."""
 
     name = "moderation"
 
@@ -68,32 +68,32 @@ class ChatModeration:
         self._muted: dict[str, float] = {}
 
     def routes(self) -> list[object]:
-        """Objects whose methods become procedures."""
+        """Return the objects whose methods become procedures."""
         return [Rooms(self._muted)]
 
     def before_publish(self, session: Any, message: Message) -> Message | None:
-        """Called for every publication, so it is quick: no waiting, no log. None: as it was."""
+        """Return a censored copy, or None to keep the message. This runs for every publication, so it must be fast."""
         if not message.name.startswith("room."):
             return None
         if session.user in self._muted:
             raise Refused("you are muted")
         if message.fields is not None and kinds.FILTERS in message.fields:
-            # Hooks see bodies as they were sent: a compressed one would walk past the list.
-            raise Refused("publications in rooms are not compressed")
+            # Hooks see bodies as they were sent: a compressed one would bypass the word filter.
+            raise Refused("publications in rooms must not be compressed")
         if message.codec not in (kinds.TEXT, kinds.JSON):
-            raise Refused("publications in rooms are text or JSON")
+            raise Refused("publications in rooms must be text or JSON")
         text = message.body.decode("utf-8", "replace")
         clean = UNWANTED.sub(lambda found: "*" * len(found[0]), text)
-        # Messages are shared and never changed: a rewritten one is a new one.
+        # Messages are shared, so return a copy instead of modifying this one.
         return None if clean == text else msgspec.structs.replace(message, body=clean.encode())
 
     def before_subscribe(self, session: Any, name: str, options: Message) -> None:
-        """Raising refuses; the result means nothing."""
+        """Reject a subscription by raising. The return value is ignored."""
         if name.startswith("room.staff") and session.user not in MODERATORS:
             raise Denied("that room is for moderators")
 
     def tick(self, now_s: float) -> None:
-        """Once a second."""
+        """Remove expired mutes. relay calls this once a second."""
         now = time.time()
         for user in [user for user, ends_at in self._muted.items() if ends_at <= now]:
             del self._muted[user]

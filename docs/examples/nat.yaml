@@ -1,5 +1,5 @@
-# A node that tells clients what their network is like: relay run --config=docs/examples/nat.yaml
-# Anybody may connect and ask that, and nothing else. See ../nat.md.
+# A node that lets clients detect their NAT type: relay run --config=docs/examples/nat.yaml
+# Anyone may connect, but has no other permissions. See docs/guides/peer-to-peer.md.
 
 listeners:
   - {name: clients, address: "tcp:8000"}

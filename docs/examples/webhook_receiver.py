@@ -1,8 +1,8 @@
-"""Receives relay's webhooks with Python's standard library alone: checks the signature, prints each event once.
+"""A webhook receiver that verifies signatures and prints each event once. It needs only the standard library.
 
-    RELAY_WEBHOOK_SECRET='the secret of the configuration' python3 webhook_receiver.py 9000
+    RELAY_WEBHOOK_SECRET='the configured secret' python3 webhook_receiver.py 9000
 
-The port 0 takes any; the first line printed is the URL. ``docs/guides/presence.md`` describes what comes.
+Port 0 picks a free port. The first line of output is the URL. ``docs/guides/webhooks.md`` describes the events.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from collections import OrderedDict
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 TOLERANCE_S = 300
-"""A signature that is older may be a recorded request that somebody sends again."""
+"""Older signatures are rejected, to prevent replay attacks."""
 BODY_BYTES_MAX = 4_000_000
 SEEN_MAX = 100_000
-"""Ids of events that are remembered, so that one that comes again is known."""
+"""How many event IDs to remember for detecting duplicates."""
 
 
 def genuine(secret: bytes, header: str, body: bytes, now: float) -> bool:
-    """Whether ``body`` is from who knows ``secret``, and of these minutes. ``header``: Relay-Signature."""
+    """Return whether ``header``, the value of Relay-Signature, is a valid and recent signature of ``body``."""
     parts = dict(part.partition("=")[::2] for part in header.split(","))
     stamp = parts.get("t", "")
     if not stamp.isdecimal() or abs(now - int(stamp)) > TOLERANCE_S:
@@ -34,14 +34,14 @@ def genuine(secret: bytes, header: str, body: bytes, now: float) -> bool:
 
 
 class Receiver(BaseHTTPRequestHandler):
-    """One request. ``secret`` and ``seen`` are the server's."""
+    """Handles webhook requests. ``secret`` and ``seen`` are shared by all of them."""
 
     protocol_version = "HTTP/1.1"
     secret = b""
     seen: OrderedDict[str, None] = OrderedDict()
 
     def do_POST(self) -> None:
-        """Take events: 200 once they are dealt with, and relay tells them no more."""
+        """Process a batch of events, and then respond with 200 so that relay does not send it again."""
         size = int(self.headers.get("Content-Length", 0))
         if not 0 <= size <= BODY_BYTES_MAX:
             self.close_connection = True
@@ -53,7 +53,7 @@ class Receiver(BaseHTTPRequestHandler):
             return
         for event in json.loads(body)["events"]:
             if event["id"] in self.seen:
-                continue  # at least once: it was told before, and the answer was lost
+                continue  # delivery is at least once, so an event can arrive twice
             print(json.dumps(event), flush=True)
             self.seen[event["id"]] = None
             if len(self.seen) > SEEN_MAX:
@@ -61,13 +61,13 @@ class Receiver(BaseHTTPRequestHandler):
         self.answer(200)
 
     def answer(self, status: int) -> None:
-        """An empty answer."""
+        """Send a response without a body."""
         self.send_response(status)
         self.send_header("Content-Length", "0")
         self.end_headers()
 
     def log_message(self, format: str, *args: object) -> None:
-        """The events are output enough."""
+        """Suppress the access log."""
 
 
 def main() -> None:

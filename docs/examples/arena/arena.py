@@ -12,7 +12,7 @@ SIZE = 1600
 SIGHT = 700
 FOOD = 150
 MASS = 10.0
-"""Of a new blob, and the least that one has."""
+"""The initial and minimum mass of a blob."""
 
 
 class Food(Struct):
@@ -37,7 +37,7 @@ class World(Struct):
 
 
 class Steer(Struct):
-    """A player's input. relay refuses what does not fit."""
+    """A player's input. relay rejects input that does not match these types."""
 
     dx: Annotated[float, Meta(ge=-1, le=1)]
     dy: Annotated[float, Meta(ge=-1, le=1)]
@@ -98,7 +98,7 @@ class Arena(Room):
                     other.mass, (other.x, other.y) = MASS, somewhere()
 
     def view(self, member: Member) -> World:
-        """Players see the food around them only; spectators see all."""
+        """Show players only the food near them. Spectators see everything."""
         if member.spectator:
             return self.state
         own = self.state.blobs[member.id]

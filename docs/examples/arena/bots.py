@@ -1,4 +1,4 @@
-"""Players for the arena: python bots.py [HOW_MANY] [URL]. Each goes for the nearest thing that it can eat."""
+"""Bots for the arena: python bots.py [COUNT] [URL]. Each chases the nearest thing that it can eat."""
 
 import asyncio
 import math

@@ -1,9 +1,9 @@
-"""A greenhouse whose parts speak four protocols in one channel.
+"""A simulated greenhouse whose components share one channel over four protocols.
 
     python greenhouse.py          then open http://127.0.0.1:8081/
 
-Starts relay, the sensor (MQTT) and a server for the pages (WAMP and Centrifuge); the service that opens the windows is
-here. The first start installs the libraries with npm. Ctrl+C ends all of it.
+Starts relay, the sensor (MQTT) and a web server for the pages (WAMP and Centrifuge), and runs the service that opens
+the windows. The first run installs the libraries with npm. Ctrl+C stops everything.
 """
 
 import argparse
@@ -21,11 +21,11 @@ from relay.client.aio import connect
 
 HERE = Path(__file__).parent
 DEGREES_TO_OPEN = 4
-"""So far over the temperature that is wanted the windows are wide open."""
+"""The temperature range, centered on the target, over which the windows go from closed to fully open."""
 
 
 async def keep_cool(url):
-    """Open the windows as far as it takes, and tell the others."""
+    """Adjust the windows to the temperature, and publish their position."""
     async with await connect(url, user="service", keep_trying=True) as client:
         wanted, window = 24, 0
         async for event in client.subscribe("greenhouse"):
@@ -39,10 +39,10 @@ async def keep_cool(url):
 
 
 class Pages(http.server.SimpleHTTPRequestHandler):
-    """The files beside this one."""
+    """Serves the files in this directory."""
 
     def log_message(self, *_):
-        """Nothing."""
+        """Suppress the access log."""
 
 
 def main():

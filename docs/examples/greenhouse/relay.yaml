@@ -8,4 +8,4 @@ listeners:
     protocols: [relay, mqtt]
 channels:
   - pattern: greenhouse
-    history: {messages_max: 300}    # who comes later sees the last minutes
+    history: {messages_max: 300}    # lets a new page show the last few minutes

@@ -1,4 +1,4 @@
-// A thermometer, the windows and the blinds, as far as a program can be them. They speak MQTT.
+// Simulates the thermometer, windows and blinds as an MQTT device.
 import mqtt from "mqtt";
 
 const client = mqtt.connect(process.argv[2] ?? "mqtt://127.0.0.1:8000", { clientId: "sensor", protocolVersion: 5 });
@@ -12,7 +12,7 @@ client.on("message", (topic, payload) => {
 });
 
 setInterval(() => {
-  // Clouds pass; glass warms the air, open windows let it out.
+  // The sunlight varies. It warms the air, and open windows cool it.
   const now = Date.now() / 1000;
   const sun = (0.75 + 0.25 * Math.sin(now / 9) * Math.sin(now / 23)) * (air.shade ? 0.45 : 1);
   air.temperature += sun * 0.55 - (air.temperature - 14) * (0.012 + 0.05 * air.window);

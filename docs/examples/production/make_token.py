@@ -1,4 +1,4 @@
-"""A token for relay, made with Python's standard library: ``python3 make_token.py KEY_FILE USER [HOURS]``."""
+"""Signs a relay token with Python's standard library: ``python3 make_token.py KEY_FILE USER [HOURS]``."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-# Prometheus on the same machine: relay shows /metrics to nobody else (http.metrics).
+# For Prometheus on the node's machine. To scrape from another host, see docs/deployment/monitoring.md.
 rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: relay

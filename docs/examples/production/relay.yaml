@@ -1,5 +1,5 @@
-# One node behind nginx on the same machine. "relay config check FILE" says what is wrong; docs/reference/configuration.md has all
-# settings.
+# One node behind nginx on the same machine. Validate changes with "relay config check FILE".
+# docs/reference/configuration.md lists all settings.
 
 data: /var/lib/relay
 
@@ -13,13 +13,13 @@ listeners:
     protocols: [relay]
 
 auth:
-  order: [jwt]                          # nobody comes in without a token
+  order: [jwt]                          # every client needs a token
   anonymous: {enabled: false}
   jwt:
     - name: app
       algorithms: [HS256]
       secret: {file: /etc/relay/token-key}
-      permissions:                      # where a token names none
+      permissions:                      # for tokens without a permissions claim
         publish: ["room.*", "users.{user}.**"]
         subscribe: ["room.*", "users.{user}.**"]
         presence: ["room.*"]

@@ -23,8 +23,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: a, job: relay}
             exp_annotations:
-              summary: "a does not answer"
-              description: "systemctl status relay, and the last lines of its log, say why."
+              summary: "a is not responding"
+              description: "Check systemctl status relay and the end of the node's log."
       - eval_time: 20m
         alertname: RelayQueueStands
         exp_alerts: []
@@ -33,8 +33,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: a, realm: default, queue: jobs}
             exp_annotations:
-              summary: "Nothing leaves the queue jobs"
-              description: "5 messages wait. Are its consumers there (relay_queue_consumers), is it paused? relay queue info jobs"
+              summary: "The queue jobs is stalled"
+              description: "5 messages are waiting. Check for consumers and for a pause with: relay queue info jobs"
       - eval_time: 40m
         alertname: RelayNoLeader
         exp_alerts: []

@@ -1,8 +1,8 @@
-// Draws the arena between two states. Nothing in a state can make it fail: what is no number counts as 0.
+// Draws the arena, interpolating between two states. Values that are not numbers count as 0.
 
 const SIZE = 1600;
-const SEEN = 1100; // of the world, along the longer side of the window
-const JUMP = 100; // who has moved further than this has begun anew, and does not glide there
+const SEEN = 1100; // world units visible along the longer side of the window
+const JUMP = 100; // a blob that moved further than this has respawned, and is not interpolated
 
 const number = (value) => (Number.isFinite(value) ? value : 0);
 

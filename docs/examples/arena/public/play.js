@@ -16,7 +16,7 @@ async function enter() {
     onLeft: (reason) => say(`The game is over (${reason})`),
   };
   if (asked.has("watch")) return rooms.join("arena.*", { ...options, spectator: true });
-  // After a reload the seat is still held; if it is not any more, another is taken.
+  // After a reload, return to the same seat if it is still reserved. Otherwise take a new one.
   const { name, key } = JSON.parse(sessionStorage.seat ?? "{}");
   const held = key && (await rooms.join(name, { ...options, key }).catch(() => null));
   const room = held || (await rooms.joinOrCreate("arena.*", options));
@@ -65,7 +65,7 @@ try {
   rank(room);
   setInterval(() => rank(room), 500);
   const frame = () => {
-    draw(document.querySelector("canvas"), room.around(2 / room.rate), room.member); // two states behind: smooth
+    draw(document.querySelector("canvas"), room.around(2 / room.rate), room.member); // two steps late, to be smooth
     requestAnimationFrame(frame);
   };
   frame();
