@@ -5,11 +5,11 @@ from __future__ import annotations
 import io
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.address import UNIXAddress
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -20,10 +20,13 @@ from relay.http.body import RequestBody
 from relay.http.exchange import FAILED, LATE
 from relay.http.head import ParsedHead
 from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
-from relay.http.response_writer import ResponseWriter, without_body
+from relay.http.response_writer import ResponseWriter, in_pieces, without_body
 from relay.http.site import Route, RouteFinder
 
 log = Logger(namespace="relay.protocols.http")
+
+STALL_S: Final = 60.0
+"""How long a client may leave the send buffer full. ``twisted.web`` has no timeout while it sends a response."""
 
 
 class RouteResource(Resource):
@@ -91,16 +94,27 @@ class RouteResource(Resource):
         if length is not None and not bodiless:
             web_request.setHeader(b"Content-Length", b"%d" % length)
         if isinstance(body, bytes):
-            web_request.write(body)  # twisted.web leaves it out for HEAD
-        else:
-            async with aclosing(body):
-                if web_request.method != b"HEAD" and not bodiless:
-                    await self._stream(web_request, body, response)
+            # Without backpressure, the responses to pipelined requests would pile up for a client that does not read.
+            body = in_pieces(body)
+        async with aclosing(body):
+            if web_request.method != b"HEAD" and not bodiless:
+                await self._stream(web_request, body, response)
         web_request.finish()
 
     async def _stream(self, web_request: Any, body: AsyncGenerator[bytes, None], response: Response) -> None:
         """Write ``body`` as fast as the client reads it, with the response's keep-alive bytes in between."""
-        writer = ResponseWriter(lambda function: self._clock.callLater(0, function), lambda: None)
+        stall: IDelayedCall | None = None
+
+        def watch(blocked: bool) -> None:
+            nonlocal stall
+            if blocked and stall is None:
+                stall = self._clock.callLater(STALL_S, lambda: web_request.transport.abortConnection())
+            elif not blocked and stall is not None:
+                if stall.active():
+                    stall.cancel()
+                stall = None
+
+        writer = ResponseWriter(lambda function: self._clock.callLater(0, function), lambda: watch(writer.blocked))
         interval_s, beat = response.beat or (0.0, b"")
         heartbeat = LoopingCall(lambda: writer.blocked or web_request.write(beat))
         heartbeat.clock = self._clock
@@ -110,6 +124,8 @@ class RouteResource(Resource):
         try:
             await writer.send(web_request.write, body, response.length, chunked=False)  # twisted.web adds the chunks
         finally:
+            writer.forget()
+            watch(False)
             if heartbeat.running:
                 heartbeat.stop()
         web_request.unregisterProducer()

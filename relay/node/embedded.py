@@ -63,7 +63,6 @@ class RelayService(MultiService):
     def __init__(self, config: Config, reactor: Any = None) -> None:
         MultiService.__init__(self)
         config = self._checked(config)
-        self.name = "relay"
         self.config = config
         self.path: str | None = None
         self.parts: NodeServices | None = None
@@ -71,6 +70,8 @@ class RelayService(MultiService):
         self._ports: Sequence[str] = ()
         self._levels = LogLevelFilter(config.log)
         self._ticker: LoopingCall | None = None
+        self._failed = False
+        self._stopping: Deferred[Any] | None = None
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str], reactor: Any = None) -> RelayService:
@@ -107,7 +108,7 @@ class RelayService(MultiService):
 
     def admin_route(self, request: Request) -> Route:
         """Return the route that answers a request to ``relay.admin.AdminResource``."""
-        if self.parts is None or not self.parts.running:
+        if self.parts is None or not self.parts.running or self._failed:
             return NOT_RUNNING
         return self.parts[ListenersService].admin_route(request)
 
@@ -120,11 +121,13 @@ class RelayService(MultiService):
 
     def privilegedStartService(self) -> None:
         """Create the node's services and open the ports, before twistd drops root privileges."""
+        self._check_not_stopped()
         self._build()
         MultiService.privilegedStartService(self)
 
     def startService(self) -> None:
         """Start the node's services and their periodic work."""
+        self._check_not_stopped()
         parts = self._build()
         MultiService.startService(self)
         ticker = self._ticker = LoopingCall(lambda: parts.tick(self.reactor.seconds()))
@@ -132,10 +135,19 @@ class RelayService(MultiService):
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
 
     def stopService(self) -> Deferred[Any]:
-        """Disconnect the clients in an orderly way, unless that has been done, and stop the node's services."""
-        if self.parts is not None and self._ticker is not None and not self.parts.draining:
-            return self.parts.drain().addCallback(lambda _: self._stop())
-        return self._stop()
+        """Disconnect the clients in an orderly way and stop the node's services. Further calls wait for the first."""
+        if self._stopping is None:
+            if self.parts is not None and self._ticker is not None and not self.parts.draining:
+                self._stopping = self.parts.drain().addCallback(lambda _: self._stop())
+            else:
+                self._stopping = self._stop()
+        stopped: Deferred[Any] = Deferred()
+        self._stopping.addBoth(stopped.callback)
+        return stopped
+
+    def _check_not_stopped(self) -> None:
+        if self._stopping is not None:
+            raise RuntimeError("a relay service that has been stopped cannot be started again; create a new one")
 
     def _stop(self) -> Deferred[Any]:
         ticker, self._ticker = self._ticker, None
@@ -179,7 +191,13 @@ class RelayService(MultiService):
 
     def _plugin_failed(self) -> None:
         """Stop serving, because a plugin that failed to start may be the one that checks permissions."""
-        self.reactor.callLater(0, self.stopService)
+        self._failed = True
+        self.reactor.callLater(0, self._stop_at_once)
+
+    def _stop_at_once(self) -> None:
+        # An orderly stop would accept new clients for another ``timing.unready_s``.
+        self._build()[ListenersService].stop_accepting()
+        self.stopService()
 
     # --- reloading --------------------------------------------------------------------------------------------------
 
@@ -205,6 +223,8 @@ class RelayService(MultiService):
     def reload(self) -> tuple[list[str], list[str]]:
         """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes.
         """
+        if self._stopping is not None:
+            raise ConfigError("the service has been stopped, so there is nothing to reload")
         parts = self._build()
         if self.path is None and not self._has_defaults_only():
             raise ConfigError("the service was created from a configuration object, so there is no file to reload")

@@ -87,9 +87,10 @@ class ListenersService(NodeService, MultiService):
         """Stop accepting connections, after giving ``/readyz`` and gRPC health checks time to report the drain."""
         told = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
         wait_s = self._node.config.timing.unready_s if told else 0.0
-        return deferLater(self._node.reactor, wait_s, self._close)
+        return deferLater(self._node.reactor, wait_s, self.stop_accepting)
 
-    def _close(self) -> None:
+    def stop_accepting(self) -> None:
+        """Close every listener's socket, but not its connections."""
         for service in self.listening.values():
             service.stop_accepting().addErrback(lambda failure: log.failure("closing a listener", failure))
             if service.entrance.calls is not None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from twisted.internet.interfaces import IAddress, IProtocol
 from twisted.internet.protocol import DatagramProtocol, ServerFactory
+from twisted.internet.protocol import Protocol as TwistedProtocol
 
 from relay.errors import ConfigError
 
@@ -46,9 +47,18 @@ class StreamFactory(ServerFactory):
         _find(self._service, self._name, "stream")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
-        """Return the protocol for a new connection, or None if the node does not admit it."""
-        protocol: IProtocol | None = self._service.listener(self._name).factory.buildProtocol(addr)
-        return protocol
+        """Return the protocol for a new connection, which closes it if the node does not admit it."""
+        listener = _current(self._service, self._name, "stream")
+        protocol: IProtocol | None = None if listener is None else listener.factory.buildProtocol(addr)
+        return _Rejected() if protocol is None else protocol
+
+
+class _Rejected(TwistedProtocol):
+    """Closes a connection. Twisted's TLS endpoints fail if a factory returns None instead."""
+
+    def connectionMade(self) -> None:
+        transport: Any = self.transport
+        transport.abortConnection()
 
 
 class ListenerDatagramProtocol(DatagramProtocol):
@@ -67,24 +77,36 @@ class ListenerDatagramProtocol(DatagramProtocol):
     def __init__(self, service: ListenerSource, listener: str) -> None:
         self._service = service
         self._name = listener
+        self._listener: ListenerService | None = None
         self._port: DatagramPort | None = None
 
     def startProtocol(self) -> None:
         """Start serving. Raises ``ConfigError`` if the listener does not exist or has another transport."""
-        self._port = _find(self._service, self._name, self.transport_name).datagram_port()
-        self._port.open(_TransportSocket(self))
-        self._port.startListening()
+        self._serve(_find(self._service, self._name, self.transport_name))
 
     def datagramReceived(self, datagram: bytes, addr: Address) -> None:
         """Pass a datagram to the connection that it belongs to."""
-        assert self._port is not None
-        self._port.receive([(datagram, addr)])
+        assert self._listener is not None
+        if not self._listener.running:
+            # A reload or the admin API may have replaced the listener.
+            current = _current(self._service, self._name, self.transport_name)
+            if current is not None and current is not self._listener:
+                self.stopProtocol()
+                self._serve(current)
+        if self._port is not None:
+            self._port.receive([(datagram, addr)])
 
     def stopProtocol(self) -> None:
         """Stop serving. The node notices the loss of open connections by their heartbeats."""
         port, self._port = self._port, None
         if port is not None:
             port.socket_lost()
+
+    def _serve(self, listener: ListenerService) -> None:
+        self._listener = listener
+        self._port = listener.datagram_port()
+        self._port.open(_TransportSocket(self))
+        self._port.startListening()
 
 
 class UdpProtocol(ListenerDatagramProtocol):
@@ -137,3 +159,11 @@ def _find(service: ListenerSource, name: str, transport: str) -> ListenerService
     if configured != transport:
         raise ConfigError(f"listener {name} has transport: {configured}, but this port needs transport: {transport}")
     return found
+
+
+def _current(service: ListenerSource, name: str, transport: str) -> ListenerService | None:
+    """Return the listener, or None if a reload or the admin API has removed it since the port was opened."""
+    try:
+        return _find(service, name, transport)
+    except ConfigError:
+        return None

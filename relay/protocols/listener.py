@@ -192,6 +192,8 @@ class ListenerService(Service):
             doors=doors or DatagramDemuxRegistry(), turn=turn,
         )  # fmt: skip
         self.factory = ProtocolDetectorFactory(self.entrance)
+        # An application may open its port before the node has started.
+        self.factory.accepting = listener.address != EXTERNAL
         self.contexts: TlsContexts | None = None
         if listener.tls is not None:
             if listener.transport == "quic":
@@ -309,11 +311,12 @@ class ListenerService(Service):
     def _begin(self) -> None:
         if self._port is not None:
             return
-        self.factory.accepting = True
         if self.entrance.listener.address == EXTERNAL:
+            self.factory.accepting = bool(self.running)
             if self.contexts is not None and self.running:
                 self.contexts.start()
             return
+        self.factory.accepting = True
         failures: list[Failure] = []
         self.listen().addErrback(failures.append)
         # Binding is synchronous, so any failure is known by now. twistd reports it and exits.

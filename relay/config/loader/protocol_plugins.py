@@ -41,6 +41,6 @@ def _register(protocol: str, origin: str, specs: list[DialectSpec]) -> None:
     for spec in specs:
         if not isinstance(spec, DialectSpec) or spec.protocol != protocol:
             raise ConfigError(f"protocol {protocol}: {origin} must be a DialectSpec with protocol={protocol!r}")
-        if spec.name in registry.ROWS:
+        if spec.name in registry.ROWS or spec.name in registry.protocols():
             raise ConfigError(f"protocol {protocol}: the name {spec.name!r} in {origin} belongs to another protocol")
     registry.ROWS.update({spec.name: spec for spec in specs})

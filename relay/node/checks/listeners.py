@@ -172,6 +172,10 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.proxies: has no effect without http, websocket or grpc in {path}.protocols; see proxy_protocol"
     if listener.http.demo and not listener.http.page:
         yield f"{path}.http.demo: the demo app needs the browser client; remove {path}.http.page"
+    if listener.http.metrics_networks and listener.http.metrics != "local":
+        yield f"{path}.http.metrics_networks: has no effect with metrics: {listener.http.metrics}; use metrics: local"
+    if listener.http.files and ADMIN in listener.protocols:
+        yield f"{path}.http.files: an admin listener serves no files; use a listener with http"
     networks = {
         "allow": listener.allow,
         "deny": listener.deny,

@@ -20,6 +20,7 @@ from twisted.logger import ILogObserver, Logger, globalLogPublisher
 
 from relay.admin.dispatcher import Caller
 from relay.config import Config
+from relay.config.listener import EXTERNAL
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
 from relay.node.checks.warnings import advise
@@ -53,6 +54,15 @@ def freeze_startup_objects() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
+
+
+def _reject_external(config: Config) -> None:
+    for index, listener in enumerate(config.listeners):
+        if listener.address == EXTERNAL:
+            raise ConfigError(
+                f"listeners[{index}].address: only an application that embeds the node can open an external listener; "
+                "give it an address such as tcp:8000"
+            )
 
 
 class Node(RelayService):
@@ -110,12 +120,18 @@ class Node(RelayService):
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         look_beside(self.path)
         with self._exit_on_config_error():
+            _reject_external(self.config)
             super().privilegedStartService()
             if self.user is not None and os.geteuid() == 0:
                 hand_over(self.config, self._logfile, self.user, self.group)
 
     def _checked(self, config: Config) -> Config:
         return config  # the command line has checked it
+
+    def _read(self, parts: NodeServices) -> tuple[Config, Config]:
+        whole, config = super()._read(parts)
+        _reject_external(whole)
+        return whole, config
 
     def _has_defaults_only(self) -> bool:
         return self.path is None

@@ -26,7 +26,7 @@ class WebSiteServer:
 
     def __init__(self, context: ListenerContext, resource: IResource, body_bytes_max: Callable[[], int]) -> None:
         self._context = context
-        self._site = _UnloggedSite(  # type: ignore[no-untyped-call]  # Twisted's is untyped
+        self._site = _ListenerSite(  # type: ignore[no-untyped-call]  # Twisted's is untyped
             resource, reactor=context.clock, parsePOSTFormSubmission=False
         )
         self._body_bytes_max = body_bytes_max
@@ -35,7 +35,8 @@ class WebSiteServer:
         """Do nothing: each new connection reads the listener's current settings."""
 
     def stop(self) -> None:
-        """Do nothing: connections close at their idle timeout."""
+        """Close each connection after its next response, or at its idle timeout."""
+        self._site.closing = True
 
     def serve(self, arrival: PendingConnection) -> HTTPChannel:
         """Create the protocol for a new connection."""
@@ -50,7 +51,9 @@ def listener_peer(request: Any) -> HttpPeer:
     )
 
 
-class _UnloggedSite(Site):
+class _ListenerSite(Site):
+    closing = False
+
     def log(self, request: Any) -> None:
         """Write no access log: a query string may contain a ticket."""
 
@@ -71,6 +74,9 @@ class _BoundedRequest(Request):
             super().handleContentChunk(data)  # type: ignore[no-untyped-call]  # Twisted's is untyped
 
     def process(self) -> None:
+        if self.channel.site.closing:
+            self.channel.persistent = False
+            self.responseHeaders.setRawHeaders(b"Connection", [b"close"])
         if not self.channel.rejected:
             super().process()  # type: ignore[no-untyped-call]  # Twisted's is untyped
 

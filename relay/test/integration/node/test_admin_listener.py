@@ -2,6 +2,9 @@
 
 import http.client
 import socket
+import subprocess
+import sys
+from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -64,3 +67,14 @@ class AdminListenerTests(SynchronousTestCase):
                 connection.sendall(b"POST /api/v1/publish HTTP/1.1\r\nHost: localhost\r\n" + framing)
                 self.assertEqual(connection.makefile("rb").read()[:12], b"HTTP/1.1 413")
         self.assertNotIn("Traceback", self.node.log)
+
+
+class ExternalListenerTests(SynchronousTestCase):
+    def test_a_node_that_runs_by_itself_rejects_it(self):
+        directory = Path(self.mktemp())
+        directory.mkdir()
+        (directory / "relay.yaml").write_text("auth: {allow_anonymous: true}\nlisteners: [{address: external}]\n")
+        command = [sys.executable, "-m", "relay", "run", "--config", "relay.yaml"]
+        result = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120)
+        self.assertIn("only an application that embeds the node", result.stderr)
+        self.assertEqual(result.returncode, 1)

@@ -2,24 +2,34 @@
 
 import gc
 import os
+import shutil
 import signal
 import sys
+import tempfile
 from pathlib import Path
 
+from twisted.application.service import MultiService
 from twisted.internet import reactor
-from twisted.internet.endpoints import TCP4ServerEndpoint
+from twisted.internet.address import IPv4Address
+from twisted.internet.endpoints import TCP4ServerEndpoint, serverFromString
+from twisted.internet.ssl import CertificateOptions
+from twisted.internet.task import deferLater
+from twisted.internet.testing import StringTransport
 from twisted.logger import globalLogPublisher
+from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.trial.unittest import TestCase
 
 from relay.bench.certificates import make_certificate
 from relay.client.options import ClientOptions, KcpSettings, TlsFiles
 from relay.client.tx import connect
-from relay.config import Config, Listener, Timing
+from relay.config import Config, Http, Listener, Timing
 from relay.config.auth import Auth, Jwt
 from relay.config.kcp import Kcp
 from relay.config.tls import Tls
 from relay.config.types import SecretRef
 from relay.errors import ConfigError
+from relay.node.embedded import NOT_RUNNING
+from relay.node.listeners import ListenersService
 from relay.protocols.factories import KcpProtocol, QuicProtocol, StreamFactory, UdpProtocol
 from relay.service import RelayService
 
@@ -39,15 +49,16 @@ def process_state():
 class EmbeddedTests(TestCase):
     timeout = 60
 
-    def service(self, *listeners, **settings):
+    def service(self, *listeners, start=True, unready_s=0, **settings):
         listeners = listeners or (Listener(name="clients", address=LOOPBACK),)
         config = Config(
-            data=self.mktemp(), listeners=listeners, auth=Auth(allow_anonymous=True), timing=Timing(unready_s=0),
-            **settings,
+            data=self.mktemp(), listeners=listeners, auth=Auth(allow_anonymous=True),
+            timing=Timing(unready_s=unready_s), **settings,
         )  # fmt: skip
         service = RelayService(config, reactor)
-        self.addCleanup(lambda: service.running and service.stopService())
-        service.startService()
+        self.addCleanup(service.stopService)
+        if start:
+            service.startService()
         return service
 
     async def assert_serves(self, url, **options):
@@ -67,6 +78,40 @@ class EmbeddedTests(TestCase):
         self.assertEqual(process_state(), before)
         await services[0].stopService()
         await self.assert_serves(f"tcp://127.0.0.1:{services[1].listener('clients').port()}")
+
+    def test_two_services_can_have_one_parent(self):
+        parent = MultiService()
+        for _ in range(2):
+            self.service(start=False).setServiceParent(parent)
+        self.assertEqual(len(list(parent)), 2)
+
+    async def test_a_service_stops_once_and_for_good(self):
+        service = self.service()
+        routing, stops = service.getServiceNamed("routing"), []
+        stop = routing.stopService
+        routing.stopService = lambda: stops.append(stop())
+        service.stopService()
+        await service.stopService()
+        self.assertEqual(len(stops), 1)
+        await service.stopService()
+        self.assertEqual(len(stops), 1)
+        self.assertRaisesRegex(RuntimeError, "cannot be started again", service.startService)
+        self.assertRaisesRegex(ConfigError, "has been stopped", service.reload)
+
+    async def test_no_client_is_accepted_after_a_plugin_has_failed(self):
+        service = self.service(Listener(name="web", address=LOOPBACK, protocols=("http",)), unready_s=0.5)
+        service.parts.plugin_failed()
+        await deferLater(reactor, 0)
+        self.assertEqual(service.listener("web").port(), 0)
+        self.assertIs(service.admin_route(None), NOT_RUNNING)
+
+    def test_settings_without_effect_are_rejected(self):
+        for http, message in (
+            (Http(files="."), "an admin listener serves no files"),
+            (Http(metrics="public", metrics_networks=("10.0.0.0/8",)), "has no effect with metrics: public"),
+        ):
+            with self.assertRaisesRegex(ConfigError, message):
+                self.service(Listener(address=LOOPBACK, protocols=("admin",), http=http))
 
     def test_every_service_has_a_name(self):
         service = self.service()
@@ -107,6 +152,55 @@ class EmbeddedTests(TestCase):
         self.addCleanup(port.stopListening)
         await self.assert_serves(f"tcp://127.0.0.1:{port.getHost().port}")
         await self.assert_serves(f"ws://127.0.0.1:{port.getHost().port}/ws")
+
+    async def test_stream_factory_on_tls_and_unix_endpoints(self):
+        factory = StreamFactory(self.service(Listener(name="own", address="external")), "own")
+        directory = tempfile.mkdtemp()  # the path of a Unix socket must be short
+        self.addCleanup(shutil.rmtree, directory)
+        certificate, key = make_certificate(directory)
+        description = f"ssl:0:interface=127.0.0.1:privateKey={key}:certKey={certificate}"
+        port = await serverFromString(reactor, description).listen(factory)
+        self.addCleanup(port.stopListening)
+        await self.assert_serves(f"tls://127.0.0.1:{port.getHost().port}", tls=TlsFiles(ca=certificate))
+        self.addCleanup(reactor.listenUNIX(f"{directory}/socket", factory).stopListening)
+        await self.assert_serves(f"unix:{directory}/socket")
+
+    def assert_rejects(self, factory):
+        transport = StringTransport()
+        wrapper = TLSMemoryBIOFactory(CertificateOptions(), False, factory)
+        wrapper.buildProtocol(IPv4Address("TCP", "127.0.0.1", 1)).makeConnection(transport)
+        self.assertTrue(transport.disconnecting)
+
+    def test_stream_factory_rejects_clients_until_the_service_runs(self):
+        service = self.service(Listener(name="own", address="external"), start=False)
+        self.assert_rejects(StreamFactory(service, "own"))
+        service.privilegedStartService()
+        self.assert_rejects(StreamFactory(service, "own"))
+
+    async def test_ports_follow_a_listener_that_is_removed_and_added_again(self):
+        service = self.service(
+            Listener(name="stream", address="external"), Listener(name="udp", address="external", transport="udp")
+        )
+        port = reactor.listenUDP(0, UdpProtocol(service, "udp"), interface="127.0.0.1")
+        self.addCleanup(port.stopListening)
+        service.parts[ListenersService].reconfigure(Config(listeners=()))
+        self.assert_rejects(StreamFactory(service, "stream"))
+        service.parts[ListenersService].reconfigure(service.config)
+        await self.assert_serves(f"udp://127.0.0.1:{port.getHost().port}")
+        await service.stopService()
+
+    def test_stopped_admin_listener_closes_after_the_next_response(self):
+        listener = self.service(Listener(name="admin", address="external", protocols=("admin",))).listener("admin")
+        transport = StringTransport()
+        transport.setTcpNoDelay = lambda enabled: None
+        transport.protocol = listener.factory.buildProtocol(IPv4Address("TCP", "127.0.0.1", 1))
+        transport.protocol.makeConnection(transport)
+        for closed in (False, True):
+            transport.protocol.dataReceived(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            self.assertEqual(transport.disconnecting, closed)
+            listener.entrance.pages.stop()
+        transport.protocol.connectionLost(None)
+        self.assertEqual((transport.value().count(b"200 OK"), listener.entrance.open), (2, 0))
 
     def test_wrong_listener_is_reported(self):
         service = self.service()

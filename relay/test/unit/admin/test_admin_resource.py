@@ -9,6 +9,7 @@ from twisted.web.server import Site as WebSite
 
 from relay.admin import AdminResource
 from relay.http.message import Response, RouteLimits
+from relay.http.resource import STALL_S
 from relay.http.site import Route, Site
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures import api
@@ -108,6 +109,27 @@ class ResourceTests(SynchronousTestCase):
 
         self.assertEqual(ResourceTalk(Route("GET", "/a", broken)).status(get("/a")), 500)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_pipelined_requests_wait_for_a_client_that_does_not_read(self):
+        served = []
+
+        async def page(request):
+            served.append(request)
+            return Response(b"page")
+
+        talk = ResourceTalk(Route("GET", "/a", page))
+        channel, aborted = talk.transport.protocol, []
+        channel = getattr(channel, "_channel", channel)
+        talk.transport.write = lambda data: channel.pauseProducing()
+        talk.transport.abortConnection = lambda: aborted.append(True)
+        channel.dataReceived(get("/tools/relay/a") * 5)
+        self.assertEqual(len(served), 1)
+        talk.clock.advance(STALL_S - 1)
+        channel.resumeProducing()
+        talk.clock.advance(STALL_S - 1)
+        self.assertEqual((len(served), aborted), (2, []))
+        talk.clock.advance(1)
+        self.assertEqual(aborted, [True])
 
     def test_stream_is_closed_when_the_client_disconnects(self):
         closed = []

@@ -12,6 +12,7 @@ from relay.errors import ConfigError
 GOOD = (registry.DialectSpec(name="toy.a", protocol="toy"), registry.DialectSpec(name="toy.b", protocol="toy"))
 OTHER_PROTOCOL = registry.DialectSpec(name="toy", protocol="other")
 TAKEN_NAME = registry.DialectSpec(name="mqtt", protocol="toy")
+TRANSPORT_NAME = registry.DialectSpec(name="http", protocol="toy")
 
 
 class RegisterTests(SynchronousTestCase):
@@ -35,5 +36,6 @@ class RegisterTests(SynchronousTestCase):
             (f"{__name__}:GROUP", "must be a DialectSpec"),
             (f"{__name__}:OTHER_PROTOCOL", "must be a DialectSpec"),
             (f"{__name__}:TAKEN_NAME", "belongs to another protocol"),
+            (f"{__name__}:TRANSPORT_NAME", "belongs to another protocol"),
         ):
             self.assertRaisesRegex(ConfigError, message, self.register, value)
