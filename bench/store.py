@@ -36,6 +36,7 @@ from relay.config.store import Store
 from relay.interfaces.records import ACKED, HistoryAppend, HistoryQuery, QueuePut, QueueSettlement, Retention
 from relay.store.memory.store import MemoryStore
 from relay.store.sqlite.store import SqliteStore
+from relay.util.gil import shorten_switch_interval
 
 SIZES = (1, 16, 128, 1000)
 NAMES = ("bare", "writer", "threads", "single")
@@ -265,6 +266,7 @@ def _nothing(_: object) -> None:
 
 def main() -> None:
     """See the module."""
+    shorten_switch_interval()  # as in a node
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--commits", type=int, default=150)

@@ -31,6 +31,7 @@ from relay.interfaces import IStateMachine
 from relay.node.cluster.builder import make_cluster
 from relay.node.process.reactor import choose_reactor
 from relay.tap import GC_THRESHOLDS
+from relay.util.gil import shorten_switch_interval
 
 GROUP: Final = 1
 
@@ -154,6 +155,7 @@ def main(path: str) -> int:
 
     def started(groups: MultiRaft) -> None:
         there.append(groups)
+        shorten_switch_interval()
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)

@@ -11,7 +11,6 @@ collector outage costs only an occasional log message.
 from __future__ import annotations
 
 import logging
-import sys
 import time
 from collections.abc import Callable, Sequence
 from threading import Thread
@@ -35,10 +34,6 @@ LIBRARY: Final = "opentelemetry"
 """The prefix of the SDK's logger names."""
 BATCH_MAX: Final = 256
 """Maximum spans per request."""
-SWITCH_INTERVAL_S: Final = 0.0005
-"""The GIL switch interval. The SDK's thread needs a few milliseconds to encode a request, and this returns control to
-the reactor sooner than Python's default of 5 ms.
-"""
 DELAY_MS: Final = 1000
 LOG_INTERVAL_S: Final = 60.0
 """Minimum interval between log messages about a collector outage."""
@@ -131,7 +126,6 @@ class OtlpPipeline:
         self._said = SdkLogHandler(reactor, self._say)
         self._logger = logging.getLogger(LIBRARY)
         self._logger.addHandler(self._said)
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
         self._processor = BoundedSpanProcessor(self.exporter, config.spans_max, self._full)
         resource = Resource.create(
             {"service.name": config.service, "service.instance.id": node, "service.version": release}

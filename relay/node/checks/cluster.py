@@ -12,6 +12,7 @@ from twisted.internet.endpoints import clientFromString
 from relay.config import Config
 from relay.config.addresses import host_and_port, multicast_group
 from relay.config.cluster import MEMBERS, Cluster
+from relay.config.listener import EXTERNAL
 from relay.config.mesh import MULTICAST, Mesh
 from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
 from relay.errors import BadName, ConfigError
@@ -36,7 +37,9 @@ def check_cluster(config: Config) -> Iterator[str]:
         yield f"cluster.listen: {error}"
         local = True
     else:
-        if (cluster.is_member or cluster.find) and endpoint(listen).kind not in ("tcp", "tcp6"):
+        if listen == EXTERNAL:
+            yield "cluster.listen: only a listener can be external; write an endpoint such as tcp:7400"
+        elif (cluster.is_member or cluster.find) and endpoint(listen).kind not in ("tcp", "tcp6"):
             yield f"cluster.listen: with cluster.find expected a TCP endpoint such as tcp:7400, got {listen}"
     if not local and not cluster.secret and not cluster.token:
         yield (

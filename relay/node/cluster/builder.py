@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -40,9 +39,6 @@ MEMBER_DIRECTORY: Final = "member"
 """The subdirectory that a non-voting member uses as its data directory. It is emptied at each start."""
 LOG_DIRECTORY: Final = "log"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
-SWITCH_INTERVAL_S: Final = 0.0005
-"""How long the log thread waits for the GIL while the reactor is busy. Python's default would add 5 ms to every commit.
-"""
 CACHED_S: Final = 5.0
 """Log entries stay cached for one to two times this long, by which time they have been applied and replicated."""
 EXIT_STATUS_REFUSED: Final = 1
@@ -132,7 +128,6 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
     def start() -> None:
         nonlocal started
         started = True
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
         pool.start()
         threads.start()
         marks.start()

@@ -34,6 +34,7 @@ from relay.node.process.malloc_trim import share_heaps
 from relay.node.process.privileges import DaemonStartupTerminal, hand_over, unreadable_certificates
 from relay.node.process.signals import Signals, exit_with_error
 from relay.node.service import NodeServices
+from relay.util.gil import shorten_switch_interval
 from relay.util.monotonic_clock import make_steady
 
 if TYPE_CHECKING:
@@ -117,6 +118,7 @@ class Node(RelayService):
         """Create the services and open the ports, before twistd drops root privileges."""
         make_steady(self.reactor)
         share_heaps()
+        shorten_switch_interval()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         look_beside(self.path)
         with self._exit_on_config_error():

@@ -33,6 +33,7 @@ from relay.node.workers.control_channel import ControlChannel, ControlMessage, r
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
 from relay.node.workers.sockets import SharedSockets
+from relay.util.gil import shorten_switch_interval
 from relay.util.monotonic_clock import make_steady
 
 log = Logger(namespace="relay.workers")
@@ -160,6 +161,7 @@ def main() -> None:
     make_steady(reactor)
     raise_fd_limit(0)
     share_heaps()
+    shorten_switch_interval()
     look_beside(note.path)
     place = WorkerIdentity(
         note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start, node=note.node

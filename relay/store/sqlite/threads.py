@@ -14,7 +14,6 @@ small remainder itself.
 from __future__ import annotations
 
 import sqlite3
-import sys
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -30,10 +29,6 @@ if TYPE_CHECKING:
 
 READS_MAX: Final = 64
 """Maximum number of read results passed to the reactor in one call."""
-SWITCH_INTERVAL_S: Final = 0.0005
-"""The process-wide GIL switch interval. The writer must reacquire the GIL after each step of a statement, so with
-Python's default of 5 ms, a busy reactor would delay a short commit more than the disk does.
-"""
 
 
 class SqliteThreads:
@@ -61,7 +56,6 @@ class SqliteThreads:
 
     def start(self) -> None:
         """Start the threads."""
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
         for each in (self._writer, self._reader, self._checkpointer):
             each.start()
 

@@ -24,6 +24,7 @@ from relay.client.options import ClientOptions, KcpSettings, TlsFiles
 from relay.client.tx import connect
 from relay.config import Config, Http, Listener, Timing
 from relay.config.auth import Auth, Jwt
+from relay.config.cluster import Cluster
 from relay.config.kcp import Kcp
 from relay.config.tls import Tls
 from relay.config.types import SecretRef
@@ -43,6 +44,7 @@ def process_state():
         (gc.get_threshold(), gc.get_freeze_count()),
         reactor.seconds,
         list(sys.path),
+        sys.getswitchinterval(),
     )
 
 
@@ -71,8 +73,11 @@ class EmbeddedTests(TestCase):
             await client.close()
 
     async def test_two_services_leave_the_process_alone(self):
+        self.addCleanup(sys.setswitchinterval, sys.getswitchinterval())
+        sys.setswitchinterval(0.004)
         before = process_state()
         services = [self.service(), self.service()]
+        self.assertIsNotNone(services[0].getServiceNamed("storage").stores.history_durable)  # starts its threads
         for service in services:
             await self.assert_serves(f"tcp://127.0.0.1:{service.listener('clients').port()}")
         self.assertEqual(process_state(), before)
@@ -127,6 +132,8 @@ class EmbeddedTests(TestCase):
             RelayService(Config(listeners=()))
         with self.assertRaisesRegex(ConfigError, r"listeners\[0\].backlog"):
             self.service(Listener(address=LOOPBACK, backlog=-1))
+        with self.assertRaisesRegex(ConfigError, "cluster.listen: only a listener can be external"):
+            self.service(cluster=Cluster(listen="external", secret="s" * 32))
         with self.assertRaisesRegex(ConfigError, "there is no protocol 'mqt'"):
             self.service(Listener(address=LOOPBACK, protocols=("mqt",)))
 
