@@ -21,6 +21,7 @@ from typing import Final
 from urllib.parse import quote
 
 from relay import errors
+from relay.core.auth.grant import check_login
 from relay.core.identity import Identity
 from relay.http import static_memory as tags
 from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, Response, RouteLimits
@@ -100,7 +101,9 @@ class FileHttpApi:
         scheme, _, token = (request.get(b"authorization") or b"").partition(b" ")
         if scheme.lower() != b"bearer":
             raise errors.Unauthenticated("a client's token is needed: Authorization: Bearer TOKEN")
-        return await self._identify(token.strip().decode("ascii", "replace"))
+        identity = await self._identify(token.strip().decode("ascii", "replace"))
+        check_login(identity)
+        return identity
 
     async def _options(self, request: Request) -> Response:
         headers = [

@@ -1,0 +1,71 @@
+"""Who may use the file store over HTTP."""
+
+import base64
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+from twisted.internet.defer import execute
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.auth import Procedures
+from relay.config.file_store import FileStore
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.nat.files.store import FileRepository
+from relay.node.auth import AuthService
+from relay.node.core import CoreService
+from relay.node.nat.files import FileService
+from relay.test.support.fixtures.authorizer import Authorizer
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
+from relay.test.support.fixtures.http import Talk
+
+AUTH = msgspec.structs.replace(CONFIG.auth, procedures=Procedures(authorizer="may", authorized_roles=("user",)))
+
+
+class Services(dict):
+    """The services of a node, by class."""
+
+    config = CONFIG
+
+
+class UploadAccessTests(SynchronousTestCase):
+    def setUp(self):
+        core = self.core = Core(msgspec.structs.replace(CONFIG, auth=AUTH))
+        core.identify = lambda hello, peer: Identity(
+            hello.user, "default", permissions_for(core.permit, hello.user), "test", authrole="trusted"
+        )
+        self.authorizer = Authorizer(core)
+        chain = Credentials(self.mktemp(), core).chain
+        service = FileService(Services({CoreService: SimpleNamespace(hub=core.hub), AuthService: chain}))
+        self.store = service.shelf = FileRepository(
+            FileStore(free_bytes_min=0), Path(self.mktemp()), execute, core.hub.wall, lambda record: None
+        )
+        self.store.load()
+        self.talk = Talk(*service.routes(), wheel=core.hub.wheel)
+
+    def request(self, method, path, credential, approved=True):
+        """Send a request, and return its status and the queries that the authorizer received."""
+        self.talk.transport.feed(
+            f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {credential}\r\n"
+            "Tus-Resumable: 1.0.0\r\nUpload-Length: 0\r\nContent-Length: 0\r\n"
+            f"Upload-Metadata: to {base64.b64encode(b'bob').decode()},name YQ==\r\n\r\n".encode()
+        )
+        queries = self.authorizer.answer(approved)
+        return self.talk.status(b""), queries
+
+    def test_authorizer_decides_about_the_recipient(self):
+        queries = [("bob", "call", {"user": "bob"})]
+        self.assertEqual(self.request("POST", "/files", token("ann"), approved=False), (403, queries))
+        self.assertEqual(self.store.files, {})
+        self.assertEqual(self.request("POST", "/files", token("ann")), (201, queries))
+        self.assertEqual([each.record.to for each in self.store.files.values()], ["bob"])
+
+    def test_subscription_token_is_not_a_login(self):
+        self.assertEqual(self.request("POST", "/files", token("ann", channel="chat.1")), (401, []))
+        self.request("POST", "/files", token("ann"))
+        (stored,) = self.store.files
+        for method in ("GET", "DELETE"):
+            self.assertEqual(self.request(method, f"/files/{stored}", token("bob", channel="chat.1"))[0], 401)
+        self.assertEqual(self.request("DELETE", f"/files/{stored}", token("bob"))[0], 204)
