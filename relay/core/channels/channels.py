@@ -358,8 +358,16 @@ class Channels:
             raise errors.NotFound(f"this session is not subscribed to {message.name}")
         self._hub.answer(session, message.seq)
 
-    def revoke(self, session: Session, name: str, why: errors.RelayError, prefix: str = "") -> bool:
-        """End a subscription and notify the client. Return False if there was no such subscription."""
+    def revoke(self, session: Session, name: str, why: errors.RelayError, prefix: str | None = None) -> bool:
+        """End a subscription and notify the client. Return False if there was no such subscription.
+
+        Args:
+            prefix: The one prefix to end, of the several that a subscription to a pattern can have. None ends them all.
+        """
+        if prefix is None:
+            known = session.subscriptions.get(name)
+            ended = [self.revoke(session, name, why, each) for each in (("",) if known is None else known.prefixes)]
+            return any(ended)
         if not (
             self._remove_prefix(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
         ):

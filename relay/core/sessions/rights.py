@@ -190,9 +190,7 @@ class SessionRights:
                 continue
             action = _missing(session, session.identity.permissions, name)
             if action and is_allowed(before.permissions, *subscription_request(name)):
-                subscription = session.subscriptions.get(name)
-                for prefix in ("",) if subscription is None else subscription.prefixes:
-                    channels.revoke(session, name, _lost(action, name), prefix)
+                channels.revoke(session, name, _lost(action, name))
 
     def _recheck_registrations(self, session: Session) -> None:
         for key, registration in list(session.registrations.items()):

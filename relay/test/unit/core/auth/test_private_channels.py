@@ -137,6 +137,19 @@ class OtherProtocolTests(TokenCase):
         self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "chat.1", {})
         self.assertEqual([each[0] for each in client.heard()], [36])
 
+    def test_wamp_prefixes_all_end_with_their_token(self):
+        """Prefixes that end within the same segment share one subscription in the core."""
+        self.node.reload(allow_anonymous=True, anonymous=Anonymous(permissions=Permit()))
+        client = WampNode(self.core).client()
+        (session,) = self.core.hub.sessions.values()
+        self.core.sessions.bind(session, "eve")
+        chat = token("eve", {"subscribe": ["chat.**"]}, realm=session.realm.name, exp=self.core.hub.wall() + 2)
+        for prefix in ("chat.", "chat.a", "chat.b"):
+            client.subscribe(prefix, match="prefix", x_token=chat)
+        self.assertEqual([len(each.prefixes) for each in session.subscriptions.values()], [3])
+        self.core.pass_time(3)
+        self.assertEqual((session.ended, session.subscriptions), (False, {}))
+
     def test_events(self):
         events = self.adopt(EventsNode())
         self.assertEqual(events.ask("?channel=chat.1", Authorization=f"Bearer {CHAT}").answer().status, 401)
