@@ -110,6 +110,7 @@ async def authorize_async(session: Session, action: Action, kind: TargetKind, na
     """
     authorize(session, action, kind, name)
     await consult_authorizer(session, action, kind, name)
+    authorize(session, action, kind, name)  # the session's identity may have changed during the wait
 
 
 async def consult_authorizer(session: Session, action: Action, kind: TargetKind, name: str) -> None:

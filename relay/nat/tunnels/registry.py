@@ -119,6 +119,12 @@ class TunnelRegistry:
         door = tunnel.name.door
         return TunnelGrant(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
 
+    def subdomain(self, session: Session, host: str) -> str:
+        """Return the name that ``host`` needs the permission ``expose`` for, or "" if only a quota can allow it."""
+        quota = self.accounts.of(session.identity, self._wheel.clock.seconds()).quota
+        subdomain = host.removesuffix(f".{self.accounts.config.domain}")
+        return subdomain if subdomain != host and self.accounts.has_host(quota, host) is None else ""
+
     def close(self, tunnel: Tunnel, why: str = "") -> None:
         """Close a tunnel to new connections. If ``why`` is given, notify its client."""
         name, session = tunnel.name, tunnel.carrier.session
@@ -186,8 +192,10 @@ class TunnelRegistry:
             return
         carrier.identity = session.identity
         for tunnel in list(carrier.tunnels.values()):
-            if not session_may(session, "expose", "tunnel", tunnel.wanted.name):
-                self.close(tunnel, f"no permission `expose` for {tunnel.wanted.name} any more")
+            for name in filter(None, (tunnel.wanted.name, self.subdomain(session, tunnel.wanted.host))):
+                if not session_may(session, "expose", "tunnel", name):
+                    self.close(tunnel, f"no permission `expose` for {name} any more")
+                    break
 
     def _allowed(self, session: Session, account: Account, wanted: TunnelRequest) -> TunnelRequest:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
@@ -204,10 +212,9 @@ class TunnelRegistry:
         if wanted.kind != "http":
             return msgspec.structs.replace(wanted, name=name)
         host = wanted.host or f"{name}.{domain}"
-        listed = self.accounts.has_host(account.quota, host)
-        subdomain = host.removesuffix(f".{domain}")
-        below = subdomain != host and session_may(session, "expose", "tunnel", subdomain)
-        if not (below if listed is None else listed):
+        subdomain = self.subdomain(session, host)
+        below = bool(subdomain) and session_may(session, "expose", "tunnel", subdomain)
+        if not (below or self.accounts.has_host(account.quota, host)):
             raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
         return msgspec.structs.replace(wanted, name=name, host=host, path=wanted.path.rstrip("/"))
 

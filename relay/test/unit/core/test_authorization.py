@@ -1,7 +1,9 @@
 """Tests that the authorized name is the one acted on, and that private messages reach only their recipients."""
 
 import json
+from types import SimpleNamespace
 
+import attrs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -9,19 +11,24 @@ from relay import errors
 from relay.app import Application
 from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.auth import EVERYTHING, Permit
+from relay.config.tunnels import Tunnels
+from relay.core.authorization import authorize_async
 from relay.core.internode.outbound import addressed, target_of
+from relay.core.permissions import permissions_for
 from relay.core.rooms.gateway import RoomProcedures
 from relay.dialects.mqtt import codec
 from relay.nat.files.procedures import FileProcedures
 from relay.nat.procedures import DirectProcedures
 from relay.nat.signaling import SignalingService
 from relay.nat.tunnels.procedures import TunnelProcedures
+from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.cluster.app_config import AppConfig
 from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import V5, MqttNode, Published
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.tunnels.messages import TunnelRequest
 
 SENDS = ((kinds.PULL, "call"), (kinds.PUSH, "push"))
 
@@ -133,6 +140,21 @@ class ExternalAuthorizerTests(SynchronousTestCase):
             queries = self.authorizer.answer(lambda uri, name=name: uri == name[1:])
             self.assertEqual(queries, [(name[1:], "call", {}), expected], self.eve.answer(seq).body)
             self.assertIn("the authorizer does not allow", denial(self.eve, seq))
+
+    def test_host_of_a_tunnel(self):
+        hub, session = self.core.hub, self.eve.connection.session
+        tunnels = TunnelRegistry(Tunnels(domain="example.org"), None, hub.wheel, None, None, None, bool)
+        wanted = TunnelRequest(kind="http", name="demo", host="shop.example.org")
+        opening = Deferred.fromCoroutine(TunnelProcedures(tunnels).open(SimpleNamespace(session=session), 1, wanted))
+        self.assertEqual([uri for uri, *_ in self.authorizer.answer(lambda uri: uri == "demo")], ["demo", "shop"])
+        self.failureResultOf(opening, errors.Denied)
+
+    def test_permission_lost_while_waiting_for_the_authorizer(self):
+        session = self.eve.connection.session
+        waiting = Deferred.fromCoroutine(authorize_async(session, "call", "room", "game.1"))
+        self.core.sessions.rebind(session, attrs.evolve(session.identity, permissions=permissions_for(Permit(), "")))
+        self.assertEqual(len(self.authorizer.answer(True)), 1)
+        self.failureResultOf(waiting, errors.Denied)
 
     def test_will_is_authorized_again_after_its_session_has_ended(self):
         for allow in (False, True):

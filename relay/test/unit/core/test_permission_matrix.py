@@ -5,6 +5,7 @@ router's frame kinds and the catalog of admin operations. Adding one of these fa
 """
 
 import json
+import os
 import re
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -33,6 +34,7 @@ from relay.config.due import Due, DueRoute
 from relay.config.majula import Majula
 from relay.config.mqtt import Mqtt
 from relay.config.teleport import Teleport
+from relay.config.tunnels import Tunnels
 from relay.core.authorization import AccessRequest, requests_of
 from relay.core.fastpath import route_cache
 from relay.core.identity import Identity
@@ -47,6 +49,8 @@ from relay.http.site import Site
 from relay.nat.ice.strategies import StrategyStats
 from relay.nat.procedures import DirectProcedures
 from relay.nat.signaling import SignalingService
+from relay.nat.tunnels.procedures import TunnelProcedures
+from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.compat.majula.core_adapter import CoreAdapter
 from relay.node.compat.majula.http.api import MajulaApi
 from relay.node.compat.majula.http.auth import ApiAccess
@@ -77,6 +81,7 @@ PUSH = AccessRequest("push", "procedure", "sum")
 PUSH_USER = AccessRequest("push", "user", "bob")
 REGISTER = AccessRequest("register", "procedure", "mine")
 WATCH_USER = AccessRequest("presence", "user", "bob")
+EXPOSE = AccessRequest("expose", "tunnel", "demo")
 BOB = "s-1"
 """The ID of bob's session, which is the first."""
 
@@ -228,8 +233,38 @@ def native(encode, message):
     return perform
 
 
+def tunnel(**wanted):
+    """Open a tunnel, with a stand-in for its public socket."""
+
+    def perform(world):
+        core, hub = world.core, world.core.hub
+        ingress = SimpleNamespace(port=1, url="", changed=tuple, close=tuple, secret_for=lambda tunnel: b"")
+        tunnels = TunnelRegistry(
+            Tunnels(domain="example.org"), core.node, hub.wheel, lambda call: None, lambda name, ports: ingress,
+            os.urandom, bool,
+        )  # fmt: skip
+        application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
+        application.add(TunnelProcedures(tunnels), own=True)
+        hub.provide(application.providers())
+        hub.doors["$tunnel"] = lambda session, name: None
+        world.case.addCleanup(application.stop)
+        eve = core.guest("eve")
+        for name, body in (("$tunnel.carrier", b""), ("$tunnel.open", {"number": 1, "wanted": wanted})):
+            eve.send(kinds.PULL, name, body)
+            world.settle()
+        return bool(tunnels.names)
+
+    return perform
+
+
 def native_rows():
-    return {
+    tunnels = {
+        "tunnel": Row((EXPOSE,), tunnel(kind="http", name="demo")),
+        "tunnel_host": Row(
+            (EXPOSE, EXPOSE._replace(name="shop")), tunnel(kind="http", name="demo", host="shop.example.org")
+        ),
+    }
+    return tunnels | {
         f"{name}_{encode.__name__}": Row(tuple(needs), native(encode, message))
         for name, (message, *needs) in FRAMES.items()
         for encode in (binary_stream, json_lines)
@@ -593,7 +628,7 @@ class CoverageTests(SynchronousTestCase):
 
     def test_every_action(self):
         covered = {each.action for rows in PROTOCOLS.values() for row in rows.values() for each in row.needs}
-        self.assertEqual(covered | {"expose"}, set(ACTIONS))  # tunnels need sockets; see test_tunnels
+        self.assertEqual(covered, set(ACTIONS))
 
     def test_every_frame_kind_of_the_fast_path(self):
         self.assertEqual({message.kind for message, _ in FAST.values()}, set(route_cache.ACTIONS))

@@ -50,8 +50,8 @@ class Timed(SynchronousTestCase):
         door: Any = SimpleNamespace(port=1, url="", changed=tuple, close=tuple, secret_for=lambda _: b"")
         node: Any = SimpleNamespace(push_session=lambda _, message: self.pushed.append(message.body))
         self.registry = TunnelRegistry(
-            Tunnels(quota=quota or Quota()), node, wheel, lambda call: self.clock.callLater(0, call),
-            lambda name, ports: door, os.urandom, bool,
+            Tunnels(quota=quota or Quota(), domain="example.org"), node, wheel,
+            lambda call: self.clock.callLater(0, call), lambda name, ports: door, os.urandom, bool,
         )  # fmt: skip
         self.session = cast(Any, Session())
         self.ticket = self.registry.lease(self.session, "").ticket
@@ -122,6 +122,15 @@ class Timed(SynchronousTestCase):
         self.run_for(46)
         self.assertEqual(visitor.events, ["closed the client was disconnected for too long (tunnels.away_s)"])
         self.assertEqual((self.registry.names, self.registry.carriers, self.tunnel.account.streams), ({}, {}, 0))
+
+    def test_host_needs_its_permission_for_as_long_as_it_is_used(self) -> None:
+        self.begin()
+        self.registry.open(self.session, 2, TunnelRequest(kind="http", name="web", host="shop.example.org"))
+        for allowed, still_open in ((("demo", "web", "shop"), [1, 2]), (("demo", "web"), [1])):
+            self.session.identity = attrs.evolve(self.session.identity, permissions=Permissions(Permit(expose=allowed)))
+            self.run_for(STEP_S)
+            self.assertEqual(list(self.carrier.tunnels), still_open)
+        self.assertIn(b"no permission `expose` for shop", self.pushed[-1])
 
     def test_clients_of_one_user(self) -> None:
         """They leave room for other users; who comes back needs no new place, and who goes frees one."""
