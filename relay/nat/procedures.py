@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -86,9 +87,13 @@ class DirectProcedures:
 
 @app.route("$turn")
 class TurnProcedures:
-    """Issues TURN credentials using ``issue(realm, user)``, which may raise ``Unsupported``."""
+    """Issues TURN credentials, which expire no later than the session's own.
 
-    def __init__(self, hub: Hub, issue: Callable[[str, str], Credentials]) -> None:
+    Args:
+        issue: Called with the realm, the user and the longest lifetime in seconds. It may raise ``Unsupported``.
+    """
+
+    def __init__(self, hub: Hub, issue: Callable[[str, str, float], Credentials]) -> None:
         self._issue = issue
         hub.doors["$turn"] = _may_relay
 
@@ -97,7 +102,9 @@ class TurnProcedures:
         """Return credentials for the node's TURN server. Anonymous sessions share one quota per address."""
         session = ctx.session
         address = "" if session.peer is None else session.peer.address
-        return self._issue(session.realm.name, session.user or f"@{address}")
+        expires_at = session.identity.expires_at
+        left_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.wall())
+        return self._issue(session.realm.name, session.user or f"@{address}", left_s)
 
 
 def _may_relay(session: Session, name: str) -> None:

@@ -115,7 +115,7 @@ class DirectPathService(NodeService):
             self._relays.stop()
         self.turn = self._relays = None
 
-    def _credentials(self, realm: str, user: str) -> Credentials:
+    def _credentials(self, realm: str, user: str, left_s: float) -> Credentials:
         config = self._calls.config.turn
         if self.turn is None or config is None:
             raise Unsupported("this node has no TURN server: its configuration needs a section direct.turn")
@@ -125,7 +125,7 @@ class DirectPathService(NodeService):
             if listener.transport == "stun" and "port" in found.options:
                 scheme, over = "turn" if listener.tls is None else "turns", "udp" if found.kind == "udp" else "tcp"
                 urls[f"{scheme}::{found.options['port']}?transport={over}"] = None
-        return Credentials(tuple(urls), *self.turn.credentials(realm, user), config.credentials_s)
+        return Credentials(tuple(urls), *self.turn.credentials(realm, user, left_s), min(config.credentials_s, left_s))
 
     def _listeners(self) -> tuple[Listener, ...]:
         """Return all of the node's listeners. A secondary worker's configuration lists only those that it serves."""

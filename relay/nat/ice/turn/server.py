@@ -11,6 +11,7 @@ credentials cannot create an allocation, but can maintain an existing one.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
@@ -109,9 +110,9 @@ class TurnServer:
         self._secret = secret
         self._peers = PeerPolicy(config, self._allocator.is_own, self._allocator.own_ports)
 
-    def credentials(self, realm: str, user: str) -> tuple[str, str]:
-        """Return a username and password that are valid for ``credentials_s``."""
-        return accounts.credentials(self._secret, realm, user, self._wall() + self._config.credentials_s)
+    def credentials(self, realm: str, user: str, left_s: float = math.inf) -> tuple[str, str]:
+        """Return a username and password that are valid for ``credentials_s``, or ``left_s`` if that is shorter."""
+        return accounts.credentials(self._secret, realm, user, self._wall() + min(self._config.credentials_s, left_s))
 
     def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:
         """Handle a STUN message other than a binding request."""

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from functools import partial
+from types import SimpleNamespace
 
 import attrs
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.app import Application
 from relay.config import ChannelRule
 from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
+from relay.config.direct import Direct, Turn
 from relay.core.permissions import Permissions
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.persistence import CORE, core_state
 from relay.core.system_topics import NAME as SYSTEM
 from relay.core.system_topics import SystemTopics
+from relay.node.core import CoreService
+from relay.node.nat.direct import DirectPathService
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Core, Guest
 from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, issuer, token
@@ -27,6 +33,8 @@ from relay.test.support.fixtures.token import sign
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.unit.core.test_session_migration import Traveller
 from relay.test.unit.core.test_stored_sessions import Disk
+from relay.test.unit.nat.test_turn import World
+from relay.test.unit.nat.test_upload_access import Services
 from relay.wire import kinds
 
 WIDE = {"subscribe": ["secret.**"], "register": ["secret.**"], "consume": ["secret.**"], "presence": ["**"]}
@@ -65,6 +73,26 @@ class RightsCase(SynchronousTestCase):
         found = guest.take(*UNDO.values())
         self.assertEqual({each.get(kinds.ERROR_CODE) for each in found} - {errors.Denied.code}, set())
         return {(each.kind, each.name) for each in found}
+
+
+class TurnCredentialTests(RightsCase):
+    def test_expire_no_later_than_the_token(self):
+        hub, turn = self.core.hub, Turn(addresses=("192.0.2.1",))
+        application = Application(self.core.node, hub.config.handlers, self.core.clock, hub.metrics)
+        self.addCleanup(application.stop)
+        core = SimpleNamespace(hub=hub, access=None, hooks=set(), provide=partial(application.add, own=True))
+        node = Services({CoreService: core})
+        node.config = msgspec.structs.replace(CONFIG, direct=Direct(turn=turn))
+        service = DirectPathService(node)
+        service.turn = World(credentials_s=turn.credentials_s).server
+        self.patch(service, "_listeners", tuple)
+        hub.provide(application.providers())
+        now = hub.wall()
+        for claims, lifetime_s in (({"exp": now + 300}, 300), ({"exp": now + 9000}, 3600), ({}, 3600)):
+            guest = self.core.guest(token=token("ann", ALL, **claims))
+            reply = msgspec.json.decode(self.ask(guest, kinds.PULL, "$turn.credentials").body)
+            self.assertEqual(reply["expires_in_s"], lifetime_s)
+            self.assertEqual(reply["username"], f"{1000 + lifetime_s}:default/ann")  # the server's clock is at 1000
 
 
 class IdentityChangeTests(RightsCase):
