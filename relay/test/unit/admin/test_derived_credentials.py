@@ -7,14 +7,17 @@ import json
 from twisted.internet.defer import Deferred
 
 from relay.admin.auth import WRONG_KEY_S, hash_of
+from relay.admin.grpc.service import GrpcAdminService
 from relay.admin.rest.api import RestApi
 from relay.admin.schema import traces
 from relay.config.api import Api, ApiKey
+from relay.http.site import Route
+from relay.http2.status import UNAUTHENTICATED, GrpcError
 from relay.test.support.fixtures.api import AWAY, ApiCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
 from relay.test.support.fixtures.events import KEYS, READER, EventsNode
-from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.http import Later, Talk
 from relay.test.support.fixtures.majula_web import WebCase
 
 KEY = "relay_" + "k" * 43
@@ -98,6 +101,30 @@ class DerivedCredentialTests(ApiCase):
             self.assertEqual(len(closed), 1)
             last = self.talk.transport.take().partition(b"event: error\n")[2].partition(b"data: ")[2].splitlines()[0]
             self.assertIn(text, json.loads(last)["message"])
+
+    def test_grpc_trace_ends_with_its_credential(self):
+        async def idle(request, caller):
+            yield await Deferred()
+
+        async def first(replies):
+            return await anext(replies)
+
+        self.desk.take_stream(traces.FOLLOW, idle)
+        service = GrpcAdminService(self.desk, self.node.keys, 10_000, bool, self.core.hub.wheel, {})
+        (follow,) = (each.args[0] for path, each in service.methods.items() if path.endswith("/Trace"))
+        for credential, end in (
+            (token("ann", role="read", jti="one"), lambda: self.node.revoke(token="one")),
+            (KEY, lambda: self.node.reload(api=Api())),
+        ):
+            parsed = Later()
+            self.talk = Talk(Route("GET", "/api/v1/trace", parsed), client=AWAY)
+            self.send("trace", method="GET", Authorization=f"Bearer {credential}")
+            waiting = Deferred.fromCoroutine(first(follow(parsed.requests[0], b"")))
+            self.core.pass_time(3)
+            self.assertNoResult(waiting)
+            end()
+            self.core.pass_time(2)
+            self.assertEqual(self.failureResultOf(waiting, GrpcError).value.code, UNAUTHENTICATED)
 
     def test_events_stream_ends_with_its_key(self):
         events = EventsNode()
