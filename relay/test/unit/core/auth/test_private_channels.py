@@ -140,15 +140,16 @@ class OtherProtocolTests(TokenCase):
     def test_wamp_prefixes_all_end_with_their_token(self):
         """Prefixes that end within the same segment share one subscription in the core."""
         self.node.reload(allow_anonymous=True, anonymous=Anonymous(permissions=Permit()))
-        client = WampNode(self.core).client()
+        client = WampNode(self.core).client({"subscriber": {"features": {"subscription_revocation": True}}})
         (session,) = self.core.hub.sessions.values()
         self.core.sessions.bind(session, "eve")
-        chat = token("eve", {"subscribe": ["chat.**"]}, realm=session.realm.name, exp=self.core.hub.wall() + 2)
-        for prefix in ("chat.", "chat.a", "chat.b"):
-            client.subscribe(prefix, match="prefix", x_token=chat)
-        self.assertEqual([len(each.prefixes) for each in session.subscriptions.values()], [3])
-        self.core.pass_time(3)
-        self.assertEqual((session.ended, session.subscriptions), (False, {}))
+        for prefixes in (("", "a"), ("chat.a", "chat.b")):
+            wide = token("eve", {"subscribe": ["**"]}, realm=session.realm.name, exp=self.core.hub.wall() + 2)
+            ids = [client.subscribe(each, match="prefix", x_token=wide) for each in prefixes]
+            self.assertEqual(len(session.subscriptions), 1)
+            self.core.pass_time(3)
+            self.assertEqual(session.subscriptions, {})
+            self.assertEqual([details["subscription"] for _, _, details in client.heard()], ids)
 
     def test_events(self):
         events = self.adopt(EventsNode())
