@@ -69,14 +69,20 @@ class RoomGateway:
     def _recheck(self, session: Session, before: Identity) -> None:
         """Remove a session from the rooms that it may no longer join. To those rooms, it has disconnected."""
         barred = {room for room in self._barred.pop(session, ()) if not session_may(session, "call", "room", room)}
-        for room, place in list(self.places.get(session, {}).items()):
-            if is_allowed(before.permissions, "call", "room", room) and not session_may(session, "call", "room", room):
-                barred.add(room)
-                self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, messages.AWAY))
-                body = msgspec.json.encode(RoomEvent(room, "", "denied"))
-                self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
         if barred:
             self._barred[session] = barred
+        for room in list(self.places.get(session, ())):
+            if is_allowed(before.permissions, "call", "room", room) and not session_may(session, "call", "room", room):
+                self.bar(session, room)
+
+    def bar(self, session: Session, room: str) -> None:
+        """Remove a session from a room, and keep it out until it has the permission again."""
+        self._barred.setdefault(session, set()).add(room)
+        place = self.places.get(session, {}).get(room)
+        if place is not None:
+            self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, messages.AWAY))
+            body = msgspec.json.encode(RoomEvent(room, "", "denied"))
+            self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
         """Handle a message that a room on ``node`` sent to a local session."""
@@ -219,6 +225,9 @@ class RoomProcedures:
 
         def over(result: Seat | Failure) -> None:
             self._joining -= Counter((session,))
+            if isinstance(result, Seat) and not session_may(session, "call", "room", result.room):
+                self._gateway.bar(session, result.room)
+                result = Failure(errors.Denied(f"the session no longer has the permission `call` for {result.room}"))
             if not seat.called:
                 seat.callback(result)
             elif isinstance(result, Failure) and not isinstance(result.value, errors.RelayError):

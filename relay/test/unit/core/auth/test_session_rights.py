@@ -433,3 +433,16 @@ class RoomTests(RoomCase):
         self.wait(3)
         (left,) = player.guest.take(kinds.PUSH)
         self.assertEqual(msgspec.json.decode(left.body)["name"], "denied")
+
+    def test_permission_lost_while_joining(self):
+        self.count = 3
+        self.start()
+        player = self.player("ann")
+        core, session = self.nodes[-1].core, player.guest.connection.session
+        seq = player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True})
+        self.assertEqual(player.guest.take(kinds.REPLY), [])
+        core.sessions.rebind(session, attrs.evolve(session.identity, permissions=Permissions(Permit())))
+        self.assertRaises(errors.Denied, player.answer, seq)
+        player.guest.take()
+        self.wait(3)
+        self.assertEqual(player.guest.take(), [])
