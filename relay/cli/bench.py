@@ -29,7 +29,10 @@ ENGINE = "engine"
 CLUSTER_SHARE = 0.4
 """The fraction of ``--seconds`` given to each of the ten measurements in a cluster round."""
 FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster", "dialects")
-"""Workloads measured in this process instead of by a load generator. So is ``durable`` without ``--url``."""
+"""The workloads that are measured in this process instead of by a load generator.
+
+The ``durable`` workload is also measured in this process if no ``--url`` is given.
+"""
 WORKLOADS = """\b
 echo             calls to a handler in the node
 fan-out[-paced]  one publisher, many subscribers (paced: 20 messages/s)

@@ -36,7 +36,10 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
 
 
 def _plugins(config: Config, file: str) -> list[str]:
-    """Import the plugins and return the errors. Each is tried alone first, so that one error cannot hide another."""
+    """Import the plugins and return the errors.
+
+    Each plugin is first imported on its own, so that an error in one cannot hide an error in another.
+    """
     look_beside(file)
     handlers = config.handlers
     found = []

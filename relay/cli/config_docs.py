@@ -137,7 +137,10 @@ def _text(shape: inspect.StructType) -> str:
 
 
 def _title(paths: list[str]) -> str:
-    """Title a section by its shallowest path, preferring paths in ``auth`` so that permissions are listed there."""
+    """Return a section's title, which is the shallowest path at which it occurs.
+
+    Paths under ``auth`` are preferred, so that permissions are listed there.
+    """
     path = min(paths, key=lambda each: (not each.startswith("auth."), each.count(".")))
     return f"`{path}`" if path else "Top level"
 

@@ -1,8 +1,10 @@
 """Writes command results to standard output, escaping untrusted text for terminals.
 
 ``show_result`` prints one result. ``Output`` is for queue messages, which must not be acknowledged until a reader has
-them. It waits for a slow reader without blocking the event loop, which would lose the session. On a pipe it also waits
-until the line has been read, because the pipe could buffer a thousand messages of which ``head -1`` shows one.
+them. It waits for a slow reader asynchronously, because blocking the event loop would lose the session.
+
+On a pipe, ``Output`` also waits until the line has been read. Otherwise a thousand messages could be acknowledged while
+they sit in the pipe's buffer, even though ``head -1`` shows only the first.
 """
 
 from __future__ import annotations

@@ -741,7 +741,10 @@ async def open_client(
 
 
 def _collect(page: dict[int, Message], message: Message) -> None:
-    """Add a history event to ``page`` by offset. A request that is repeated in a new session yields duplicates."""
+    """Add a history event to ``page``, keyed by offset.
+
+    The key removes the duplicates that arrive when the request is repeated in a new session.
+    """
     page[message.get(kinds.OFFSET, 0)] = message
 
 

@@ -14,8 +14,10 @@ from relay.client.runtime import Runtime, Task
 from relay.errors import RelayError
 
 RAISED: Final = (Exception, CancelledError)
-"""The exceptions caught from synchronous application code. ``CancelledError`` is included because ``result()`` raises
-it for a cancelled task, and asyncio would then close the connection. ``SystemExit`` and the like propagate.
+"""The exceptions that are caught when calling synchronous application code.
+
+A callback raises ``CancelledError`` if it calls ``result()`` on a cancelled task. Uncaught, that would make asyncio
+close the connection. ``SystemExit`` and similar exceptions propagate.
 """
 
 

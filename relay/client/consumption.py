@@ -256,7 +256,11 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             self._release(delivery)
 
     def goes_on(self) -> bool:
-        """Return whether buffered messages will be processed: a handler, a loop or an unsettled message is active."""
+        """Return whether the application will go on to process the buffered messages.
+
+        It will if the consumer has a handler, if an ``async for`` loop is running, or if the message that the iterator
+        returned last has not been settled yet.
+        """
         in_hand = self._in_hand is not None and not self._in_hand.settled
         return self._handling is not None or in_hand or (self._loop is not None and self._loop() is not None)
 
@@ -285,7 +289,10 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
 
 class _Loop:
-    """The iterator of one ``async for`` loop. A weak reference to it reveals when the loop has exited."""
+    """The iterator of one ``async for`` loop.
+
+    The consumer holds only a weak reference to it, and knows that the loop has exited when that reference is dead.
+    """
 
     __slots__ = ("__weakref__", "_consumption")
 

@@ -56,7 +56,11 @@ class LeaseTracker:
         self._planned = False
 
     def again(self, message: Message) -> bool:
-        """Return True if ``message`` duplicates one that is in progress or finished, after dealing with it."""
+        """Handle ``message`` if it is a duplicate, and return whether it was.
+
+        A duplicate of a message that is still in progress extends that message's lease. A duplicate of a finished
+        message is acknowledged again.
+        """
         offset, accepted_at = message.get(kinds.OFFSET, 0), message.get(kinds.ACCEPTED_AT, 0)
         entry = self._consumption.entry
         known = self._deliveries.get(offset)

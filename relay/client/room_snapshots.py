@@ -8,9 +8,13 @@ from typing import Final, NamedTuple
 from relay.wire.rooms import UNCONFIRMED_MAX, State, StateUpdate, changed
 
 KEPT: Final = 2 * UNCONFIRMED_MAX
-"""The number of snapshots kept, which covers every base that the room may use for a delta."""
+"""The number of snapshots to keep. It covers every snapshot that the room may use as the base of a delta."""
 DRIFT: Final = 0.01
-"""The clock estimate follows the fastest update. Each slower one corrects it by this fraction of its extra delay."""
+"""How strongly a delayed update corrects the estimate of the room's clock.
+
+The estimate is based on the update that arrived fastest. Each slower update moves the estimate by this fraction of its
+extra delay.
+"""
 
 
 class RoomSnapshot(NamedTuple):
@@ -51,7 +55,7 @@ class SnapshotBuffer:
         return True
 
     def time(self, now: float) -> float:
-        """Estimate the room time of an update that would arrive at ``now``."""
+        """Estimate the timestamp, on the room's clock, of an update that would arrive at the local time ``now``."""
         return now - self._lag
 
     def around(self, time: float) -> tuple[State, State, float]:

@@ -201,7 +201,10 @@ class JoinedRoom:
         return self._snapshots.input
 
     def now(self) -> float:
-        """Estimate the timestamp of a state that would arrive now, on the clock of the room's ``step`` method."""
+        """Estimate the current time on the room's clock, which is the clock that the room's ``step`` method sees.
+
+        The result is the timestamp that a state would have if it arrived now.
+        """
         return self._snapshots.time(self._driver.runtime.now())
 
     def around(self, delay_s: float) -> tuple[State, State, float]:

@@ -68,9 +68,10 @@ class UnhandledEvents:
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
     ) -> Position | None:
-        """Move the received position ``found`` back to just before the first unhandled event.
+        """Adjust the position ``found``, which counts all received events, to count only the handled ones.
 
-        Unhandled events are those buffered by ``listeners`` and those still in the effect ``queue``.
+        The result is just before the first event that is buffered by ``listeners`` or still waiting in the effect
+        ``queue``.
         """
         waiting = [each.waiting(name) for each in (*listeners, *self.ended)]
         messages = [each for each in waiting if each is not None]

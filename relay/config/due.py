@@ -1,4 +1,4 @@
-"""Settings for the due game server framework: a listener's ``due`` section, and ``due_cluster``."""
+"""Settings for the "due" game server framework: a listener's ``due`` section, and ``due_cluster``."""
 
 from __future__ import annotations
 

@@ -112,7 +112,10 @@ class PersistentSessionState(SessionState, Protocol):
         """Serialize the state for migration to another node, which will answer the requests still pending."""
 
     def expect(self, frames: int) -> None:
-        """Allow a backlog of ``frames`` frames, missed while disconnected, to be queued regardless of limits."""
+        """Allow ``frames`` extra frames to be queued regardless of limits.
+
+        They are the backlog that the client missed while it was disconnected.
+        """
 
     @property
     def seen(self) -> int:
@@ -168,7 +171,10 @@ class DialectProtocol:
     declines = False
     """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""
     changes_words = False
-    """Whether ``last_words`` can change during a connection. The protocol then calls ``line.changed()``."""
+    """Whether the client's will messages (``last_words``) can change during a connection.
+
+    If so, the protocol calls ``line.changed()`` after each change.
+    """
     answers_cancel = False
     """Whether the client also answers a cancelled call, if only to confirm the cancellation."""
     ends_apart = False
@@ -276,10 +282,10 @@ class DialectProtocol:
         """Handle the removal of a subscription by the server."""
 
     def commanded(self, proof: str, data: bytes) -> bool:
-        """Accept ``data`` that the client sent outside the connection, as HTTP-based protocols do.
+        """Accept ``data`` that the client sent in a separate request, as clients of HTTP-based protocols do.
 
         Returns:
-            False if ``proof`` is not the secret that the client was given, or the protocol has no such side channel.
+            False if ``proof`` is not the secret that the client was given, or if the protocol has no such requests.
         """
         return False
 

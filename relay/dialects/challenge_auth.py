@@ -30,8 +30,9 @@ CHALLENGE_BYTES: Final = 32
 NONCE_BYTES: Final = 16
 SIGNATURE_BYTES: Final = 64
 TO_BE_PROVED: Final = "\0to be proved"
-"""A placeholder password that never matches. It prevents a client from being treated as anonymous when no authenticator
-challenges it.
+"""A placeholder password for a client that expects a challenge. It never matches a real password.
+
+Without it, the client would be treated as anonymous if no authenticator challenged it.
 """
 _TOKEN: Final = re.compile(r"e[w-z0-9_-][\w-]*\.[\w-]+\.[\w-]*", re.ASCII)
 """Matches a JSON Web Token: three base64url parts, the first of which encodes an opening brace."""

@@ -11,7 +11,10 @@ from relay.wire import kinds
 
 
 class _Known:
-    """The most recent body known to be valid JSON. It is usually sent right away, and need not be validated again."""
+    """Remembers the most recent body that was found to be valid JSON.
+
+    That body is usually sent right away, and then does not have to be validated again.
+    """
 
     __slots__ = ("body",)
 

@@ -32,7 +32,10 @@ CHUNKED: Final = -1
 _AUTHORITY: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+(?:%25[\w.~-]+)?\]|[\w.~%-]*)(?::\d{0,5})?", re.ASCII)
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)([^#]*)", re.IGNORECASE)
 REMEMBERED_BYTES_MAX: Final = 1024
-"""Heads up to this size are cached. Clients often repeat them, and parsing costs as much as the rest of HTTP."""
+"""Request heads up to this size are cached.
+
+Clients often repeat the same head, and parsing it costs as much as all other HTTP processing of the request.
+"""
 
 _SPECIAL: Final = frozenset((b"host", b"content-length", b"transfer-encoding", b"connection", b"expect"))
 

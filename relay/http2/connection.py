@@ -42,8 +42,10 @@ GRPC: Final = b"application/grpc"
 TIMEOUT: Final = b"grpc-timeout"
 PING: Final = b"sessions"
 BODIES_BYTES_MAX: Final = 8_388_608
-"""The limit on a connection's incomplete requests, beyond the first window of each. Requests are buffered before
-authentication, so without it a client could hold a maximum-size request in every call.
+"""The limit on the bytes buffered for a connection's incomplete requests.
+
+Each request's initial flow-control window is not counted. Requests are buffered before authentication, so without this
+limit a client could make the node hold a maximum-size request for every call.
 """
 
 Answering = Callable[[GrpcCall], Any]
@@ -168,7 +170,10 @@ class Http2Connection(TimerEntry):
     # --- incoming events ------------------------------------------------------------------------------------------
 
     def _take(self, found: list[events.Event]) -> None:
-        """Handle a batch of events, resets first: h2 has applied them all, so a reset stream is already closed."""
+        """Handle a batch of h2 events, starting with the stream resets.
+
+        h2 has already applied the whole batch, so a stream that is reset later in the batch is closed from the start.
+        """
         ended: set[int] = set()
         for event in found:
             if type(event) is events.StreamReset:
@@ -369,7 +374,10 @@ def _nothing() -> None:
 
 
 def _has_room(bodies: dict[GrpcCall, int], call: GrpcCall, size: int) -> bool:
-    """Reserve ``size`` more bytes for a request if the limit allows. The oldest always may, to avoid deadlock."""
+    """Reserve ``size`` more bytes for a request, and return False if that would exceed the limit.
+
+    The oldest request may always exceed the limit. Otherwise all requests could wait for each other forever.
+    """
     before = bodies.setdefault(call, 0)
     if next(iter(bodies)) is not call and sum(bodies.values()) + size > BODIES_BYTES_MAX:
         return False

@@ -51,13 +51,17 @@ class ProtocolDetector(SetupProtocol):
     __slots__ = ()
 
     def connectionMade(self) -> None:
-        """Hand over immediately if the only protocol's clients may stay silent, unless a TLS handshake is pending."""
+        """Hand the connection over without waiting for data, if its protocol is already certain.
+
+        That is the case if the listener has a single protocol, whose clients may connect without sending anything. With
+        TLS, the handover waits for ``handshakeCompleted``.
+        """
         super().connectionMade()
         if self.arrival.entrance.quiet and not self.arrival.secure:
             self.dataReceived(b"")
 
     def handshakeCompleted(self) -> None:
-        """Hand over after the TLS handshake if the only protocol's clients may stay silent."""
+        """Hand the connection over after the TLS handshake, under the same condition as ``connectionMade``."""
         if self.arrival.entrance.quiet:
             self.dataReceived(b"")
 
@@ -107,7 +111,11 @@ class ProtocolDetector(SetupProtocol):
             self._unknown(data)
 
     def _unknown(self, data: bytes) -> None:
-        """Close with an explanation for gRPC and HTTP clients. A person typing text gets help and a second try."""
+        """Handle first bytes that match none of the listener's protocols.
+
+        gRPC and HTTP clients are sent an explanation before the connection is closed. A person who is typing text is
+        sent a help line and may try once more.
+        """
         if data.startswith(GRPC_FIRST):
             pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
             return

@@ -306,7 +306,7 @@ class PendingConnection:
 
     @property
     def label(self) -> str:
-        """The transport's label, such as ``tcp`` or ``tls``."""
+        """The transport's name for logs and metrics, such as ``tcp`` or ``tls``."""
         if self.channel:
             return "secure"
         carrier = self.entrance.listener.transport

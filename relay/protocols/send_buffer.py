@@ -15,7 +15,7 @@ from typing import Any, Final
 from twisted.protocols.policies import ProtocolWrapper
 
 _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-"""Available on Linux and macOS."""
+"""The socket option TCP_NOTSENT_LOWAT, which is available on Linux and macOS."""
 
 
 def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:

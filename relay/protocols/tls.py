@@ -35,7 +35,10 @@ log = Logger()
 CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20:!aNULL:!eNULL"
 ALPN: Final = (b"http/1.1", b"relay/1")
 HTTP2: Final = b"h2"
-"""The last ALPN choice on gRPC listeners, because browsers offer it too and pages are served over HTTP/1.1."""
+"""The ALPN name of HTTP/2, which gRPC listeners choose only if nothing else matches.
+
+Browsers offer it too, but their pages are served over HTTP/1.1.
+"""
 SESSION_CONTEXT: Final = b"relay"
 """OpenSSL refuses to resume a session with client certificates when this is not set."""
 
@@ -80,7 +83,10 @@ def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
 
 
 def _private_key(options: config.Tls) -> Any:
-    """Load the private key here, because OpenSSL would prompt for its password. May raise ``ConfigError``."""
+    """Load the private key. May raise ``ConfigError``.
+
+    The key is not loaded through OpenSSL's context, which would prompt for the password of an encrypted key.
+    """
     password = str(options.key_password or "").encode() or None
     with open(options.key, "rb") as file:
         data = file.read()

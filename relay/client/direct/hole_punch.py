@@ -31,7 +31,7 @@ from relay.nat.ice.stun import Place
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
 
 ATTEMPT_TICKS_MAX: Final = 1000
-"""Limits an attempt to 25 s, because NATs drop an idle mapping after 30 s."""
+"""Limits an attempt to 25 seconds, because NATs drop an idle mapping after 30 seconds."""
 ASK_TICKS: Final = 4
 RESEND_S_MIN: Final = 0.005
 

@@ -25,7 +25,7 @@ from relay.wire.secure_records import OVERHEAD_BYTES, DatagramOpener, DatagramSe
 MARK: Final = b"\xd3"
 """The first byte of each datagram. No STUN message starts with it."""
 DATAGRAM_BYTES: Final = 1232
-"""Fits the minimum IPv6 MTU, and IPv4 paths through tunnels."""
+"""The maximum datagram size. It fits the minimum IPv6 MTU, and IPv4 paths through tunnels."""
 ASK: Final = b"?"
 YES: Final = b"!"
 END: Final = b"."

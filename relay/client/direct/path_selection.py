@@ -31,8 +31,9 @@ REPEAT_S: Final = 1.0
 """The retry delay after the node temporarily rejects a batch, and the interval for polling the session ID."""
 ATTEMPTS_KEPT: Final = 16
 HASTE_S: Final = 4.0
-"""A caller that starts ``ATTEMPTS_KEPT`` attempts within this time is not backing off, and is rejected. Each attempt
-costs the callee sockets and probes.
+"""The callee rejects a caller that starts ``ATTEMPTS_KEPT`` attempts within this many seconds.
+
+Such a caller is not backing off, and each attempt makes the callee open sockets and send probes.
 """
 
 
@@ -166,7 +167,10 @@ class PathSelector:
             self._failures += 1
 
     def heard(self, lines: list[Line]) -> None:
-        """Process records from either path. An empty list delivers the frames buffered during a pause."""
+        """Process the records that arrived on either path.
+
+        Call this with an empty list to deliver the frames that were buffered during a pause.
+        """
         try:
             for line in lines:
                 if not self.over:
@@ -234,7 +238,10 @@ class PathSelector:
         return "" if welcome is None else welcome.session
 
     def _watch(self) -> None:
-        """Poll for a session change. It ends the relayed path, but the node cannot tell the new session so."""
+        """Check periodically whether the client has a new session, and if so stop using the relayed path.
+
+        The relayed path ends with the old session, and the node has no way to report that to the new session.
+        """
         if self._session_now() == self._session:
             self._timers.after("watch", REPEAT_S, self._watch)
         else:

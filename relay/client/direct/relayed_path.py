@@ -13,7 +13,10 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 WINDOW_BYTES: Final = 393_216
-"""The send window. Even when fully retransmitted, it fits the 1 MiB that the node buffers per receiver by default."""
+"""The size of the send window.
+
+By default, the node buffers 1 MiB for each receiver. The window fits in that even if all of it is retransmitted.
+"""
 BATCH_BYTES: Final = 131_072
 BATCHES_MAX: Final = 4
 LINE_BYTES: Final = 33

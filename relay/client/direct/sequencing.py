@@ -91,7 +91,11 @@ class BinaryEncoding:
         return lines
 
     def whole(self, data: bytes) -> tuple[list[Line], int, int]:
-        """Return the complete records at the start of ``data``, their total size, and the minimum size of the next."""
+        """Split the complete records off the start of ``data``.
+
+        Returns:
+            The records, their total size in bytes, and the minimum size of the incomplete record that follows them.
+        """
         lines: list[Line] = []
         at, size = 0, self.HEAD.size
         while len(data) - at >= size:

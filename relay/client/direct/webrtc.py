@@ -25,7 +25,7 @@ LINE_BYTES_MAX: Final = 60_000
 """Larger records go through the node, because some browsers cannot receive them in one message."""
 ATTEMPT_BEATS_MAX: Final = 60
 SIGNALS_MAX: Final = 256
-"""The limit per attempt. A browser has a few dozen candidates at most."""
+"""The maximum number of signals per attempt. A browser has a few dozen ICE candidates at most."""
 
 Json = dict[str, Any]
 Servers = Callable[[], Awaitable[list[Json]]]

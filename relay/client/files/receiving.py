@@ -35,14 +35,17 @@ if TYPE_CHECKING:
 TRANSFERS_MAX: Final = 16
 """The maximum number of files that are being received or awaiting acceptance."""
 SENDER_TRANSFERS_MAX: Final = 8
-"""The maximum number of those from a single user."""
+"""The maximum number of files from a single user that are being received or awaiting acceptance."""
 IDLE_S: Final = 30.0
 """A transfer that has been idle this long may be evicted by a new one."""
 DIRECT_WINDOW_BYTES: Final = 4_194_304
 
 
 class Incoming(NamedTuple):
-    """An offered file. ``resumed`` is true if part of it is already on disk, so it was accepted before."""
+    """A file that another client has offered.
+
+    ``resumed`` is true if part of the file is already on disk, which means that an earlier offer was accepted.
+    """
 
     user: str
     name: str

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 LONG_S: Final = 600.0
 """The timeout for steps that wait for a person to accept, or for a large file to be verified and synced."""
 DIRECT_PIECE_BYTES: Final = 32_768
-"""Small enough to fit in a browser's data channel message after base64 encoding."""
+"""The size of a piece on a direct path. It fits in a browser's data channel message after base64 encoding."""
 ENVELOPE_BYTES: Final = 1024
 
 

@@ -90,7 +90,11 @@ class Consumers:
         self._requests.ask(message, waiter, now, fate="done", answer=answered, forced=True)
 
     def over(self, queue: str, error: RelayError) -> None:
-        """End a consumer at the server's request. If a request for it is pending, that request's response decides."""
+        """End a consumer because the server has ended it.
+
+        This does nothing while a request for the consumer is pending. The response to that request determines the
+        outcome.
+        """
         entry = self._entries.get(queue)
         if entry is not None and entry.request is None and self._remove(entry):
             self._effects.append(Ended(entry.listener, error))
@@ -120,7 +124,10 @@ class Consumers:
             self._requests.ask(message, waiter, now, forced=True)
 
     def acknowledge_again(self, queue: str, offset: int, now: float) -> None:
-        """Acknowledge a duplicate of a finished message. Errors are ignored: the first ack may have crossed it."""
+        """Acknowledge a redelivered message that the application has already finished.
+
+        Errors are ignored, because the original acknowledgement may have reached the server in the meantime.
+        """
         message = Message(kinds.ACK, queue, fields={kinds.OFFSET: offset})
         self._requests.ask(message, None, now, fate="drop", forced=True, answer=_ignore)
 

@@ -46,7 +46,10 @@ class Credentials:
         self._asked = False
 
     def accepted(self, until: float | None, token: str | None = None) -> None:
-        """Record that the server accepted the current or a refreshed ``token``, which expires at ``until`` if given."""
+        """Record that the server accepted a token, either the current one or a refreshed ``token``.
+
+        ``until`` is the time at which the token expires, if that is known.
+        """
         if token is not None:
             self.token = token
             self._until = _INF

@@ -161,7 +161,11 @@ class Positions:
     # --- InterestObserver -------------------------------------------------------------------------------------------
 
     def asking(self, name: str, options: SubscribeOptions, first: bool) -> SubscribeOptions:
-        """Return the options to send. The original replay is requested only once; a new session uses the position."""
+        """Return the options to send in a subscribe request.
+
+        The replay that the application asked for is requested only once. In a new session, the request asks for the
+        events after the client's current position instead.
+        """
         cursor = self._cursors.get(name)
         if first and (cursor is None or not cursor.away):
             return options

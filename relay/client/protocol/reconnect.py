@@ -40,7 +40,11 @@ FORMS = ("binary", "json")
 KCP_KEYS = frozenset({"cipher", "key", "profile", "error_correction", "mtu"})
 """The ``KcpSettings`` fields that a kcp URL may set in its query."""
 OPEN, FENCED, PROVED = range(3)
-"""Security levels: unprotected, protected by a shared secret or an unverified key, and server authenticated."""
+"""The security levels of an address, from lowest to highest.
+
+``OPEN`` is unprotected. ``FENCED`` is protected by a shared secret or an unverified key. ``PROVED`` means that the
+server is authenticated.
+"""
 FIRST_USE = "first-use"
 AUTO = ("udp", "tcp")
 """The transports that ``auto`` tries, in order of preference. They have the same security level."""
@@ -115,7 +119,10 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def apart(self) -> int:
-        """The flags of the messages that this transport sends out of band, uncounted by the session."""
+        """The flags that make this transport send a message out of band.
+
+        Such messages are not included in the frame counts with which a session is resumed.
+        """
         if self.scheme == "udp":
             return kinds.UNRELIABLE
         # The JSON encoding sends everything on one stream.

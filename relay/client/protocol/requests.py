@@ -218,9 +218,10 @@ class Requests:
             self._effects.append(Notice(message.name, error))
 
     def renewed(self, now: float) -> list[Request]:
-        """Apply each request's fate in a new session, and return the requests to resend.
+        """Handle the pending requests when a new session starts, and return those that must be sent again.
 
-        The send queue must already have set its unsent frames aside.
+        Each request's ``fate``, described in the module docstring, determines what happens to it. The send queue must
+        already have set its unsent frames aside.
         """
         again = []
         for request in list(self._table.values()):

@@ -174,7 +174,10 @@ class SendQueue:
         return lost
 
     def restore(self, now: float) -> None:
-        """Requeue the frames that were set aside, after those offered since, and start sending."""
+        """Requeue the frames that :meth:`renew` set aside, and start sending.
+
+        They are sent after any frames that have been offered since that call.
+        """
         for outgoing in self._aside:
             if not outgoing.dropped:
                 self._append(outgoing)

@@ -137,8 +137,9 @@ class InterestRegistry(Generic[Options]):
         return name in self._entries
 
     def listeners(self, name: str) -> list[Any]:
-        """Return each listener whose pattern matches ``name`` once, or the listeners of the shared subscription
-        ``name``.
+        """Return the listeners whose patterns match ``name``, without duplicates.
+
+        If ``name`` is that of a shared subscription, return the listeners of that subscription.
         """
         if name.startswith(GROUP_PREFIX):
             entry = self._entries.get(name)
@@ -161,7 +162,10 @@ class InterestRegistry(Generic[Options]):
         return any(entry.request is not None for entry in self._entries.values())
 
     def join(self, name: str, listener: Any, options: Options, now: float, renews: bool = False) -> None:
-        """Add ``listener``, which gets ``TokenExpired`` if it ``renews``. Raises ``ConnectionClosed`` after closing."""
+        """Add ``listener`` for a name or pattern. Raises ``ConnectionClosed`` if the client is closed.
+
+        ``renews`` means that the listener can replace its token, so it is sent ``TokenExpired`` when the token expires.
+        """
         if self._requests.closed is not None:
             raise self._requests.closed
         entry = self._entries.get(name)
@@ -200,7 +204,10 @@ class InterestRegistry(Generic[Options]):
             self._effects.append(Resolve(waiter, None))
 
     def over(self, name: str, error: RelayError) -> None:
-        """End an entry at the server's request. If a request for it is pending, that request's response decides."""
+        """End a subscription or registration because the server has ended it.
+
+        If a request for it is pending, the response to that request determines the outcome instead.
+        """
         entry = self._entries.get(name)
         if entry is None:
             return
@@ -240,7 +247,7 @@ class InterestRegistry(Generic[Options]):
     # --- internals --------------------------------------------------------------------------------------------------
 
     def _await_token(self, entry: _Entry[Options], error: RelayError) -> bool:
-        """If ``error`` is an expired token that a listener can replace, ask it to and return True."""
+        """Ask a listener for a new token if ``error`` reports an expired one. Return whether a listener was asked."""
         renewers = [each for each in entry.wanted.values() if each.renews and each.pending is None]
         if not renewers or not isinstance(error, Expired):
             return False

@@ -46,7 +46,8 @@ def in_turn(places: Iterable[str]) -> list[str]:
 class DatagramOpening:
     """A cancellable handle for a datagram connection attempt.
 
-    ``task`` only creates the socket and finishes long before the server responds, so cancelling it is not enough.
+    Cancelling ``task`` would not be enough to stop the attempt: the task only creates the socket, and finishes long
+    before the server responds.
     """
 
     def __init__(self) -> None:

@@ -235,7 +235,7 @@ class QuicConnection:
         self._end(reason)
 
     def named(self, connection_id: bytes, yes: bool) -> None:
-        """Ignore connection IDs, since the socket has only one connection."""
+        """Do nothing when a connection ID is added or retired, because the socket has only one connection."""
 
     # --- internals --------------------------------------------------------------------------------------------------
 

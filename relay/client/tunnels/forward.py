@@ -232,7 +232,10 @@ class _Caller:
 
 
 class _Accepted(asyncio.Protocol):
-    """Buffers a connection to a forwarded port until it has a stream. The loop may read once more after pausing."""
+    """A connection to a forwarded port, whose input is buffered until a stream has been opened for it.
+
+    The buffer may hold several chunks, because the event loop can read once more after reading is paused.
+    """
 
     def __init__(self, caller: _Caller, tasks: Tasks) -> None:
         self._caller = caller

@@ -135,7 +135,10 @@ def _value(text: str, shape: inspect.Type) -> Tree:
 
 
 def _parsed(text: str) -> Tree:
-    """Parse ``text`` as JSON if possible, else as YAML. PyYAML does not combine JSON's escaped surrogate pairs."""
+    """Parse ``text`` as JSON if possible, and otherwise as YAML.
+
+    JSON is tried first because PyYAML does not combine escaped surrogate pairs into one character.
+    """
     try:
         return parse_json(text)
     except json.JSONDecodeError:

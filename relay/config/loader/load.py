@@ -41,7 +41,10 @@ SENT: Final = "configuration"
 """The name that error messages use for a configuration that did not come from a file."""
 
 _PLACEHOLDER: Final = re.compile(r"\$\{([A-Za-z_]\w*)[^}]*\}|\A\$[A-Z_][A-Z0-9_]*\Z")
-"""``${NAME}`` or ``$NAME``. Taken literally, it would be a secret that anyone who can read the file knows."""
+"""Matches ``${NAME}`` or ``$NAME``, an environment variable reference written where a secret belongs.
+
+If such text were used as the secret itself, anyone who can read the file would know the secret.
+"""
 
 
 class SecretText(str):
@@ -265,7 +268,10 @@ def _own(
 
 
 def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
-    """Yield an error for each unknown protocol. The dialect registry defines them, so the schema cannot check."""
+    """Yield an error for each unknown protocol.
+
+    The schema cannot check protocol names, because they are defined by ``relay.dialects.registry``.
+    """
     register_protocols(config)
     for number, listener in enumerate(config.listeners):
         for place, name in enumerate(listener.protocols):

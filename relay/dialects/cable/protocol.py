@@ -214,7 +214,10 @@ def _with(
 
 
 def _before(key: int, value: str, properties: Properties) -> Properties:
-    """Put a property first, so that a sender can neither forge it nor push it past the property limit."""
+    """Add a property at the start of a list of properties.
+
+    In first place, it cannot be forged by the sender or be dropped because the sender has too many properties.
+    """
     properties.pop(key, None)
     return {key: value} | properties
 

@@ -28,7 +28,7 @@ def channel_of(name: str) -> str:
 
 
 def is_private(channel: str) -> bool:
-    """Return whether only a token can open ``channel``."""
+    """Return whether ``channel`` is private, which means that a client needs a token to use it."""
     return channel.startswith("$")
 
 

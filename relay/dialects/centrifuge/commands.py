@@ -173,7 +173,10 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 
 
 def checked(command: Command, empty: bool) -> tuple[int, object]:
-    """Return a command's ID and request. Raises ``CentrifugeProtocolError`` if it is incomplete but not ``empty``."""
+    """Return a command's ID and request.
+
+    Raises ``CentrifugeProtocolError`` if the command is incomplete, unless it is ``empty``, as a pong is.
+    """
     request = command.request()
     if request is None and not empty:
         raise CentrifugeProtocolError(BAD_COMMAND, f"a command must be one of {', '.join(REQUESTS)}")

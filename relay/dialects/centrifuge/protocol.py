@@ -131,9 +131,10 @@ class CentrifugeProtocol(DialectProtocol):
             yield message
 
     def _sent(self) -> None:
-        """Discard a send command, but ping periodically.
+        """Discard a ``send`` command, and ping the client if a heartbeat interval has passed since the last ping.
 
-        The core never pings a client that keeps sending, and the SDK would conclude that the server is gone.
+        The core never pings a client that keeps sending. Without these pings, the SDK would conclude that the server is
+        gone.
         """
         now = self.setting.wall()
         if now - self._pinged_at >= self.setting.timing.heartbeat_s:

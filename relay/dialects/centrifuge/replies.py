@@ -16,8 +16,9 @@ from relay.wire.handshake import HistoryEnd, Members, Subscribed, read
 from relay.wire.message import Message
 
 REFRESH_AHEAD_S: Final = 25.0
-"""How much to shorten the advertised ``ttl``, though never by more than half. SDKs refresh a token only when ``ttl``
-has elapsed, and by then the core would have expired it.
+"""How many seconds to subtract from a token's lifetime in the ``ttl`` sent to the client, up to half of it.
+
+SDKs refresh a token only when ``ttl`` has elapsed. With the full lifetime, the token would have expired by then.
 """
 
 

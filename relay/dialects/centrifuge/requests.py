@@ -67,7 +67,10 @@ class CommandHandler:
         return _HANDLERS[type(request)](self, id_, request)
 
     def _lacks_token(self, request: object) -> bool:
-        """Return whether a command uses a private channel that no token has opened, whatever the permissions are."""
+        """Return whether a command uses a private channel for which the client has presented no token.
+
+        The client's permissions do not replace the token.
+        """
         if isinstance(request, c.Subscribe):
             return is_private(request.channel) and not request.token
         if isinstance(request, c.Publish | c.History | c.Presence | c.PresenceStats) and is_private(request.channel):

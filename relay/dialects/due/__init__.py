@@ -1,1 +1,1 @@
-"""The client and cluster protocols of the due v2 game server framework. See docs/integrations/due.md."""
+"""The client and cluster protocols of version 2 of the "due" game server framework. See docs/integrations/due.md."""

@@ -1,9 +1,9 @@
-"""The frame format of due clients, and the mapping between route numbers and relay names.
+"""The client frame format of the "due" game server framework, and the mapping of route numbers to relay names.
 
     u32 size of the rest │ u8 header (0x80: heartbeat) │ route │ seq │ payload
 
 A heartbeat ends after the header, or carries the server's time as an i64. The byte order and the sizes of route and seq
-are configurable. Route 7 maps to the name ``due.7`` unless the route table gives it another.
+are configurable. Route 7 maps to the name ``due.7`` unless the route table gives it another name.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ class FrameLayout:
         return route if route is not None and route in self._routes else None
 
     def place_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
-        """Choose the route and seq for ``message`` from its metadata, then the arguments, then its name."""
+        """Choose the route and seq with which to send ``message``.
+
+        Its metadata takes precedence over the arguments, and the arguments take precedence over its name.
+        """
         metadata = message.get(kinds.METADATA) or {}
         wanted, wanted_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))
         if wanted is not None and wanted in self._routes:

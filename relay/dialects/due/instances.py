@@ -1,4 +1,7 @@
-"""The gateway and node records in due's service registry, and the routing of client frames to nodes."""
+"""The service registry records of the "due" game server framework, and the routing of client frames to its nodes.
+
+A record describes either a gateway ("gate") or a back-end server ("node").
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,10 @@ class Instance(msgspec.Struct, omit_defaults=True):
 
 
 class RouteTable:
-    """Selects the node that serves a route. ``routes`` holds each route as the first node describes it."""
+    """Selects the node that serves a route.
+
+    ``routes`` holds the definition of each route. If several nodes serve a route, the first node's definition is used.
+    """
 
     def __init__(self, instances: Iterable[Instance] = ()) -> None:
         self.routes: dict[int, Route] = {}

@@ -77,7 +77,10 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         return found
 
     def call(self, packet: Packet) -> Message:
-        """Convert a packet to a call. Calls for one object share an ordering key, so they reach one provider."""
+        """Convert a packet to a call.
+
+        All calls for the same game object have the same ordering key, so that they reach the same provider.
+        """
         body, packet.data = packet.data or b"", b""
         type_ = next((each.type for each in self.options.modules if each.mod == packet.mod), PLAYER)
         fields: Fields = {kinds.ORDERING_KEY: f"{type_}:{packet.obj}", kinds.METADATA: packet.metadata()}

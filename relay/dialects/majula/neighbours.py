@@ -14,7 +14,10 @@ if TYPE_CHECKING:
     from relay.dialects.majula.link import MajulaLinkProtocol
 
 COST_UNMEASURED: Final = 1_000_000_000
-"""The cost of a link in nanoseconds until it is measured. It makes a link that never answers the last choice."""
+"""The cost of a link in nanoseconds until it is measured.
+
+The value is high, so that a link that never answers is chosen last.
+"""
 PROBES_MAX: Final = 8
 """The maximum number of unanswered cost requests per link."""
 

@@ -259,5 +259,8 @@ class Network:
 
 
 def _key(frame: Frame) -> tuple[object, ...]:
-    """Return the key for duplicate detection. It includes the content, because a restarted node counts from 0."""
+    """Return the key by which duplicate messages are detected.
+
+    The key includes the content, because a restarted node numbers its messages from 0 again.
+    """
     return frame.source, frame.version_seq, frame.type, frame.to, frame.invoke_id, frame.data, *(frame.bundle_to or ())

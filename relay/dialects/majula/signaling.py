@@ -41,7 +41,10 @@ REQUEST: Final = "request_kcp_connection"
 NOT_FOUND: Final = "target node not found"
 HEARTBEAT: Final = 1
 REGISTERED: Final = 2
-"""The sequence numbers of the pings that keep heartbeat and register responses in order with other output."""
+"""The sequence numbers of two pings that are sent to the core.
+
+A heartbeat or a registration is answered when its ping is, which keeps that response in order with other output.
+"""
 
 Text = Annotated[str, Meta(max_length=255)]
 

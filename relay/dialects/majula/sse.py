@@ -18,7 +18,10 @@ from relay.wire.handshake import Login
 from relay.wire.message import Message
 
 SILENCE_S: Final = 25.0
-"""The core pings an idle response every three fifths of this time, which gives Majula's 15 seconds."""
+"""The silence timeout of a response.
+
+The core pings an idle response after three fifths of this time, which matches Majula's interval of 15 seconds.
+"""
 
 
 class MajulaSseProtocol(HttpStreamProtocol):

@@ -15,7 +15,10 @@ PEEK_BYTES_MAX: Final = 65_536
 
 
 def outlives(data: bytes) -> bool | None:
-    """Return whether the session resumes an earlier one or outlives its connection, or None if more data is needed."""
+    """Return whether the connection needs a persistent session, or None if more data is needed to tell.
+
+    It does if it resumes an earlier session, or if its session is to outlive the connection.
+    """
     frames = PacketFramer()
     frames.feed(data)
     try:

@@ -144,7 +144,9 @@ class Subscriptions:
         return grant
 
     def grant_for(self, asked_by: str, name: str) -> DeliveryOptions | None:
-        """Return the delivery options for a retained or shared message, which belongs to a single subscription.
+        """Return the delivery options for a retained message or a message of a shared subscription.
+
+        Unlike other messages, such a message belongs to a single subscription.
 
         Args:
             asked_by: The core's name or pattern for that subscription.

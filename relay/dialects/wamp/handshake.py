@@ -38,7 +38,10 @@ class HandshakeAborted(Exception):
 
 
 class ClientFeatures(msgspec.Struct, frozen=True):
-    """The optional features that a client supports, and whether it is Autobahn, which sends no agent name."""
+    """The optional features that a client supports, and whether the client is Autobahn.
+
+    Autobahn sends no agent name by which it could be identified.
+    """
 
     interruptible: bool = False
     revocable: bool = False

@@ -207,7 +207,10 @@ class WampProtocol(DialectProtocol):
         return self._resumable and isinstance(memory, WampSessionState)
 
     def _send_close(self, goodbye: Goodbye) -> None:
-        """Send GOODBYE or ABORT, unless the client should reconnect: either message would stop it from doing so."""
+        """Send GOODBYE or ABORT before closing the connection.
+
+        Nothing is sent if the client should reconnect, because clients do not reconnect after either message.
+        """
         if goodbye.reconnect or self._refusal == SILENCE or self.state == CLOSED:
             return
         text = goodbye.text
@@ -274,7 +277,10 @@ class WampProtocol(DialectProtocol):
         return self.own.last_words()
 
     def close_code(self, reason: int) -> int:
-        """Return 1001 if the client should reconnect, which it does automatically for that code, or else 1000."""
+        """Return the WebSocket close code: 1001 if the client should reconnect, and otherwise 1000.
+
+        Clients reconnect automatically after code 1001.
+        """
         return GOING_AWAY if kinds.CLOSE_REASONS[reason][1] else 1000
 
     # --- writing ----------------------------------------------------------------------------------------------------

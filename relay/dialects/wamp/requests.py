@@ -17,7 +17,10 @@ CODES: defaultdict[type, int] = defaultdict(lambda: 48, {
 
 
 class PendingRequests:
-    """Pending requests, keyed by sequence numbers of their own because clients may reuse request IDs."""
+    """The pending requests of one client.
+
+    They are keyed by sequence numbers that this class assigns, because clients may reuse their request IDs.
+    """
 
     __slots__ = ("_asked", "_seq")
 

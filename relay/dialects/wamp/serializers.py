@@ -52,7 +52,10 @@ class Serializer(Protocol):
 
 
 class _Newest:
-    """Caches the most recent JSON body with its codec and tail. It is usually sent right away, without reparsing."""
+    """Caches the most recently received JSON body, with its codec and tail.
+
+    That body is usually sent right away, and then does not have to be parsed again.
+    """
 
     __slots__ = ("body", "codec", "tail")
 

@@ -127,7 +127,10 @@ def _try(listener: Listener, port: int) -> OSError | None:
 
 
 def folders(config: Config) -> Iterator[tuple[str, bool]]:
-    """Yield a message for each directory that is not writable, with a flag that is true if it affects every user."""
+    """Yield ``(message, for_all_users)`` for each directory that the node cannot write to.
+
+    ``for_all_users`` is true if the path is missing or is not a directory, and false if this user lacks permission.
+    """
     named = {"data": Path(config.data).absolute()}
     if config.log.file:
         named["log.file"] = Path(config.log.file).absolute().parent

@@ -69,7 +69,10 @@ def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]
 
 
 def _private_channels(config: Config) -> Iterator[str]:
-    """Warn about permissions that were written to open Centrifuge's ``$`` channels, which need a token."""
+    """Warn about permissions that allow subscribing to Centrifuge's private (``$``) channels.
+
+    The permission is not enough, because those channels also require a subscription token.
+    """
     auth = config.auth
     permits = [(f"auth.jwt {each.name!r}", each.permissions) for each in auth.jwt]
     permits += [(f"auth.http {each.name!r}", each.permissions) for each in auth.http]
@@ -102,7 +105,10 @@ def _proxies(config: Config) -> Iterator[str]:
 
 
 def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
-    """Return whether an undeclared proxy could expose the listener. With ``anonymous``, not only HTTP matters."""
+    """Return whether a proxy that the configuration does not mention could expose this local listener.
+
+    Only HTTP-based protocols are considered, unless the listener allows ``anonymous`` sessions.
+    """
     if listener.protocols == ("proxy",):
         return False
     if listener.transport != "stream" or not (anonymous or {"http", "websocket", "admin"} & set(listener.protocols)):

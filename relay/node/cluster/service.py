@@ -131,10 +131,10 @@ class ClusterNodeService(NodeService):
         self.exchange.delivery.meeting.begin(self._expected, within_s)
 
     def _expected(self) -> list[int]:
-        """Return the nodes that clients must wait for at start-up.
+        """Return the nodes that this node must wait for at start-up before it serves clients.
 
-        A non-voting member returns itself until it has joined, however long that takes, because it does not know about
-        revoked tokens before then.
+        A non-voting member returns its own number until it has joined the cluster, however long that takes. That keeps
+        clients waiting, because the member does not know about revoked tokens before it has joined.
         """
         section, dialers = self._service.config, self._service.message_links.dialers
         if section.is_member:

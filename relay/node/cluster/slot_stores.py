@@ -140,7 +140,10 @@ class SlotStores:
     def share_sessions(
         self, core: CoreService, exchange: MessageExchange, own: ISessionStore | None
     ) -> ReplicatedSessions:
-        """Replicate stored sessions and wills so that they outlive the node. ``own`` is its previous local store."""
+        """Replicate stored sessions and wills, so that they survive the loss of this node.
+
+        ``own`` is the local session store that the node used before, if any.
+        """
         first = self._dice.getrandbits(LIFE_BITS - 1)
         store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
         replicated = ReplicatedSessions(core.hub, core.sessions, store)

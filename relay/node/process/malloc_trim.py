@@ -14,7 +14,10 @@ from typing import Final
 from relay.admin.metrics import resident_bytes
 
 HEAPS: Final = 2
-"""The arena limit, instead of glibc's eight per core. Threads mostly wait for the disk or the GIL anyway."""
+"""The maximum number of arenas. glibc's default is eight per core.
+
+Two are enough, because the node's threads mostly wait for the disk or the GIL.
+"""
 M_ARENA_MAX: Final = -8
 PAUSE_S: Final = 10.0
 """The minimum interval between trims, each of which walks all free blocks."""
@@ -22,11 +25,17 @@ GROWTH_BYTES: Final = 1 << 20
 GROWTH_SHARE: Final = 1 / 128
 """Trimming is skipped until the process has grown by both this fraction and ``GROWTH_BYTES``."""
 ALONE_S: Final = 300.0
-"""The maximum interval between trims, because freed memory does not show in the process's size."""
+"""The maximum interval between trims.
+
+The heap is trimmed this often even if the process has not grown, because its size does not reveal freed memory.
+"""
 
 
 def share_heaps() -> None:
-    """Limit future threads to ``HEAPS`` shared arenas, because trimming cannot shrink the top of a thread's arena."""
+    """Make threads that start from now on share at most ``HEAPS`` arenas.
+
+    Fewer arenas retain less memory, because trimming cannot shrink the top of a thread's arena.
+    """
     library = ctypes.CDLL(None)
     if hasattr(library, "malloc_trim") and "MALLOC_ARENA_MAX" not in os.environ:
         library.mallopt(M_ARENA_MAX, HEAPS)

@@ -20,7 +20,10 @@ ROWS_MAX: Final = 10_000
 
 
 class ConnectionCountService(NodeService):
-    """Exchanges one worker's counts with the others. The address "" covers connections not counted by address."""
+    """Exchanges one worker's connection counts with the other workers.
+
+    Connections that are not counted per address are counted together under the empty address.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         assert node.place is not None

@@ -215,7 +215,10 @@ class SharedStateService(NodeService):
         work.take("values", None, self._begins)
 
     def _begins(self, worker: int, _: None, answer: Answer) -> None:
-        """Let a worker start only after worker 0, which may be waiting for its cluster and for revoked tokens."""
+        """Answer a worker's request for the initial state, but only once worker 0 has finished starting.
+
+        Worker 0 may still be waiting for its cluster and for the list of revoked tokens.
+        """
         meeting = self._exchange.delivery.meeting
         if meeting.over:
             self._send_values(worker, None, answer)

@@ -60,10 +60,10 @@ class SharedSockets:
         return found
 
     def give_up(self, number: int) -> None:
-        """Close the TCP sockets of a worker that will be down for a while, so that the others get its connections.
+        """Close the TCP sockets of a worker that will be down for a while, so that other workers get its connections.
 
-        Privileged ports stay open because they could not be bound again, and UDP sockets so that datagrams keep their
-        worker.
+        Sockets on privileged ports stay open, because they could not be bound again. UDP sockets also stay open, so
+        that each client's datagrams continue to reach the same worker.
         """
         for made in self._made.values():
             each = made[number]

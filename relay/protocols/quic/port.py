@@ -208,7 +208,10 @@ class QuicPort(ConnectionPort[QuicTransport]):
             self._service(transport)
 
     def _sweep(self) -> None:
-        """Schedule the deadlines that fall before the next sweep. An idle connection has only distant ones."""
+        """Schedule the connection deadlines that fall before the next sweep.
+
+        An idle connection has only later deadlines, so it needs no timer.
+        """
         now = self.now_s()
         for transport in list(self.transports):
             timer = transport.link.connection.get_timer()

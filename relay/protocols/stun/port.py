@@ -60,7 +60,11 @@ class StunPort(DatagramPort):
             allocation.channel_data(run)
 
     def claims(self, datagram: bytes, place: Address) -> bool:
-        """Claim STUN messages by their cookie, and channel data, which resembles QUIC, by the sender's allocation."""
+        """Return whether a datagram on a shared address is a STUN message or TURN channel data.
+
+        STUN messages are recognized by their magic cookie. Channel data resembles QUIC, so it is claimed only if the
+        sender has a TURN allocation.
+        """
         return is_stun(datagram) or (0x40 <= datagram[0] < 0x80 and place in self.allocations)
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:

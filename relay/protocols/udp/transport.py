@@ -82,7 +82,10 @@ class UdpTransport(DatagramTransport):
         self.challenged_at = 0.0
         self.token = b""
         self.bufferSize = port.queue_bytes_max
-        """Pause the producer when more bytes than this wait for the send window. If 0, when the window is full."""
+        """The producer is paused when more than this many bytes are waiting for space in the send window.
+
+        If this is 0, the producer is paused as soon as the window is full.
+        """
         self.joins_writes = True  # Each frame is a separate datagram anyway.
         self._head = bytes((PACKET,)) + connection
         self._sealer: DatagramSealer | None = None

@@ -1,1 +1,4 @@
-"""Runs relay as a gate (gateway) or a node in a cluster of the due game framework. See docs/integrations/due.md."""
+"""Runs relay in a cluster of the "due" game server framework, as a gate (gateway) or a node (back-end server).
+
+See docs/integrations/due.md.
+"""

@@ -1,4 +1,6 @@
-"""TCP links between due's gates and nodes. The frame format is in ``relay.dialects.due.link``.
+"""TCP links between the gates (gateways) and nodes of the "due" game server framework.
+
+The frame format is in ``relay.dialects.due.link``.
 
 Each side opens its own connection. An incoming link expects a handshake, passes requests to a ``LinkHandler``, and is
 closed if it goes silent or sends an invalid frame. An outgoing link connects on its first request and expects a reply
@@ -176,7 +178,10 @@ class IncomingLink(_Link):
             raise RemoteProtocolError(f"a link begins with one handshake; an id has 1-{ID_CHARACTERS_MAX} characters")
 
     def too_large(self, error: FrameTooLarge) -> None:
-        """Drop the frame. due's gates forward client frames of any size, and one must not break the shared link."""
+        """Drop an oversized frame and keep the link open.
+
+        Gates forward client frames of any size, and a single client must not be able to break the link that all share.
+        """
         if not self.id:
             raise error
         self._links.warn("large", f"a frame from {self.id!r} is dropped: {error}")

@@ -172,7 +172,10 @@ class RemoteClient:
             self._peers.tell(self._gate, request)
 
     def closed(self, reason: int) -> None:
-        """Have the gate disconnect the client, unless the core closed it because this node is unavailable."""
+        """Ask the gate to disconnect the client, because the core has ended its session.
+
+        The client stays connected to the gate if the reason is that this node is draining or unavailable.
+        """
         self.may_return = reason in (kinds.DRAIN, kinds.UNAVAILABLE)
         if not self.may_return:
             request = Request(link.DISCONNECT, 0, link.CONNECTION, self._cid)

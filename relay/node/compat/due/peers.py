@@ -1,4 +1,4 @@
-"""The known due gates and nodes, and the outgoing link to each."""
+"""The known gates (gateways) and nodes in a cluster of the "due" framework, and the outgoing link to each."""
 
 from __future__ import annotations
 

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOKED_AT_MAX: Final = 16
-"""Each second, at most this many times ``majula.topics_max`` channels are scanned, and as many procedures."""
+"""Limits the scan for topics and functions to announce, which runs every second.
+
+It covers at most ``LOOKED_AT_MAX * majula.topics_max`` channels, and the same number of procedures.
+"""
 
 
 class CoreAdapter:

@@ -209,7 +209,11 @@ class ProxyRuntime:
         return "" if not ports or "443" in ports else f":{ports[0]}"
 
     def _own_address(self) -> str:
-        """Return an address at which the built-in proxy trusts a local external proxy, or "" if there is none."""
+        """Return the address to which a local external proxy can forward requests for the built-in proxy.
+
+        It is the address of the first listener that has trusted proxies and uses neither TLS nor the PROXY protocol, or
+        "" if there is no such listener.
+        """
         for listener in self._listeners():
             found = endpoint(listener.address)
             if listener.tls is None and listener.proxies.trusted and not listener.proxy_protocol:

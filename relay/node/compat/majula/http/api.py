@@ -137,7 +137,10 @@ def parameters(request: Request, body: bytes) -> Args:
 
 
 async def _as_majula(outcome: Awaitable[Args]) -> Args:
-    """Await an operation and map its errors to Majula's statuses, which is 500 for most well-formed requests."""
+    """Await an operation, and convert its errors to the HTTP statuses that Majula uses.
+
+    Majula responds with 500 to most errors unless the request itself is malformed.
+    """
     try:
         return await outcome
     except errors.Unsupported as error:
