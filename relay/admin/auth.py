@@ -170,9 +170,10 @@ class ApiKeyAuthenticator:
         return key
 
     def _evict_oldest(self, caller: Caller, once: bool) -> None:
-        """Evict the oldest temporary key of the same kind if the limit is reached, preferring the caller's own.
+        """If there are too many temporary keys of one kind (tickets or login keys), evict the oldest of that kind.
 
-        Anyone with a client token can obtain tickets, and must not be able to log an operator out that way.
+        The caller's own keys are evicted first. The two kinds are limited separately because anyone with a client token
+        can obtain tickets, and must not be able to log an operator out that way.
         """
         if len(self._issued) < self._config.logins_max:
             return
@@ -208,7 +209,10 @@ class ApiKeyAuthenticator:
         return None if known is None else attrs.evolve(known, address=address, expires_at=before.expires_at)
 
     def review(self, identity: Identity) -> Identity:
-        """Raise ``Unauthenticated`` if the key behind an identity from ``session_identity`` has changed or is gone."""
+        """Check an identity that ``session_identity`` created.
+
+        Raises ``Unauthenticated`` if its API key has since been changed or removed.
+        """
         if identity.source not in self._sources:
             raise Unauthenticated(KEY_ENDED)
         return identity

@@ -1,7 +1,7 @@
 """Cursor-based pagination of large in-memory collections, without blocking the reactor.
 
-In a scan of 100,000 names, one comparison rules out most of them, because they sort after the page collected so far.
-Only the rest are matched against the search text and the caller's permissions.
+Even a scan of 100,000 names is cheap: most names sort after the page collected so far, and a single comparison rules
+each of them out. Only the rest are matched against the search text and the caller's permissions.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ def chosen(pattern: str, search: str) -> Callable[[str], bool]:
 def named(
     known: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
 ) -> Iterable[Any]:
-    """Return the keys of ``known`` that need scanning. Literal names in ``only`` or ``pattern`` are looked up."""
+    """Return the keys of ``known`` that have to be scanned.
+
+    If ``only`` or ``pattern`` gives literal names, just those are looked up, which avoids a full scan.
+    """
     if not only and (not pattern or is_pattern(pattern)):
         return known
     return [key for key in map(key_of, only or (pattern,)) if key in known]

@@ -191,5 +191,8 @@ def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
 
 
 def _constant_factory(value: Any) -> Callable[[], Any]:
-    """Return a factory that shares one default among all calls, as Python does. msgspec rejects mutable defaults."""
+    """Return a factory that always returns the same default value.
+
+    msgspec rejects mutable defaults, so they have to be wrapped. All calls share the value, as with any Python default.
+    """
     return lambda: value

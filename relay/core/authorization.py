@@ -61,7 +61,10 @@ class ExternalAuthorizer(Protocol):
 
 
 def is_allowed(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> bool:
-    """Return whether ``permissions`` allow ``action`` on a target. A pattern is allowed if all its matches are."""
+    """Return whether ``permissions`` allow ``action`` on a target.
+
+    If the target is a pattern, every name that it matches must be allowed.
+    """
     rule = permissions.rules[action]
     return rule.all or (rule.allows_user(name) if kind in USER_KINDS else rule.allows(name))
 
@@ -75,11 +78,12 @@ def require(permissions: Permissions, action: Action, kind: TargetKind, name: st
 def session_may(session: Session, action: Action, kind: TargetKind, name: str) -> bool:
     """Return whether ``session`` may perform ``action`` on a target now.
 
-    Every source of a session's rights is consulted here. One that applies to a single channel belongs after the
-    identity's permissions, so that the fast paths, which know only those, fall back to this function.
+    This checks the identity's permissions first, and then the tokens that the session's subscriptions were made with.
+    The fast paths know only the identity's permissions, and fall back to this function if those do not allow a request.
+    Any new source of rights for a single channel must therefore also be checked here, after the permissions.
 
-    That includes the tokens of the session's subscriptions. Anything that lasts, and so could outlive such a token,
-    must be checked with ``require`` against the identity's permissions instead.
+    Do not use this function for a lasting right, which could outlive a subscription's token. Call ``require`` with the
+    identity's permissions instead.
     """
     if is_allowed(session.identity.permissions, action, kind, name):
         return True
@@ -127,9 +131,10 @@ def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
 
 
 class Delegation(NamedTuple):
-    """A sender's patterns for one action, in a form that the receiver's node can check.
+    """The permission patterns of a sender for one action, which travel with a message to another node.
 
-    Only that node knows whose session an ID refers to, and which procedures the receiver has registered.
+    The receiver's node has to do the check, because only that node knows which user a session ID belongs to and which
+    procedures the receiver has registered.
     """
 
     action: Action
@@ -166,7 +171,11 @@ def authorize_handlers(session: Session, action: Action, name: str, receivers: l
 
 
 def _require_session(rule: Rule, action: Action, session_id: str, receiver: Session | None) -> None:
-    """Check a session under its user's name, or under its ID if it has no user. The error does not reveal the user."""
+    """Raise ``Denied`` unless the sender may address a session.
+
+    The permissions are matched against the session's user name, or against its ID if it has no user. The error does not
+    reveal the user name.
+    """
     if not rule.allows_user((receiver.user if receiver is not None else "") or session_id):
         raise _denial(rule, action, "session", session_id)
 
@@ -214,9 +223,10 @@ def is_explicitly_allowed(permissions: Permissions, action: Action, name: str, p
 
 
 def pattern_reaches(pattern: str, channel: str) -> bool:
-    """Return whether a subscription to ``pattern`` receives the messages of ``channel``, which it matches.
+    """Return whether a subscription to ``pattern`` receives the messages of a matching ``channel``.
 
-    A response topic is private, so a pattern reaches it only by spelling out its secret.
+    It does unless the channel is an MQTT response topic. Those are private, so the pattern must contain the topic's
+    secret segment literally.
     """
     return not channel.startswith(RESPONSE_CHANNEL_PREFIX) or pattern.split(".", 2)[:2] == channel.split(".", 2)[:2]
 

@@ -154,7 +154,10 @@ class IRealmObserver(Protocol):
 
 
 class ChannelPatterns(PatternTable[Channel]):
-    """The subscribed patterns of a realm. ``match`` leaves out those that may not reach the channel."""
+    """The subscribed patterns of a realm.
+
+    ``match`` omits patterns that may not receive a channel's messages; see ``authorization.pattern_reaches``.
+    """
 
     def _find(self, name: str) -> list[Channel]:
         return [each for each in super()._find(name) if pattern_reaches(each.name, name)]
@@ -204,7 +207,10 @@ class Realm:
         return not session.asleep and (len(sessions) == 1 or self.awake(user) == 1)
 
     def leave(self, session: Session) -> bool:
-        """Remove a session, because it ended or is being rebound. Return True if it was its user's last online one."""
+        """Remove a session that has ended or is being bound to another user.
+
+        Return True if the user now has no other session online.
+        """
         self.sessions.pop(session, None)
         user = session.user
         sessions = self.users.get(user)

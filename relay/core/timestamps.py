@@ -8,7 +8,10 @@ from relay.errors import BadBody
 
 SECONDS_MIN: Final = 1_000_000_000
 SECONDS_MAX: Final = 100_000_000_000
-"""Values in this range are taken to be seconds (September 2001 to the year 5138), not milliseconds (early 1970s)."""
+"""The upper end of the range in which a timestamp is assumed to be in seconds by mistake.
+
+As seconds, the range covers September 2001 to the year 5138. As milliseconds, it would fall in the early 1970s.
+"""
 
 
 def check_ms(name: str, value: int) -> int:

@@ -66,7 +66,9 @@ class IRemoteNodes(Interface):
         """Return the other nodes, including recently lost ones."""
 
     def groups(realm: str, name: str) -> dict[str, tuple[int, ...]]:
-        """Return the shared subscriptions that match channel ``name``, each with the bits of its members' nodes."""
+        """Return the shared subscriptions that match channel ``name``, each with the node bits of the nodes that have
+        members.
+        """
 
     def find(realm: str, target: Target, passed: int = 0) -> int:
         """Return a bitmask of the nodes that host ``target``, or 0 if there are none.
@@ -79,7 +81,7 @@ class IRemoteNodes(Interface):
         """Choose the node that should handle a call. Return its bit, or 0 for this node or if there is no provider.
 
         Args:
-            own: This node's providers, as returned by ``Procedures.offer``.
+            own: This node's providers, as returned by ``ProcedureRouter.offer``.
             passed: Bitmask of nodes to skip because they turned out to have no provider.
         """
 
@@ -87,7 +89,10 @@ class IRemoteNodes(Interface):
         """Return the policy with which other nodes provide procedure ``name``, or "" if none does."""
 
     def prevails(realm: str, name: str) -> bool:
-        """Return whether a higher-numbered node provides ``name``. It wins if two register exclusively at once."""
+        """Return whether a node with a higher number provides the procedure ``name``.
+
+        If two nodes register an exclusive provider at the same time, the node with the higher number wins.
+        """
 
     def pull(
         node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[[Message | None], object]
@@ -107,12 +112,16 @@ class IRemoteNodes(Interface):
     ) -> None:
         """Announce a session of ``user`` before it starts, and call ``function`` once the other nodes know of it.
 
-        ``function`` then decides whether to start the session. Sessions of the same ``device`` ("" if unnamed) on other
-        nodes are ended. With ``refuse`` they stay, and ``function`` receives an error instead.
+        ``function`` then decides whether to start the session. ``device`` is the session's device name, or "" if it has
+        none. If other nodes have sessions of the same device, those sessions are ended. If ``refuse`` is true, they are
+        kept instead, and ``function`` receives an error.
         """
 
     def moved(session: str, here: bool) -> None:
-        """Record whether a migrated session is on this node, although its ID names another node."""
+        """Record that a session has migrated to this node or has left it again.
+
+        Such a session cannot be located by its ID, which names the node on which it started.
+        """
 
     def knows(what: str) -> bool:
         """Return whether all other nodes support the feature ``what``, which older versions of relay lack."""
@@ -180,7 +189,10 @@ class ILocalNode(Interface):
         """
 
     def devices() -> Iterator[tuple[str, str, str, str]]:
-        """Yield the realm, user, name and age (as in an ``older`` target) of each device that has a session."""
+        """Yield the realm, user, device name and session age of each device that has a session.
+
+        The age is a sortable string from ``relay.core.internode.outbound.age_of``.
+        """
 
     def ask(question: PresenceQuery, done: Callable[[Any], None]) -> None:
         """Answer a presence query about this node. ``done`` receives the result or a ``RelayError``."""

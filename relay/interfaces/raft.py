@@ -123,7 +123,10 @@ class IRaftGroup(Interface):
         """Remove ``node`` from the group. Its ID is never reused: a new disk gets a new ID. Leader only."""
 
     def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:
-        """Take a snapshot now, and compact the entries that two snapshots cover. ``done`` receives the index."""
+        """Take a snapshot now, and discard the log entries that are covered by two snapshots.
+
+        ``done`` receives the log index of the new snapshot.
+        """
 
 
 class IRaftReceiver(Interface):

@@ -14,7 +14,10 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 LOOK_S: Final = 0.25
-"""Seconds between clock comparisons, and thus the longest that a jump can delay a wall-clock deadline."""
+"""Seconds between comparisons of the system clock with the monotonic clock.
+
+This is also the longest that a clock jump can delay a wall-clock deadline.
+"""
 STEP_S: Final = 0.25
 """Smaller differences are not reported until they add up to this."""
 STEP_LOGGED_S: Final = 2.0

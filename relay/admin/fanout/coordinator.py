@@ -34,7 +34,10 @@ RequestT = TypeVar("RequestT", bound=Request)
 ReplyT = TypeVar("ReplyT", bound=Reply)
 Handler = Callable[[Any, "Caller"], Any]
 Answers = dict[int, Reply | errors.RelayError]
-"""Replies by node number. ``NotFound`` means that the node has no matching data; other errors, that it failed."""
+"""Each node's reply or error, by node number.
+
+``NotFound`` means that the node has no matching data. Any other error means that the node failed.
+"""
 
 ALL: Final = "all"
 HERE: Final = "here"
@@ -241,7 +244,10 @@ def _replies(answers: Answers, own: int) -> list[Reply]:
 
 
 def _missing(answers: Answers) -> dict[int, str]:
-    """Return the reason for each node that did not respond, or that has a worker that did not."""
+    """Return the nodes that are missing from the result, each with the reason.
+
+    A node is missing if it, or one of its workers, did not respond.
+    """
     found: dict[int, str] = {}
     for process, each in sorted(answers.items()):
         if not isinstance(each, Reply | errors.NotFound):

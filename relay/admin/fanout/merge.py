@@ -49,7 +49,11 @@ def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
 
 @functools.cache
 def _node_fields(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
-    """Return the fields that hold a node number (paired with None) or contain structs that do (with their type)."""
+    """Return the fields that have to be filled in with a node number.
+
+    A field that holds the number itself is paired with None. A field that contains structs with such a field is paired
+    with the type of those structs.
+    """
     found: list[tuple[str, type[Reply] | None]] = []
     for each in _fields(kind):
         if _extra(each)["number"] == _NUMBER:
@@ -90,7 +94,10 @@ def _first(values: Sequence[Any]) -> Any:
 
 
 def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:
-    """Return a rule that applies ``fold`` to numbers, or element-wise to series aligned at their ends."""
+    """Return a merge rule that combines values with ``fold``.
+
+    Time series are combined element by element, aligned at their newest values.
+    """
 
     def rule(values: Sequence[Any]) -> Any:
         if not isinstance(values[0], tuple):

@@ -5,8 +5,8 @@ at which a node's page ended. A page of 50 therefore costs 50 rows from each nod
 every node, so it stays valid when rows come and go and whichever node receives the next request.
 
 When the list is sorted by a count, a row's position is set by the node with the highest count for it. The displayed
-count is a sum, so the row is also fetched by name from nodes that rank it beyond their page. If it turns out to rank
-before the cursor on one of them, it was on an earlier page and is skipped.
+count is the sum over all nodes, so the row is also fetched by name from each node whose page did not include it. If the
+row ranks before the cursor on one of those nodes, it has already appeared on an earlier page and is skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from relay.admin.schema.base import PAGE_MAX, Pages, Reply
 from relay.errors import RelayError
 
 ROUNDS_MAX: Final = 10
-"""How many rounds of already-seen rows to skip before returning an empty page with a cursor."""
+"""The maximum number of rounds of requests that may return only rows from earlier pages.
+
+After that, the caller gets an empty page and a cursor from which to continue.
+"""
 
 Answers = Mapping[int, Reply | RelayError]
 """Replies by node number."""
@@ -94,8 +97,9 @@ async def _read(
     """Index the rows of each node's page.
 
     Returns:
-        Each node's rows by key; the earliest position of each key; and the position and last row of the page that ends
-        earliest, or None if no node has more rows.
+        A tuple of three values. The first holds each node's rows by key. The second maps each key to its earliest sort
+        position on any node. The third is the position and last row of the page that ends earliest, or None if no node
+        has more rows.
     """
     rows: dict[int, dict[Key, Any]] = {}
     positions: dict[Key, SortKey] = {}

@@ -55,7 +55,9 @@ KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, 
 PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
 """The kinds whose body belongs to the application."""
 READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
-"""Kinds that are not traced when they come from the admin API, because the console polls with them."""
+"""Read-only frame kinds. They are not traced when they come from the admin API, because the console sends them
+constantly.
+"""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 
 StepName = Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "answered", "refused"]

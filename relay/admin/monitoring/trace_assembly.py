@@ -21,13 +21,22 @@ from relay.util.timer_wheel import TimerWheel
 
 WAIT_S: Final = 0.5
 CALL_S: Final = 11.0
-"""How long a call's fragments wait. The first fragment arrives with the reply, or after ten seconds without one."""
+"""How long the fragments of a call wait for the fragment from the caller's node.
+
+That node sends its fragment when the call is answered, or after ten seconds without an answer.
+"""
 WAITING_MAX: Final = 1000
-"""Limits both pending fragments (further ones are shown alone) and finished traces (further ones are skipped)."""
+"""The maximum number of pending fragments, and also of finished traces.
+
+Beyond the limit, a new fragment is shown on its own without waiting, and a finished trace is skipped.
+"""
 
 
 class TraceFragment(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """One node's part of a message trace, as sent between nodes. Fragments that share a mark belong together."""
+    """One node's part of a message trace, as sent between nodes.
+
+    Fragments belong to the same trace if they have a mark (a trace ID or a message offset) in common.
+    """
 
     shown: Annotated[TraceShown, field(1, "the steps recorded on that node")]
     marks: Annotated[tuple[str, ...], field(2, "identifiers that match it to other fragments")] = ()

@@ -10,10 +10,16 @@ from relay.http.message import Request
 
 
 def from_other_page(request: Request) -> bool:
-    """Return True if the headers show a cross-origin request. That includes "same-site": another localhost port."""
+    """Return True if the headers show that a page from another origin made the request.
+
+    Requests that the browser labels "same-site" count too, because they may come from another port on localhost.
+    """
     return origin.from_other_page(request.get(b"sec-fetch-site"), request.all(b"referer"), request.all(b"host"))
 
 
 def browser_would_tell(request: Request) -> bool:
-    """Return True if ``from_other_page`` is reliable for this host. If not, a local address proves nothing."""
+    """Return True if a browser would send the headers that ``from_other_page`` relies on to this host.
+
+    If it would not, a request from a local address may still have been made by a foreign web page.
+    """
     return origin.gets_fetch_site(request.get(b"host") or b"")

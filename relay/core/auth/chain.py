@@ -230,7 +230,10 @@ class AuthenticatorChain:
     def _try_from(
         self, hello: Hello, peer: IPeer, realm: str, first: int, why: Declined | None
     ) -> Identity | Awaitable[Identity]:
-        """Try the authenticators from index ``first`` onwards. ``why`` is the first ``Declined`` error so far."""
+        """Try the authenticators from index ``first`` onwards.
+
+        ``why`` is the first ``Declined`` error so far, which is reported if no authenticator accepts the client.
+        """
         for index in range(first, len(self._chain)):
             try:
                 found = self._chain[index].authenticate(hello, peer)
@@ -281,7 +284,9 @@ class AuthenticatorChain:
     def _finalize(
         self, authenticator: IAuthenticator, identity: Identity, hello: Hello, peer: IPeer | None, realm: str
     ) -> Identity:
-        """Fill in the realm and source. Raises ``Unauthenticated`` if it is revoked or ``hello`` names another realm.
+        """Fill in the identity's realm and source.
+
+        Raises ``Unauthenticated`` if the identity has been revoked, or if ``hello`` asks for a different realm.
         """
         found = identity.realm or realm
         if hello.realm and hello.realm != found:
@@ -303,7 +308,10 @@ class AuthenticatorChain:
 def _authenticators(
     config: Auth, reactor: Reactor, agent: IAgent | None, threads: ThreadPool, unix_time: Callable[[], float],
 ) -> dict[str, list[IAuthenticator]]:
-    """Build the authenticators for configured credentials, keyed by kind. JWT and HTTP entries also go by name."""
+    """Build the authenticators for the configured credentials.
+
+    The result is keyed by kind of authenticator. JWT and HTTP authenticators can also be looked up by their name.
+    """
     static = StaticAuthenticator(config.static, PasswordCheckPool(reactor, threads, config.scrypt_threads_max))
     known: dict[str, list[IAuthenticator]] = {kind: [] for kind in KINDS}
     keyed = KeyAuthenticator(config.keys)

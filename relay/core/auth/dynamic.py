@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 NAME: Final = "procedure"
 TICKET: Final = "ticket"
 WAMP_ACTIONS: Final = {"presence": "subscribe", "push": "call", "broadcast": "call"}
-"""The actions that the authorizer knows by WAMP's name. It receives all others under their own."""
+"""The actions that are sent to the authorizer under a WAMP name. All other actions keep their relay name."""
 
 
 class Principal(msgspec.Struct):
@@ -172,7 +172,7 @@ def authorizer_for(auth: Auth, role: str) -> Procedures | None:
 
 
 class AuthorizerQuery(NamedTuple):
-    """The arguments for the authorizer procedure after the session. This is also the key of a cached result."""
+    """The arguments that follow the session in a call to the authorizer procedure. Also used as the cache key."""
 
     uri: str
     action: str
@@ -180,7 +180,10 @@ class AuthorizerQuery(NamedTuple):
 
 
 def install_authorizer(hub: Hub, router: Router) -> None:
-    """Route the node's requests past the authorizer, unless that is already so. It follows configuration changes."""
+    """Install the plugin that sends requests to the authorizer, unless it is already installed.
+
+    The plugin picks up later configuration changes by itself.
+    """
     if hub.authorizer is None:
         hub.authorizer = ProcedureAuthorizer(hub, ProcedureCaller(hub, router))
         hub.hooks.add(hub.authorizer)
@@ -252,7 +255,10 @@ class ProcedureAuthorizer:
 
 
 def _query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
-    """Describe a request in WAMP's terms. A target that WAMP does not have is also given as an option of its kind."""
+    """Convert a request to the arguments that a WAMP authorizer expects.
+
+    WAMP only has channels and procedures. Any other target is also passed as an option, such as ``queue: NAME``.
+    """
     action, kind, name = request
     options = () if kind in ("channel", "procedure") else ((kind, name),)
     wamp_action = WAMP_ACTIONS.get(action, action)

@@ -28,7 +28,10 @@ _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 class Declined(Unauthenticated):
-    """Passes the client on to the next authenticator. The message is reported only if none accepts it."""
+    """Raised by an authenticator to let the next one try.
+
+    The client sees the error message only if no authenticator accepts it.
+    """
 
 
 class KeyReplaced(Unauthenticated):
@@ -36,7 +39,10 @@ class KeyReplaced(Unauthenticated):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """An issuer's description of a session. An empty ``user`` leaves it unbound; an empty ``realm`` is the default."""
+    """The session details that a token or an auth webhook provides.
+
+    If ``user`` is empty, the session has no user. If ``realm`` is empty, the session is in the default realm.
+    """
 
     user: str | int
     realm: str = ""

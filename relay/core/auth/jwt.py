@@ -4,8 +4,8 @@ The checks run in this order: size, format, algorithm, absence of critical exten
 ``nbf`` (with ``leeway_s``), and audience. The algorithm must be both configured and the key's own: a token's header can
 select a key but never change how it is used. ``none`` is not supported.
 
-Until the signature and issuer are verified, the token may belong to another issuer, so a failure passes it to the next
-authenticator. After that, a failure is final.
+If a check fails before the signature and issuer are verified, the next authenticator is tried, because the token may
+belong to another issuer. If a later check fails, the client is rejected.
 
 Claims map to the identity as follows:
 
@@ -54,7 +54,10 @@ TRIED_MAX: Final = KEYS_MAX
 HEADERS_MAX: Final = 64
 HEADER_LETTERS_MAX: Final = 512
 SECONDS_LATEST: Final = 253_402_300_799
-"""The end of the year 9999 in Unix seconds. Read as milliseconds, it falls in 1978."""
+"""The end of the year 9999 in Unix seconds.
+
+Any timestamp in milliseconds from after 1978 is larger than this, which tells the two units apart.
+"""
 
 EXPIRE_AT: Final = "expire_at"
 """The claim that overrides the session's expiry, for protocols that set ``ends_apart``."""

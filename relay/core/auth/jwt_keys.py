@@ -6,7 +6,8 @@ Each key has exactly one algorithm, determined by the key and never by the token
     EC on P-256        ES256        Ed25519                EdDSA, also called Ed25519 (RFC 9864)
 
 A key set is fetched on first use and again once it is older than ``cache_s``. Concurrent logins share one request. An
-unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds, so that invented IDs are cheap.
+unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds, so that made-up IDs cannot cause a
+flood of requests.
 
 If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. Without one, logins fail with
 ``AuthUnavailable``. A set with no usable keys means that the issuer has withdrawn them, so it invalidates the previous

@@ -1,10 +1,11 @@
-"""Links each identity to the configuration entry that vouches for it, so that it can be checked again later.
+"""Links each identity to the configuration entry that authenticated it, so that it can be checked again later.
 
 When an authenticator accepts a client, the chain records the entry in ``Identity.source``. The value depends on the
 entry's secret and not on its position or permissions. It is therefore the same on every node and after a restart, and
 it disappears from the table exactly when the entry is removed or its secret is replaced.
 
-The credential itself is never kept. Identities from plugins have no source, and only expire or are revoked.
+The credential itself is never kept. Identities from plugins have no source, so they become invalid only by expiring or
+being revoked.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ JWT: Final = "jwt"
 ANY_ROLE: Final = "procedure"
 """The source of identities from an authenticator procedure that may assign any role."""
 DIGEST_CHARACTERS: Final = 12
-"""Enough to notice a changed secret. A source is not proof of anything, so it need not resist collisions."""
+"""The length of the digest in a source name.
+
+The digest only has to reveal that a secret has changed. It authenticates nobody, so it need not resist collisions.
+"""
 
 
 def source_name(kind: str, *parts: object) -> str:
@@ -46,7 +50,10 @@ def source_name(kind: str, *parts: object) -> str:
 
 @attrs.frozen
 class Entry:
-    """What a configuration entry gives its sessions. ``subscriptions`` is None if they come from the credential."""
+    """The permissions and subscriptions that a configuration entry gives its sessions.
+
+    ``subscriptions`` is None if the subscriptions come from the client's credential instead.
+    """
 
     permit: Permit
     subscriptions: tuple[str, ...] | None = None
@@ -166,6 +173,9 @@ class CredentialSources:
 
 
 def _may_bind(permit: Permit, identity: Identity) -> bool:
-    """Return whether ``identity`` is bound to another user, and ``permit`` is what allows that rather than a plugin."""
+    """Return whether the session was bound to a different user than it logged in as, and ``permit`` allows that.
+
+    A plugin can bind a session without such a permission, in which case the result is False.
+    """
     rebound = identity.user not in ("", identity.owner)
     return rebound and is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user)

@@ -420,7 +420,9 @@ class Channels:
 
 
 def _without_history(rule: ChannelRule) -> ChannelRule:
-    """Return the rule for an event with chosen receivers. It is not stored, because any subscriber can read a history.
+    """Return the channel rule to use for an event that is restricted to certain receivers.
+
+    Such an event is not stored in the history, because every subscriber could read it there.
     """
     return msgspec.structs.replace(rule, history=None)
 

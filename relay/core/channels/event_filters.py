@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 BURST_S: Final = 0.1
 """The burst allowed by ``max_rate``, in seconds' worth of events. The timer wheel cannot pace more finely."""
 EARLY: Final = 0.1
-"""The fraction of an interval by which an event may be early, to tolerate jitter from a publisher at the same rate."""
+"""The fraction of an interval by which an event may arrive early.
+
+This tolerates timing jitter when a publisher sends at exactly ``max_rate``.
+"""
 WAIT_S_MAX: Final = 3600.0
 """The longest timer for a rate-limited event. With a tiny ``max_rate``, the true wait could overflow."""
 
@@ -193,7 +196,7 @@ class EventFilter:
 
 
 def reconsider(session: Session, subscription: Subscription) -> None:
-    """Add ``subscription`` to its channel's selective subscriptions, or remove it, to match its current state."""
+    """Update whether the channel lists ``subscription`` as selective, meaning that it does not receive every event."""
     channel = subscription.channel
     special = subscription.recovery is not None or subscription.behind > 0 or subscription.selector is not None
     known = channel.selective is not None and session in channel.selective

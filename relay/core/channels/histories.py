@@ -60,11 +60,15 @@ class HistoryPolicy:
         self.options = options
         self.store: IHistory | None = None
         self.keep: Callable[[str, Message, int, Retention], None] | None = None
-        """The store's fast append method, set if the store accepts events directly and the rule does not alter them."""
+        """The store's fast append method. It is set only if the store accepts event objects and the channel's rule does
+        not modify events.
+        """
         self.durable = apart or options.kind != "memory"
         """Whether writes are asynchronous, so that delivery has to wait for them."""
         self.shared = False
-        """Whether all nodes share one history. Its store then notifies each node through ``HistoryManager.told``."""
+        """Whether all nodes share one history. If so, the store reports each publication to every node by calling
+        ``HistoryManager.told``.
+        """
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
@@ -400,9 +404,10 @@ class HistoryManager:
         return True
 
     def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
-        """Disconnect the subscribers of shared histories for which this node missed publications, so that they recover.
+        """Disconnect the subscribers of channels on which this node missed publications from a shared history.
 
-        This happens when the node was disconnected or lagging. ``has(realm, channel)`` selects the affected channels.
+        The clients then reconnect and recover the missing events. A node misses publications when it lags or loses its
+        connection to the store. ``has(realm, channel)`` returns whether a channel is affected.
         """
         for name, realm in self._hub.realms.items():
             for channel in realm.channels.values():

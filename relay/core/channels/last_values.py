@@ -7,8 +7,8 @@ A value is written at the end of the reactor iteration if its publisher is waiti
 ``WRITE_S``. Publishing an empty body deletes the last value. A value with a restricted audience stays in memory,
 because the audience cannot be stored.
 
-The table also holds the last values of channels with history, so that patterns find them. Their history stores them;
-the table does not write them or reject their publication.
+The table also holds the last values of channels with history, so that patterns find them. Those values are stored with
+the history, so the table neither writes them to disk nor rejects a publication for lack of space.
 
 Every change is numbered. A new subscriber first goes live, and then receives the values that have not changed since.
 Nothing is missed or duplicated, and the table can keep changing while a slow reader consumes a million values.
@@ -57,7 +57,10 @@ TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
 
 
 class LastValueEntry:
-    """One channel's last value. ``event`` is None once it is deleted, and ``number`` identifies its latest change."""
+    """One channel's last value.
+
+    ``event`` is None once the value has been deleted. ``number`` identifies the latest change to the entry.
+    """
 
     __slots__ = ("at_ms", "event", "expires_ms", "name", "number", "realm", "size")
 
@@ -101,8 +104,9 @@ class LastValueCache:
         """Make ``event`` the last value of its channel, which must not have a history.
 
         Raises:
-            Full, LimitExceeded: If it does not fit, unless it ``arrived`` from another node.
-            BadBody, FilterError: If it could not be sent to subscribers later.
+            Full, LimitExceeded: If the value exceeds the size limits. Not raised if ``arrived`` is true, which means
+                that the event came from another node.
+            BadBody, FilterError: If the value could not be sent to subscribers later.
         """
         now_ms = int(self._hub.wall() * 1000)
         if event.get(kinds.FILTERS) is not None:
@@ -131,7 +135,10 @@ class LastValueCache:
             self._write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
 
     def keep(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
-        """Cache a last value that is stored elsewhere. If it does not fit, remove the channel's outdated value."""
+        """Cache a last value that is stored elsewhere, such as in a history.
+
+        If there is no space for it, the channel's previous value is removed, because it is now out of date.
+        """
         refused = self._set(realm, event, at_ms, expires_ms) if event.body else ""
         if refused and self._log_throttle.due("full") is not None:
             log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=refused)
@@ -301,7 +308,10 @@ class LastValueCache:
     # --- look-ups -------------------------------------------------------------------------------------------------
 
     def find(self, realm: str, pattern: str) -> list[LastValueEntry]:
-        """Return the entries that match a name or pattern, unordered. They are live, so read them with ``event_of``."""
+        """Return the entries that match a name or pattern, in no particular order.
+
+        The entries can still change or expire, so use ``event_of`` to read their current values.
+        """
         table = self._realms.get(realm)
         if table is None:
             return []

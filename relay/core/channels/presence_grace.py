@@ -27,7 +27,11 @@ Gone = Callable[["AbsentMember"], None]
 
 
 def away_for(reason: int) -> float:
-    """Return the ``away_s`` for a close reason: 0 if the client may return or was replaced, otherwise infinity."""
+    """Return the ``away_s`` argument of ``Presence.left`` for a close reason.
+
+    It is 0, which starts a full grace period, if the client may return or its session was replaced. Otherwise it is
+    infinity, which skips the grace period.
+    """
     return 0.0 if reason == kinds.REPLACED or kinds.CLOSE_REASONS.get(reason, ("", False))[1] else math.inf
 
 
@@ -66,7 +70,10 @@ class _Channel:
 
 
 class PresenceGrace:
-    """Tracks a node's absent members. ``gone`` is called for each that does not return, after it is removed."""
+    """Tracks the channel members on this node that are in their grace period.
+
+    If a member does not return in time, it is removed and then passed to the ``gone`` callback.
+    """
 
     def __init__(self, wheel: TimerWheel, gone: Gone) -> None:
         self._wheel = wheel

@@ -61,7 +61,10 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
 
 
 class PublishBatch:
-    """The context for a batch of appends, attached only to the first one. ``size`` is the total size of the frames."""
+    """The context for a batch of history appends.
+
+    Only the first append of the batch refers to it. ``size`` is the total size of the batch's frames.
+    """
 
     __slots__ = ("plan", "publisher", "sender", "seqs", "size")
 

@@ -75,7 +75,10 @@ class RecoveryLimiter:
             self._queue.append(begin)
 
     def takes(self, session: Session, free: int = 0) -> bool:
-        """Return whether the peer's backlog is at most one page, or ``free`` bytes if that is larger."""
+        """Return whether the peer is ready for another page.
+
+        It is ready if the data queued for it is no larger than one page or ``free`` bytes, whichever is more.
+        """
         peer = session.peer
         return peer is None or peer.queued_bytes() <= max(free, self._hub.config.history.page_bytes_max)
 

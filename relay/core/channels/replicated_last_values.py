@@ -3,9 +3,9 @@
     log ─▶ learn ─┬▶ table                            store ─▶ found ─▶ table, unless it has a newer value
                   └▶ later, once the channel has been quiet for ``QUIET_MS``
 
-Live events travel between nodes before they reach the log, so for a channel that just changed, the log may be out of
-date. Once the channel is quiet, the log is authoritative and identical on all nodes. Values from the log are not sent
-to subscribers, which already received them live.
+Live events reach other nodes before they are written to the Raft log, so the log may be out of date for a channel that
+has just changed. Once the channel is quiet, the log is authoritative and identical on all nodes. Values from the log
+are not sent to subscribers, which already received them live.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ STEP: Final = 2000
 GONE_MAX: Final = 10_000
 """The number of deletions remembered, so that older values from the store do not undo them."""
 QUIET_MS: Final = 3000
-"""The time after which the log must include a live value, which is written within ``last_values.WRITE_S``."""
+"""How long a channel must be quiet before its latest live value is assumed to be in the log.
+
+A live value is written to the log within ``last_values.WRITE_S``.
+"""
 AGAIN_S: Final = 1.0
 HANDED_S: Final = 60.0
 """The delay before values imported into the cluster are deleted from the local store."""

@@ -86,7 +86,10 @@ class SubscriptionGrants:
         return len(self._timers)
 
     def of_token(self, realm: str, token_id: str) -> dict[tuple[Session, str], Identity]:
-        """Return the subscriptions that were made with a token, as (session, name), each with the token's identity."""
+        """Return the subscriptions that were made with a token.
+
+        Each is identified by its session and channel name, and comes with the identity in its token.
+        """
         return dict(self._by_token.get((realm, token_id), ()))
 
     def set(self, session: Session, name: str, grant: SubscriptionGrant | None) -> None:

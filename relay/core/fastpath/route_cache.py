@@ -102,7 +102,8 @@ class CachedRoute:
 class FastPath:
     """A node's fast path state. The C code reads its slots and calls its methods.
 
-    The methods defined before ``rest`` must not change anything that the C code has already read.
+    The C code calls the methods that appear above ``rest`` in this class while it is routing a frame, so they must not
+    change any state that it has already read.
     """
 
     __slots__ = (

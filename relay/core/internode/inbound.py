@@ -33,14 +33,14 @@ ALONE: Final = frozenset(
 )
 """Kinds of target that only this node handles. Any messages that they cause count as originating here."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""Maps a forwarded target's ``text`` to its value for the next hop.
+"""Counts how often a message has been forwarded, by mapping the ``text`` of its target to the next hop's ``text``.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
 directories from forwarding it forever.
 """
 
 Outcome = tuple[int, int] | Deferred[int]
-"""How many sessions a message addressed and how many it reached, or a Deferred that fires with the latter."""
+"""The numbers of sessions that a message addressed and reached, or a Deferred that fires with the number reached."""
 
 
 @implementer(ILocalNode)
@@ -187,7 +187,10 @@ class LocalNode:
         return reached if self.moves.elsewhere.tell(realm, further, message, None, counted) else None
 
     def _is_here(self, message: Message) -> bool:
-        """Return whether the member in a presence event is subscribed here, meaning that its session has migrated."""
+        """Return whether the member in another node's presence event is subscribed on this node.
+
+        If it is, its session has migrated here.
+        """
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
 
@@ -238,7 +241,10 @@ class LocalNode:
             raise errors.Unsupported(f"unsupported query {question.what!r} from another node")
 
     def occupied(self, realm: str, name: str, occupied: bool) -> None:
-        """Notify watchers that a channel or user with no local sessions became occupied or vacant on other nodes."""
+        """Notify local watchers that a channel gained its first member on other nodes, or lost its last.
+
+        This applies only to channels with no local members. The channel may be a user's presence channel.
+        """
         presence = self._router.presence
         if name.startswith(USER_PREFIX):
             presence.users.tell(realm, name.removeprefix(USER_PREFIX), occupied)

@@ -140,10 +140,10 @@ def age_of(session: Session) -> str:
 def publish_elsewhere(
     hub: Hub, realm: str, event: Message, message: Message, kept: bool, publisher: Session | None, done: Done | None
 ) -> int:
-    """Send a publication to other nodes, and return the count that ``IRemoteNodes`` reports.
+    """Send a publication to other nodes, and return the number of nodes involved.
 
-    If ``kept`` is true, the original request ``message`` goes to every node, and each stores it under its own offset.
-    Otherwise only ``event`` is sent.
+    ``kept`` means that every node stores the channel's history. The original request ``message`` is then sent to all
+    nodes, and each stores it under an offset of its own. Otherwise only ``event`` is sent.
     """
     assert hub.elsewhere is not None
     audience = None

@@ -34,7 +34,11 @@ if TYPE_CHECKING:
 
 PEEK_DEFAULT: Final = 20
 NUMBER_MAX: Final = (1 << 63) - 1
-"""A cluster could not decode a command with a larger number, which would block all later commands from this node."""
+"""The largest message number that a request may contain.
+
+A cluster could not decode a Raft command with a larger number, and that command would block all later commands from
+this node.
+"""
 CHUNK: Final = 500
 CHUNK_BYTES: Final = 8_388_608
 """Approximate size of the dead letters that are requeued or removed in one store batch."""

@@ -63,7 +63,10 @@ class Consumer:
         self.held_bytes += entry.size
 
     def lose(self, entry: WindowEntry) -> None:
-        """End the lease on a message, which still uses a credit. Does nothing if the consumer has settled it."""
+        """End the consumer's lease on a message, unless the consumer has already settled it.
+
+        The message continues to use one of the consumer's credits.
+        """
         if self.held.get(entry.number) is entry:
             self.held[entry.number] = None
             self.held_bytes -= entry.size

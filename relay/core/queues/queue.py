@@ -225,7 +225,10 @@ class Queue:
                 self.desk.outcomes.give_back(entry, None, "delivering failed")
 
     def renew(self, consumer: Consumer) -> None:
-        """Resume delivery to a reconnected consumer, and restart its leases, even expired ones not yet redelivered."""
+        """Resume delivery to a consumer that has reconnected, and restart its leases.
+
+        An expired lease is restarted too, provided that its message has not been redelivered.
+        """
         consumer.cut = False
         for number, entry in consumer.held.items():
             if entry is None:

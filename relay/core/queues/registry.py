@@ -37,7 +37,10 @@ log = Logger(namespace="relay.core.queue_store")
 INBOX: Final = "$inbox"
 """The name by which clients and queue rules refer to a user's inbox."""
 WEBHOOKS: Final = "$webhook."
-"""The prefix of webhook queues. Webhooks access the store directly, so counters kept here would go stale."""
+"""The name prefix of webhook queues.
+
+Webhooks access the store directly, so the registry does not keep counts for these queues: they would go stale.
+"""
 SINKS: Final = "$bridge."
 """The prefix of bridge outboxes, which also access the store directly."""
 
@@ -199,7 +202,10 @@ class QueueRegistry:
             self._schedule()
 
     def busy(self, queue: Queue) -> bool:
-        """Return whether pending settlements block delivery. If so, ``queue`` is run again once they drop."""
+        """Return whether delivery must pause because too many settlements are waiting to be stored.
+
+        If so, ``queue`` resumes delivery automatically once fewer are waiting.
+        """
         if self.settling < self._hub.config.queue_limits.pending_max:
             return False
         self._stalled[queue] = None

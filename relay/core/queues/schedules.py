@@ -34,8 +34,10 @@ if TYPE_CHECKING:
 LATE_S: Final = 60.0
 """A job this late still runs, regardless of ``missed_s``: the node may have been busy or the host suspended."""
 CORRECTED_S: Final = 3 * 3600.0
-"""A larger backward jump means that the clock was wrong, so its earlier readings are discarded, as cron does. Otherwise
-a host that boots with its clock years ahead would block jobs until that date.
+"""If the clock jumps back by more than this, jobs forget which due times they have already handled.
+
+Such a jump means that the clock was wrong, and cron treats it the same way. Otherwise, a host that boots with its clock
+years ahead would run no more jobs until that date.
 """
 LOOK_S_MAX: Final = 3600.0
 """The longest interval between checks."""

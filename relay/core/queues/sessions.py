@@ -120,11 +120,13 @@ class QueueSessions:
     def consume_anew(
         self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
     ) -> None:
-        """Register a cluster session's consumer, which claims exactly the messages in ``held``.
+        """Register a consumer in a cluster. ``held`` lists all the messages that its client currently holds.
 
-        The reply is delayed until those messages are leased to it, because its next frame may settle them. Its node
-        forwards no deliveries before the reply, so any other message leased to it has not reached the client and is
-        requeued.
+        The reply is delayed until those messages are leased to the consumer, because the client may acknowledge them in
+        its next frame.
+
+        Any other message that is leased to the consumer is requeued. The client cannot have received it, because the
+        session's node forwards no deliveries until it has the reply.
         """
         consumer = self._enter(session, message)
         queue = consumer.queue

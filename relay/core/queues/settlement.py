@@ -35,7 +35,7 @@ class SettlementHandler:
     def __init__(self, desk: QueueRegistry) -> None:
         self._registry = desk
         self._extra_callbacks: dict[WindowEntry, list[Done]] = {}
-        """The callbacks of further acks for claimed messages that are already being settled."""
+        """Callbacks for duplicate acks, which arrive while a claimed message is already being settled."""
 
     # --- requests from consumers --------------------------------------------------------------------------------------
 

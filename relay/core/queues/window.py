@@ -10,9 +10,9 @@ memory: the delayed messages that are due soonest, and the first blocked ones. T
 window remembers only the number from which to reload them. It reloads delayed messages at ``passed_due``, and blocked
 ones when no message with their key is left in memory.
 
-Memory use is therefore bounded however large the queue is. A queue with far more scheduled messages than fit is
-rescanned once per half window of them. A rescan for a key stops at the first message with that key, then jumps forward
-to ``high`` (see ``leap``).
+Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
+it is rescanned each time half a window of them has become due. A rescan for a key stops at the first message with that
+key, then jumps forward to ``high`` (see ``leap``).
 
 For each ordering key, only the first message is ready, leased or retrying; the others are blocked. A message that is
 not due and has never been delivered does not block its key.
@@ -94,7 +94,10 @@ class WindowEntry(TimerEntry):
 
 
 class OrderingKeyQueue:
-    """The messages with one ordering key. Only ``first`` may be delivered; ``others`` is a heap of those it blocks."""
+    """The messages that share an ordering key.
+
+    Only ``first`` may be delivered. ``others`` is a heap of the messages that are waiting for it.
+    """
 
     __slots__ = ("first", "others")
 
@@ -139,7 +142,7 @@ class QueueWindow:
         self.lines: dict[str, OrderingKeyQueue] = {}
         self.gone: dict[int, WindowEntry] = {}
         self.stale: set[int] = set()
-        """Numbers that were settled during a read, which may therefore still return them."""
+        """The numbers of messages that were settled during the current store read. The read may still return them."""
         self.cursor = 0
         self.seen = 0
         """The highest number that a read has returned."""
@@ -293,7 +296,9 @@ class QueueWindow:
         return self._leave_key_queue(entry) if entry.key else None
 
     def settled(self, entry: WindowEntry, reading: bool) -> None:
-        """Drop a message whose settlement the store confirmed. ``reading``: whether a read is in progress."""
+        """Drop a message whose settlement the store has confirmed. ``reading`` says whether a store read is in
+        progress.
+        """
         if self.gone.pop(entry.number, None) is not None:
             self.move(entry, OUT)
             if reading:
@@ -312,7 +317,10 @@ class QueueWindow:
         self.caught_up = False
 
     def leap(self) -> None:
-        """After a read, jump back to ``high`` if the rescan has found a message for each of its keys."""
+        """End a rescan early if it has found a message for every ordering key that it was looking for.
+
+        Call this after each read. The cursor then skips ahead to ``high``, its position before the rescan.
+        """
         if self.high and not self.caught_up and self.cursor < self.high:
             if any(key not in self.lines for key in self.again):
                 return

@@ -43,7 +43,7 @@ _input: Final = msgspec.json.Decoder(Input).decode
 
 @attrs.define
 class RoomLocation:
-    """The node that last sent a message for a room, and the number of seconds (``silent``) since then."""
+    """Where a room runs: the node that last sent a message for it. ``silent`` is the number of seconds since then."""
 
     node: int
     silent: int = 0
@@ -67,7 +67,10 @@ class RoomGateway:
         hub.rechecks.append(self._recheck)
 
     def _recheck(self, session: Session, before: Identity) -> None:
-        """Remove a session from the rooms that it may no longer join. To those rooms, it has disconnected."""
+        """Remove a session from the rooms that its permissions no longer let it join.
+
+        Each of those rooms is told that the member has disconnected.
+        """
         barred = {room for room in self._barred.pop(session, ()) if not session_may(session, "call", "room", room)}
         if barred:
             self._barred[session] = barred
@@ -146,7 +149,11 @@ class RoomGateway:
         self._notify_rooms(session, messages.BACK)
 
     def session_ended(self, session: Session, reason: str) -> None:
-        """Report the session as disconnected. Its seats are held, because reloading a page also ends a session."""
+        """Tell the rooms of an ended session that it has disconnected.
+
+        The rooms keep its seats reserved, because the player may only have reloaded the page, which also ends a
+        session.
+        """
         self._notify_rooms(session, messages.AWAY)
         self.places.pop(session, None)
 

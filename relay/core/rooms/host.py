@@ -70,7 +70,10 @@ class RoomHost:
         self._gone: dict[Key, tuple[int, RoomListing]] = {}
 
     def told(self, realm: str, room: str, session: str, message: Message) -> None:
-        """Handle a session's input or connection state. It is dropped during a migration, and is sent again later."""
+        """Pass a session's input or connection state to its room.
+
+        While the room is migrating, the message is dropped. The same information is sent again later.
+        """
         runner = self.stages.get((realm, room))
         occupant = None if runner is None else runner.sitters.get(session)
         if runner is None or occupant is None or (self._leaving and (realm, room) in self._leaving):

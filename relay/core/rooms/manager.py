@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.rooms")
 
 BEATS_PER_S: Final = 4
-"""The heartbeat rate for disconnected members. These heartbeats find a session that resumes on another node."""
+"""How many heartbeats per second a room sends for each disconnected member.
+
+If the member's session resumes on another node, these heartbeats tell that node where the room is.
+"""
 FOR_ROOMS: Final = frozenset((rooms.INPUT, messages.AWAY, messages.BACK))
 
 

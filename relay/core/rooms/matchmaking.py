@@ -1,8 +1,8 @@
 """Matchmaking: chooses a room for a session, and the node on which to create a new room.
 
 All join requests for one room class go to one node, which handles them one at a time. Simultaneous players therefore
-fill the same room, and no name is used twice. That node is stateless: it queries all nodes for each request, so any
-other node can replace it. During a network partition, both sides may create a room with the same name.
+fill the same room, and no name is used twice. The matchmaking node is stateless: it queries all nodes for each request,
+so any other node can replace it. During a network partition, both sides may create a room with the same name.
 """
 
 from __future__ import annotations

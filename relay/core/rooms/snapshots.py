@@ -42,7 +42,10 @@ class MemberState:
         self.sent: dict[int, State] = {}
         """The acknowledged snapshot and all later ones, by tick."""
         self.told: tuple[int, State] | None = None
-        """The ``taken`` value and state of the latest snapshot. ``news`` is the tick at which they last changed."""
+        """The input sequence number (``taken``) and the state in the latest snapshot.
+
+        ``news`` is the tick at which either of them last changed.
+        """
         self.news = 0
 
     def confirmed(self, tick: int) -> None:

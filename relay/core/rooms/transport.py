@@ -52,7 +52,7 @@ class RoomTransport:
         self._parts = parts
 
     def all(self) -> dict[int, int]:
-        """Return the node number, by bit, of this node and of each reachable node that supports rooms."""
+        """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
         elsewhere = self._hub.elsewhere
         if elsewhere is None:
             return {HERE: 0}

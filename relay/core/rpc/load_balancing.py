@@ -1,4 +1,7 @@
-"""Load balancing among the providers of a procedure, which must all register with the same one of ``POLICIES``."""
+"""Load balancing among the providers of a procedure.
+
+All providers of a procedure must register with the same policy, which is one of ``POLICIES``.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,7 @@ def choose(
 
 
 def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
-    """Return the directory key and the providers that are eligible for the message's bound key or label."""
+    """Return the providers that may handle ``message``, given its ordering key or label, and their directory key."""
     key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
     if key in procedure.bound and message.get(kinds.PROVIDER) is None:
         return variant(BOUND, key, procedure.key), (procedure.bound[key],)

@@ -32,7 +32,11 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 ALWAYS_SMALL: Final = 1024
-"""The minimum value of ``limits.frame_bytes_max``. Checking it first saves three attribute lookups per reply."""
+"""The lowest value that ``limits.frame_bytes_max`` can have.
+
+A reply below this size always fits, so the configured limit need not be read. That saves three attribute lookups per
+reply.
+"""
 REPLY_FLAGS: Final = kinds.MORE | kinds.UNORDERED | kinds.INDEPENDENT
 ASKED_FLAGS: Final = kinds.MORE | FORWARDED_FLAGS
 
@@ -263,7 +267,10 @@ class NodeCall(RoutedCall):
 
 @implementer(IResponder)
 class HandlerCall(PendingCall):
-    """A call to a handler in this node. Most are answered synchronously, so it enters no table until ``wait``."""
+    """A call to a handler in this node.
+
+    Most handlers reply synchronously, so the call is not added to the caller's table unless ``wait`` is called.
+    """
 
     __slots__ = ("name", "on_cancel", "size")
 

@@ -415,7 +415,11 @@ class ProcedureRouter:
     # --- disconnects ----------------------------------------------------------------------------------------------
 
     def vanished(self, provider: Session, unsent: int) -> None:
-        """Fail, as not executed, the calls among the last ``unsent`` frames of a provider that disconnected."""
+        """Fail the calls that never reached a provider before it disconnected.
+
+        These are the calls among the last ``unsent`` frames queued for the provider. Their callers are told that they
+        were not executed.
+        """
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)
             if pending.index > provider.sent - unsent:
@@ -445,7 +449,10 @@ class ProcedureRouter:
 
 
 def _registered(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
-    """Confirm a registration that all nodes now know, unless a concurrent ``single`` provider elsewhere won."""
+    """Reply to a register request, now that all nodes know about the registration.
+
+    The request fails if the policy is ``single`` and a simultaneous registration on another node takes precedence.
+    """
     procedures.answering[session] -= 1
     if not procedures.answering[session]:
         del procedures.answering[session]

@@ -63,7 +63,7 @@ class StickyRoutes:
             answer.fail(error)
 
     def push(self, session: Session, message: Message) -> None:
-        """Reject a push, because its sender might not learn of a failure."""
+        """Reject a push. Keys must be bound with a call, because the sender of a push might not learn of a failure."""
         raise errors.Unsupported("this procedure answers calls only; it cannot be pushed to")
 
     def _bind(self, registration: Registration, key: str, answer: IResponder) -> None:
@@ -94,7 +94,10 @@ class StickyRoutes:
             self._hub.elsewhere.when_told(function)
 
     def bind(self, registration: Registration, key: str, since_ms: int) -> None:
-        """Route calls with ``key`` to ``registration``. If two nodes bind a key during a partition, the newer wins."""
+        """Route calls with ``key`` to ``registration``.
+
+        If providers on two nodes bind the same key during a network partition, the more recent binding wins.
+        """
         procedure, realm = registration.procedure, registration.session.realm
         if procedure.bound.setdefault(key, registration) is registration:
             registration.keys[key] = since_ms

@@ -44,7 +44,10 @@ OPEN: Final = 2
 CLOSED: Final = 3
 
 EARLY_FRAMES_MAX: Final = 10_000
-"""The limit on frames buffered before the welcome. Reading pauses at the hello, so they came in the same read."""
+"""The maximum number of frames buffered before the welcome is sent.
+
+Reading is paused once the hello arrives, so these frames can only come from the same socket read as the hello.
+"""
 
 RECEIVED_MAX: Final = 2**63
 """The most session frames that a client may claim to have sent. A larger count could not be reported back."""
@@ -57,7 +60,10 @@ TOO_FAST: Final = "the client sends far more than its rate allows (limits.frames
 
 PERIODS_TO_PING: Final = 2
 PERIODS_TO_CLOSE: Final = 5
-"""An open connection's timer runs every half heartbeat: ping after 1 silent heartbeat, close after 2.5."""
+"""The number of silent timer periods after which a connection is closed.
+
+A period is half a heartbeat interval. A silent client is pinged after one interval, and closed after 2.5.
+"""
 
 
 @implementer(IConnection)
@@ -452,7 +458,10 @@ def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool
 
 
 def _fetch_device_session(connection: Connection, identity: Identity, hello: Hello) -> bool:
-    """Look on other nodes for the device session of a third-party protocol's client. Return False if not needed."""
+    """Ask other nodes for the session of this client's device. Return False if no request was needed.
+
+    Clients of third-party protocols, such as MQTT, identify their earlier session by device instead of by session ID.
+    """
     gate, peer = connection._gate, connection.peer
     device = identity.device or hello.device
     if gate.hub.moves is None or not device:

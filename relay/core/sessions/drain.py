@@ -107,7 +107,10 @@ class Drain:
         self._admission = gate
         self._disconnects: GradualDisconnect | None = None
         self.spared: set[Connection] = set()
-        """Operator connections, including those that claim to be one and are not authenticated yet."""
+        """The operator connections, which the drain leaves open.
+
+        This includes connections that claim to be an operator's and have not been authenticated yet.
+        """
         self.on = False
         self.total = 0
         self.began_at = self.ends_at = 0.0

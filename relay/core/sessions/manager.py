@@ -256,7 +256,11 @@ class SessionManager:
         self.wills.left(session)
 
     def cut(self, session: Session) -> None:
-        """Handle a connection that closed without a goodbye rather than timing out. The client may have crashed."""
+        """Tell the queues that the session's connection was closed without a goodbye frame, so the client may have
+        crashed.
+
+        This is not called for a connection that timed out.
+        """
         if not session.ended:
             self._router.queues.sessions.cut(session)
 
@@ -412,12 +416,17 @@ class SessionManager:
         self.replace_identity(session, self._as_login(identity))
 
     def _as_login(self, identity: Identity) -> Identity:
-        """Check an identity just before a session adopts it, since a reload or revocation may have come in between."""
+        """Check an identity again just before a session adopts it.
+
+        The configuration may have been reloaded, or the token revoked, since the client was authenticated.
+        """
         check_login(identity)
         return self.rights.current(identity)
 
     def replace_identity(self, session: Session, identity: Identity) -> None:
-        """Give a session another identity in the same realm, and end whatever that does not allow.
+        """Give a session another identity in the same realm.
+
+        Subscriptions, registrations and anything else that the new identity does not allow are ended.
 
         Raises:
             Denied, Conflict, LimitExceeded: If the session cannot become that identity.
@@ -499,7 +508,10 @@ def _drop_realm(hub: Hub, realm: Realm) -> None:
 
 
 def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: Hello) -> Session | None:
-    """Return the session, found by user and device, that a third-party protocol's login continues, or None."""
+    """Return the existing session that a login over a third-party protocol continues, or None.
+
+    The session is looked up by user and device.
+    """
     if not isinstance(hello, Login) or not hello.go_on or peer.machine is None:
         return None
     known = realm.devices.get((identity.user, device))

@@ -111,9 +111,10 @@ class Flusher:
             outbox.flush()
 
     def sweep(self, now: float) -> None:
-        """Overflow outboxes that hold at least ``patient_bytes`` and have made no progress for ``stalled_s_max``.
+        """Report the outboxes of stalled peers as overflowed, so that the peers are disconnected.
 
-        Call this once a second.
+        A peer is stalled if at least ``patient_bytes`` are queued for it and it has made no progress for
+        ``stalled_s_max``. Call this once a second.
         """
         for outbox, since in list(self.stalled.items()):
             if since < 0 or outbox.moves():

@@ -8,8 +8,8 @@
 Anything that a client has received is therefore already on disk. After a crash nothing is lost or started twice,
 because a client that got no reply retries.
 
-A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``) and it
-waits at least ``stored_sessions.away_s_min`` for its client.
+A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``), and if
+it would be kept for at least ``stored_sessions.away_s_min`` seconds after its client disconnects.
 """
 
 from __future__ import annotations

@@ -170,7 +170,9 @@ class ReplicatedSessions:
     # --- clients that come back -------------------------------------------------------------------------------------
 
     def find(self, device: Device, goes_on: bool, done: Found) -> bool:
-        """Bring a device's session to this node if the client continues it (``goes_on``) or its node has failed.
+        """Fetch a device's session from another node, if that is necessary.
+
+        It is necessary if the client wants to continue the session (``goes_on``), or if the session's node has failed.
 
         Returns:
             True if ``done`` will be called later, or False if no lookup is needed.

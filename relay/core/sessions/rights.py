@@ -1,4 +1,4 @@
-"""Ends a session's lasting rights when the credential behind them no longer allows them.
+"""Ends a session's subscriptions, registrations and consumers when its credential no longer allows them.
 
 A request is authorized when it arrives, but a subscription, registration, consumer or watch lasts. Every event that can
 change what a credential gives therefore leads to the same two steps:
@@ -69,7 +69,10 @@ class SessionRights:
     # --- credentials ----------------------------------------------------------------------------------------------
 
     def current(self, identity: Identity) -> Identity:
-        """Return ``identity`` as its credential stands now. Raises ``Unauthenticated`` if that has ended."""
+        """Return ``identity`` with the permissions that its credential gives now.
+
+        Raises ``Unauthenticated`` if the credential is no longer valid.
+        """
         return (self.reviewers.get(identity.source.partition(":")[0]) or self.reviewers[""])(identity)
 
     def review(self, session: Session) -> bool:
@@ -97,7 +100,11 @@ class SessionRights:
         return not session.ended
 
     def review_all(self) -> None:
-        """Review every session, starting in the next reactor iteration, when a reload is complete or rolled back."""
+        """Schedule a review of every session.
+
+        It starts in the next reactor iteration, by which time a configuration reload has either completed or been
+        rolled back.
+        """
         if not self._unreviewed:
             self._hub.clock.callLater(0, self._review_batch)
         self._unreviewed = list(self._hub.sessions.values())
@@ -113,7 +120,10 @@ class SessionRights:
                 self.review(session)
 
     def close(self, session: Session, text: str) -> None:
-        """Close a session whose credential has ended. It loses its permissions first, so its will is not published."""
+        """Close a session whose credential is no longer valid.
+
+        Its permissions are removed first, so that its last will is not published.
+        """
         if session.moving is None:
             session.identity = attrs.evolve(session.identity, permissions=NOTHING)
             for name in list(session.grants or ()):
@@ -140,9 +150,9 @@ class SessionRights:
             recheck(session, before)
 
     def discard_undelivered(self, session: Session) -> None:
-        """Drop the buffered events that a new login, which continues a persistent session, may not read.
+        """Drop the buffered events of a persistent session that the client's new login is not allowed to read.
 
-        Messages that are already in flight stay, because the client may have acknowledged them in part.
+        Messages that are already in flight are kept, because the client may have partly acknowledged them.
         """
         permissions, buffered, state = session.identity.permissions, session.unacked, session.memory
         if not buffered or not isinstance(state, PersistentSessionState) or allows_everything(permissions, "subscribe"):
@@ -155,7 +165,11 @@ class SessionRights:
             buffered.append(message)
 
     def _recheck_rules(self) -> None:
-        """End the subscriptions that depended on a user's entry in ``subscribe_for``, if a reload has removed that."""
+        """End the subscriptions of users whom a configuration reload has removed from a channel rule's
+        ``subscribe_for``.
+
+        A subscription stays if the session is allowed to have it for another reason.
+        """
         before, self._rules = self._rules, self._hub.config.channels
         if before is self._rules:
             return
@@ -222,7 +236,10 @@ class SessionRights:
 
 
 def notify(session: Session, kind: int, name: str, why: errors.RelayError, prefix: str = "") -> None:
-    """Tell a client that the server ended a subscription, registration or consumer. ``kind`` is the undoing request."""
+    """Tell a client that the server ended one of its subscriptions, registrations or consumers.
+
+    ``kind`` is the frame kind with which the client would have ended it, such as ``unsubscribe``.
+    """
     message = error_message(why, 0, name)
     message.kind = kind
     if prefix:
@@ -235,7 +252,8 @@ def _lost(action: str, name: str) -> errors.Denied:
 
 
 def _missing(session: Session, permissions: Permissions, name: str) -> str:
-    """Return the action that the session's subscription to ``name`` needs and ``permissions`` lack, or ""."""
+    """Return the action that a subscription to ``name`` requires if ``permissions`` do not allow it, and "" otherwise.
+    """
     request = subscription_request(name)
     if not is_allowed(permissions, *request):
         return request.action

@@ -87,7 +87,11 @@ class MigrationBuffer(Protocol):
         """Offer a message addressed to this session alone. Return True if the migration took it."""
 
     def misses(self, message: Message) -> bool | None:
-        """Offer a fanned-out message. Return whether the session will get it, or None to handle it locally as usual."""
+        """Offer a message that is being delivered to many sessions.
+
+        Return whether this session will receive it, or None if the caller should handle it as if there were no
+        migration.
+        """
 
     def closes(self, reason: int, text: str) -> bool:
         """Offer a request to close the session. Return True if the migration will close it at its new location."""
@@ -360,7 +364,7 @@ class Session:
             peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
 
     def withdraw(self, index: int, seq: int) -> None:
-        """Replace buffered frame number ``index``, an unsent call, with a cancel frame.
+        """Replace a call that was never sent with a cancel frame. ``index`` is its frame number in the resume buffer.
 
         The caller has been told that the call was not executed, so it must not be executed after a resume.
         """

@@ -24,7 +24,8 @@ class TokenIndex:
         self._hub = hub
         self._tokens: dict[tuple[str, str], dict[Session, None]] = {}
         self._rebound: dict[tuple[str, str], dict[Session, None]] = {}
-        """The sessions that ``bind`` has moved away from their credential's user, by realm and that user."""
+        """The sessions that ``bind`` has assigned to a different user, by realm and by the user that they logged in as.
+        """
         hub.clock_watch.tell.append(self._clock_set)
 
     def of_token(self, realm: str, token_id: str) -> list[Session]:

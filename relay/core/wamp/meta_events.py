@@ -36,7 +36,10 @@ WORDS: Final = {
     (SUBSCRIPTION, True): ("on_create", "on_subscribe"), (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
     (REGISTRATION, True): ("on_create", "on_register"), (REGISTRATION, False): ("on_delete", "on_unregister"),
 }  # fmt: skip
-"""The event names for (kind, added): one for the first or last session, and one for every session."""
+"""Maps (kind, added) to two event names.
+
+One event is sent only for the first session to join or the last to leave. The other is sent for every session.
+"""
 TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in WORDS.items() for word in words))
 
 

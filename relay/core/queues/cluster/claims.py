@@ -86,7 +86,10 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
 
 
 def prevails(entry: WindowEntry, consumer: Consumer) -> None:
-    """Reassign a claimed message to ``consumer`` so that it can acknowledge it, even if it was redelivered."""
+    """Reassign a claimed message to ``consumer``, so that its acknowledgement is accepted.
+
+    This applies even if the message has meanwhile been delivered to another consumer.
+    """
     other = entry.consumer
     if other is not None and other is not consumer and entry.number in other.held:
         other.lose(entry)

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 CLAIMS_S: Final = 0.5
 """Seconds that a new leader waits for consumers' claims before it starts delivering."""
 STEP_S: Final = 0.1
-"""The wait is counted in steps of this length. A stall, during which no claims can arrive, counts as at most two."""
+"""The length of the steps in which ``CLAIMS_S`` is counted down.
+
+No claims can arrive while the process is stalled, so a stall of any length counts as at most two steps.
+"""
 
 
 class QueueFailover:
@@ -60,17 +63,19 @@ class QueueFailover:
         self._host.handed_over()
 
     def came(self, put: QueuePut) -> None:
-        """Handle a message that the previous leader proposed and that has only now been stored."""
+        """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
         self._queues.desk.get(put.realm, put.queue).stored(put)
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
-        """Handle a pause or resume that the previous leader proposed."""
+        """Apply a pause or resume that the previous leader submitted to the Raft log."""
         found = self._queues.desk.get(realm, queue)
         found.paused = paused
         found.run()
 
     def gone(self, settle: QueueSettlement) -> None:
-        """Handle a settlement that the previous leader proposed, so that the message is not redelivered."""
+        """Apply a settlement that the previous leader submitted to the Raft log, so that the message is not
+        redelivered.
+        """
         queue = self._queues.desk.find(settle.realm, settle.queue)
         if queue is None or settle.action not in (ACKED, DEAD):
             return

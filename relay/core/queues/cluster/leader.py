@@ -37,7 +37,11 @@ GONE_S: Final = 30.0
 
 
 class _All:
-    """Allows every filter. The session's own node removes filters."""
+    """A stand-in for a set that contains every transfer filter.
+
+    The leader can send any message unchanged, because the session's own node undoes the filters that its client does
+    not support.
+    """
 
     def issuperset(self, others: object) -> bool:
         """Accept all filters."""

@@ -291,7 +291,10 @@ class QueueProxy:
 
 
 def _credited(consuming: RemoteConsumer, consume: Message, answered: Answered, answer: Message) -> None:
-    """Remember the consumer's new credits for the next leader, unless a newer request has replaced ``consume``."""
+    """Record a consumer's updated credits, so that it registers with the same credits after a leader change.
+
+    This does nothing if a newer consume request has replaced ``consume``.
+    """
     if answer.kind != kinds.ERROR and consuming.consume is consume:
         consume.fields = {**(consume.fields or {}), kinds.CREDITS: answer.get(kinds.CREDITS, 0)}
     answered(answer)

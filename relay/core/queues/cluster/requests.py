@@ -5,8 +5,9 @@
                ▼
              retried every ``AGAIN_S``; fails after ``ASK_S``
 
-Every put has an idempotency key, the client's or a generated one, so retries store it only once. ``put_order`` keeps
-puts in order. If a retried acknowledgement finds no message, the earlier attempt is taken to have succeeded.
+A put is a request to enqueue a message. Every put has an idempotency key, which is generated if the client gave none,
+so the message is stored only once however often it is retried. ``put_order`` keeps puts in order. If a retried
+acknowledgement finds no message, the earlier attempt is taken to have succeeded.
 """
 
 from __future__ import annotations
@@ -136,7 +137,10 @@ class LeaderRequests:
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
         self._settled_s = 0.0
-        """Until this time, a new leader might reject one put and accept the next, so pipelining starts disabled."""
+        """The time until which a new leader might reject one put and accept the next.
+
+        Puts are not pipelined at first during that period, because they could be reordered.
+        """
 
     def __len__(self) -> int:
         return self._open
@@ -269,7 +273,11 @@ class LeaderRequests:
             self._retry(asked, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
 
     def look(self) -> None:
-        """Retry requests sent to a former leader, or to a node their consumer has left, as it may never respond."""
+        """Retry the requests whose node may never respond.
+
+        These are requests sent to a node that is no longer the leader, or with which their consumer is no longer
+        registered.
+        """
         self._settled_s = self._hub.clock.seconds() + ASK_S
         for number, asked in list(self._asked.items()):
             consuming = asked.consuming

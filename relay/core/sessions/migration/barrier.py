@@ -3,9 +3,9 @@
     session leaves ─▶ its writes finish ─▶ ``BEHIND`` to every node ─▶ all reply ─▶ the new node may continue
 
 Each node replies after processing everything it received from the old node, so messages from the new node cannot
-overtake those on a faster link. It also waits for its own outgoing migrations to finish. Those sessions buffer on two
-nodes, and would see a publisher's messages out of order if it moved from a node that has sent its marker to one that
-has not.
+overtake those on a faster link. Before replying, a node also waits for its own outgoing migrations to finish, because a
+migrating session buffers messages on two nodes. If a publisher moved from a node that has sent its marker to a node
+that has not, that session would receive the publisher's messages out of order.
 
 A starting node likewise waits for the other nodes' incoming migrations (``meeting`` in ``relay.cluster.routing``),
 because the old nodes may not have waited for its marker.

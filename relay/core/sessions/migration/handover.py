@@ -1,8 +1,8 @@
 """Hands a stopping node's sessions over to the other nodes.
 
-Disconnected clients reconnect elsewhere and fetch their own sessions. Once that stops, the remaining sessions are
-offered to the other nodes in turn, and wait for their clients there. The handover ends when all sessions have left or
-it stops making progress.
+Disconnected clients reconnect elsewhere and fetch their own sessions. When no more clients do so, the remaining
+sessions are offered to the other nodes in turn, and wait for their clients there. The handover ends when all sessions
+have left or it stops making progress.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ OFFERED_MAX: Final = 200
 AGAIN_S: Final = 1.0
 """The delay before a session that was not taken is offered to the next node."""
 IDLE_ROUNDS: Final = 2
-"""Round trips to the other nodes after the last session has left, needed because closing a link loses its data.
+"""The number of round trips to make to the other nodes after the last session has left.
 
-After the first, nothing more arrives for those sessions. After the second, everything forwarded has been received.
+They are needed because closing a link discards any data in transit. After the first round trip, no more messages arrive
+here for the departed sessions. After the second, the other nodes have received everything that this node forwarded.
 """
 
 
@@ -111,8 +112,9 @@ class ShutdownHandover:
     def _next(self, session: Session) -> int:
         """Return the bit of the next node to offer ``session`` to.
 
-        This avoids this node's other workers, which are stopping too. A session that is found by device goes to a
-        worker 0, since that worker serves such sessions.
+        The other workers of this node are avoided, because they are stopping too. If the client finds its session by
+        device rather than by ID, the session goes to worker 0 of another node, because only that worker serves such
+        sessions.
         """
         elsewhere, lasts = self._moves.elsewhere, session in self._moves.dialects
         others = sum(

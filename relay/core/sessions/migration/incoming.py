@@ -48,8 +48,10 @@ ARRIVE_S: Final = 5.0
 ASK_AGAIN_S: Final = 0.25
 """The delay before asking nodes for their markers again. Usually they are just busy, and retries add load."""
 SEQ_GAP: Final = 1 << 20
-"""How far this node's call seqs start ahead of the old node's, which is still allocating them. It takes many migrations
-to wrap around.
+"""How far ahead of the old node's counter this node starts numbering its calls to the session.
+
+The gap prevents collisions, because the old node is still allocating numbers. It is small enough that the counter wraps
+around only after many migrations.
 """
 NOTHING: Final = Message(0)
 """An empty message, for notifications that consist only of a target."""
@@ -132,7 +134,11 @@ class IncomingMigration:
             self._origin.lost = True
 
     def _on_initial_state(self, reply: Message) -> None:
-        """Handle the initial state. Catch up with histories first, since the old node covers earlier publications."""
+        """Handle the session's initial state from the old node.
+
+        This node catches up with the shared histories before it creates the session, because the old node is
+        responsible for delivering the earlier publications.
+        """
         entering = messages.read(reply, messages.InitialState)
         self._moves.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
 
@@ -342,7 +348,10 @@ def _close(moves: MigrationManager, session: Session | None, reply: Message) -> 
 
 
 def _deduplication_key(message: Message) -> tuple[object, ...] | None:
-    """Return a deduplication key if both nodes can generate ``message`` from a shared history or directory."""
+    """Return a key for detecting a duplicate of ``message``, if both the old and the new node could have buffered it.
+
+    That is possible for messages that each node generates itself, from a shared history or from the cluster directory.
+    """
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)
     return (message.kind, message.name) if message.kind in (kinds.OCCUPIED, kinds.VACATED) else None

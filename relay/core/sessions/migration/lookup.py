@@ -1,7 +1,7 @@
 """Finds and fetches the session that a client wants to resume, retrying while it migrates between other nodes.
 
-A client may abandon a connection whose hello is waiting here and resume on a new one before this node notices. A hello
-therefore never takes a session away from a connection with a later hello.
+While a hello is waiting here, its client may give up and resume the session on a new connection, before this node
+notices. A session is therefore never taken from a connection whose hello is newer than the waiting hello.
 """
 
 from __future__ import annotations
@@ -31,10 +31,11 @@ log = Logger(namespace="relay.core.moves.fetching")
 FETCH_S: Final = 5.0
 """How long a client waits for its session to be fetched."""
 SETTLE_S: Final = 0.25
-"""How long a resumed session is protected from migration.
+"""How long after a session is resumed other nodes may not take it over.
 
-A slow inter-node request makes a stale hello look newer than it is. This delay gives the requesting node time to notice
-that the connection is gone, so that it does not retry.
+If a takeover request is delayed between nodes, the hello that caused it looks more recent than it is, although the
+client may have abandoned that connection. This period gives the requesting node time to notice that the connection is
+gone, so that it does not retry.
 """
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
@@ -49,7 +50,10 @@ class RecentResumes:
         self._wheel = wheel
         self._known: dict[Session, tuple[float, float, TimerEntry]] = {}
         self.held: dict[Connection | None, float] = {}
-        """The arrival times of connections held during start-up. Their hellos count as equally old."""
+        """When each connection arrived that was kept waiting during start-up.
+
+        Its hello is treated as having arrived at that time too.
+        """
 
     def holds(self, connection: Connection, within_s: float) -> None:
         """Record a connection that is not being read yet. Its hello must be handled within ``within_s`` seconds."""
@@ -64,7 +68,11 @@ class RecentResumes:
         self._known[session] = now_s - waited_s, now_s, self._wheel.after(FETCH_S, lambda: self._known.pop(session))
 
     def overtaken(self, session: Session, waited_s: float) -> bool:
-        """Return whether ``session`` is connected through a hello that is less than ``waited_s`` seconds old."""
+        """Return whether the client has resumed ``session`` with a newer hello than the one that has waited
+        ``waited_s``.
+
+        The result is False if the session has been disconnected again since.
+        """
         known = self._known.get(session)
         return known is not None and session.peer is not None and self._wheel.clock.seconds() - waited_s < known[0]
 
@@ -75,7 +83,11 @@ class RecentResumes:
 
 
 class SessionLookup:
-    """One search for a session. ``done`` gets the session or None, unless the connection's handshake ends first."""
+    """One search for the session that a client wants to resume.
+
+    ``done`` is called with the session, or with None if it was not found. It is not called if the connection's
+    handshake ends first.
+    """
 
     def __init__(
         self, moves: MigrationManager, wanted: messages.TakeoverRequest, done: Fetched, connection: Connection | None
@@ -121,7 +133,10 @@ class SessionLookup:
         self.go_on()
 
     def _give_up(self, node: int) -> None:
-        """Give up, and have the old session closed so that its registrations do not conflict with the new one's."""
+        """Stop searching, and ask the old node to close the session.
+
+        Otherwise its registrations could conflict with those of the new session that the client starts instead.
+        """
         elsewhere = self._moves.elsewhere
         if node > 0 and self._connection is not None and elsewhere.knows(ORDER):
             wanted = msgspec.structs.replace(self._wanted, waited_s=self._age_s(), given_up=True)

@@ -213,8 +213,9 @@ class MigrationManager:
     def jam(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.
 
-        They are backed up when ``moving_sessions_max`` more sessions are disconnected than now. If no migration is in
-        progress, the clients are simply not reconnecting, which does not count.
+        The function returns True while migrations are in progress and the number of disconnected sessions has grown by
+        at least ``moving_sessions_max`` since this call. If no migration is in progress, it returns False, because the
+        clients are then simply not reconnecting.
         """
 
         def away() -> int:
@@ -236,7 +237,7 @@ class MigrationManager:
         self.went += 1
 
     def lasts(self, session: Session, dialect: str) -> None:
-        """Announce a session with protocol state to the cluster, so that any node can find it by its device."""
+        """Announce a session that holds state for a third-party protocol, so that any node can look it up by device."""
         row = ROWS.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect

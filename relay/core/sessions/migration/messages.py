@@ -19,9 +19,10 @@ from relay.wire.message import Message
 CHUNK_BYTES: Final = 131_072
 """The approximate chunk size for transferring a resume buffer."""
 EXACT_S: Final = 2.0
-"""How long a migration insists on up-to-date histories. This is longer than a Raft election.
+"""How long a migration waits for a node's histories to be up to date. This is longer than a Raft election.
 
-After that, a gap in a history, which the client can detect from offsets, is better than losing the session.
+After this time, the migration proceeds anyway. The client may then miss events, but it can detect that from their
+offsets, which is better than losing the session.
 """
 LENGTH_BYTES: Final = 4
 

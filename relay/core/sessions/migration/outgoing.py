@@ -128,9 +128,10 @@ class OutgoingMigration:
     # --- progress ---------------------------------------------------------------------------------------------------
 
     def marked(self, node: int, text: str) -> None:
-        """Record the marker from ``node``. Its later messages are buffered by the new node.
+        """Record the marker from ``node``. From now on, the new node buffers the messages that ``node`` sends.
 
-        The new node's own markers list its links in ``text``. An empty ``text`` from it confirms the session's arrival.
+        If ``node`` is the new node itself, ``text`` lists the nodes that it is linked to. An empty ``text`` from the
+        new node instead confirms that the session has arrived there.
         """
         if text:
             self._linked = text

@@ -42,7 +42,10 @@ def linked(moves: MigrationManager) -> str:
 
 
 def apart(moves: MigrationManager, theirs: str) -> bool:
-    """Return whether a node whose ``linked`` result is ``theirs`` may know different members from this one."""
+    """Return whether another node may know different channel members than this node does.
+
+    ``theirs`` is the result of ``linked`` on that node.
+    """
     return theirs != linked(moves) or any(each.unlisted or not each.bit for each in moves.elsewhere.others())
 
 
@@ -91,9 +94,10 @@ def seen(moves: MigrationManager, session: Session) -> dict[str, Members]:
 
 
 def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
-    """Index the ``seen`` lists by member key, and apply the presence events in ``own``, which the new node buffered.
+    """Index the member lists in ``seen`` by member key, and bring them up to date.
 
-    Truncated lists are omitted, because they cannot show that a member is absent.
+    ``own`` holds the messages that the new node has buffered for the session, whose presence events are applied to the
+    lists. Truncated lists are omitted, because they cannot show that a member is absent.
     """
     found = {name: _by_key(each) for name, each in seen.items() if each.count == len(each.members)}
     for message in own:

@@ -58,13 +58,16 @@ def leaves(moves: MigrationManager, session: Session) -> None:
 
 
 def elsewhere(moves: MigrationManager, session: Session, name: str, member: Member) -> bool:
-    """Return whether local watchers also know ``member`` on another node, which will report when it leaves."""
+    """Return whether ``member`` is also listed on another node. If so, that node will report when the member leaves."""
     lists = moves.elsewhere.members(session.realm.name, name)
     return any(each.key == member.key for found in lists for each in found.members)
 
 
 def never_came(moves: MigrationManager, session: Session) -> None:
-    """Send ``left`` events that were suppressed while a session whose migration failed appeared to be here."""
+    """Tell local watchers that a session has left, after its migration to this node failed.
+
+    While the session appeared to be on this node, any ``left`` events for it from other nodes were suppressed.
+    """
     presence = moves.router.presence
     for each, member in () if session.asleep else presence.told(session):
         name = each.channel.name
