@@ -137,9 +137,9 @@ class LeaderRequests:
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
         self._settled_s = 0.0
-        """The time until which a new leader might reject one put and accept the next.
+        """The time until which puts to a queue start out one at a time instead of being pipelined.
 
-        Puts are not pipelined at first during that period, because they could be reordered.
+        A new leader might reject one put and accept the next, which would reorder them.
         """
 
     def __len__(self) -> int:
