@@ -1,4 +1,5 @@
-"""Benchmarks the due, Teleport and Cable client protocols (dialects) against relay's own protocol.
+"""Benchmarks three third-party client protocols (dialects) against relay's own protocol: those of the ``due`` game
+server framework, Teleport and Cable.
 
 The load is identical for all: each connection in turn sends pre-encoded frames and expects the same response bytes
 every time. Three variants run in interleaved rounds: the dialect, relay's protocol on the same node, and relay's

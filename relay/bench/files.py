@@ -55,7 +55,10 @@ class _Run:
 
 
 def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> list[Measurement]:
-    """Run the benchmark, reporting each step to ``say``. Raises ``ConfigError`` unless the disk fits two copies."""
+    """Run the benchmark, reporting each step to ``say``.
+
+    Raises ``ConfigError`` if the disk has no space for two copies of the file.
+    """
     with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
         if shutil.disk_usage(at).free < 2.2 * size:
             raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")

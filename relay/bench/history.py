@@ -47,7 +47,10 @@ from relay.wire.message import Message
 
 COST_US_MAX: Final = 1.5
 PLAIN_RATIO_MAX: Final = 1.05
-"""The allowed slowdown of a channel without history on a node that has some: none, within measurement error."""
+"""The allowed slowdown of a channel without history when other channels on the node have history.
+
+There should be no slowdown, so this allows only for measurement error.
+"""
 TURN: Final = 2000
 PAYLOAD: Final = 200
 

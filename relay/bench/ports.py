@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Final
 
 PORTS: Final = range(23_000, 32_000)
-"""Ports from 20,000 up to this range are left for tunnels, whose nodes bind them without taking the lock."""
+"""The ports that can be reserved. Those from 20,000 to 22,999 are left for tunnels, which nodes bind without taking the
+lock.
+"""
 
 
 def free_port() -> int:

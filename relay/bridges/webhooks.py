@@ -63,8 +63,9 @@ RETRY_AFTER_S_MAX: Final = 3600.0
 UNAVAILABLE: Final = frozenset((429, 502, 503, 504))
 """Statuses that describe the receiver's state and not the events, so splitting the batch would not help."""
 REFUSALS_MAX: Final = 12
-"""After this many consecutive rejections, the receiver is considered down. Isolating one bad event among a thousand
-takes fewer.
+"""The number of consecutive rejections after which the receiver is considered down.
+
+It is high enough that bisecting a batch of a thousand events to find one bad event does not reach it.
 """
 DELIVERY_ID_DIGITS: Final = 32
 ID_BYTES: Final = 9
@@ -98,7 +99,9 @@ class WebhookSender:
         self._paused_until = 0.0
         self._probe_new = False
         self.error = ""
-        """Why the last failed request failed. ``error_at`` and ``taken_at`` (the last success) are Unix times."""
+        """The reason for the most recent failed request. ``error_at`` is the Unix time of that failure, and
+        ``taken_at`` is the Unix time of the most recent success.
+        """
         self.error_at = 0.0
         self.taken_at = 0.0
         self.outbox = DurableOutbox(

@@ -64,7 +64,10 @@ MEMBERS_POLL_S: Final = 1.0
 
 @attrs.frozen
 class ClusterStorage:
-    """The opened Raft storage and its lifecycle. The caller builds it, because ``relay.store`` is off limits here."""
+    """The opened Raft storage, with the means to start and close it.
+
+    The caller builds this object, because ``relay.cluster`` may not import ``relay.store``.
+    """
 
     stores: RaftStores
     run_once: Callable[[], bool]  # performs one log write in this thread; False if none was queued

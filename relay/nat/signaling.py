@@ -142,7 +142,10 @@ class SignalingService:
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
         def gone(failure: Failure) -> Failure:
-            """Drop the leg if the other party is gone. A lost node sends no end, so the leg would otherwise leak."""
+            """Remove this side of the call if the other party no longer exists.
+
+            A node that has failed cannot send an end notification, so the ``CallLeg`` would otherwise never be removed.
+            """
             if failure.check(errors.NoReceiver):
                 self._remove_leg(leg)
             return failure
@@ -228,7 +231,11 @@ class SignalingService:
         self._node.push_session(leg.session, message)
 
     def _ended(self, end: Message, spared: str) -> None:
-        """End the partner's leg if ``end`` has a sender. Otherwise end all callee legs except that of ``spared``."""
+        """Handle another node's notification that a call has ended.
+
+        If ``end`` has a sender, end the side of the call that belongs to the sender's partner. Otherwise, end the call
+        for all invited sessions except ``spared``.
+        """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
             passed_over = not leg.calling and leg.session.id != spared
             if passed_over if end.sender is None else leg.other == end.sender.session:
@@ -367,5 +374,8 @@ def _end(call: str, leaving: Session | None = None) -> Message:
 
 
 def _known(failure: Failure) -> None:
-    """Ignore a failed end notification. The remote node finds out when its party next sends."""
+    """Ignore the failure to notify another node that a call has ended.
+
+    That node finds out the next time its participant sends something.
+    """
     failure.trap(errors.RelayError)

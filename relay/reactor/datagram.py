@@ -146,7 +146,9 @@ class Receiver(asyncio.DatagramProtocol):
             self._port.refused()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Finish closing the port after this returns, which is when uvloop closes the descriptor."""
+        """Arrange for the port to finish closing after this method returns, because only then does uvloop close the
+        descriptor.
+        """
         if self.when_closed is not None:
             self._turn.loop.call_soon(self.when_closed)
 

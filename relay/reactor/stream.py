@@ -117,7 +117,11 @@ class Stream(CoalescedOutput):
         turn.speaker = None
 
     def eof_received(self) -> bool:
-        """Notify a half-closeable protocol. Otherwise close, dropping unsent data as Twisted does."""
+        """Handle the end of the peer's data.
+
+        A half-closeable protocol is notified. For any other protocol the connection is closed and unsent data is
+        dropped, as in Twisted.
+        """
         self._eof = True
         self.reading = False
         half = IHalfCloseableProtocol(self.protocol, None)
@@ -362,9 +366,10 @@ class Stream(CoalescedOutput):
 
 
 class ReadBacklog:
-    """Delivers the remainder of a large read, ``READ_BYTES`` per reactor iteration, while the stream is not paused.
+    """Delivers the remainder of a large read in portions of ``READ_BYTES``, one per reactor iteration.
 
-    uvloop resumes reading only afterwards, so the end of input is also reported in order.
+    Delivery stops while the stream is paused. uvloop does not read again until the backlog is empty, so the end of
+    input cannot be reported before the data.
     """
 
     __slots__ = ("_at", "_coming", "_data", "_stream")

@@ -104,10 +104,10 @@ class UnixStream(Stream):
     # Descriptors
 
     def sendFileDescriptor(self, fileno: int) -> None:
-        """Send the descriptor ``fileno`` with the next byte written. It must stay open until then.
+        """Send the descriptor ``fileno`` with the next byte written. The descriptor must stay open until then.
 
-        By the end of the reactor iteration there must be one byte per descriptor, or the connection is closed with
-        ``FileDescriptorOverrun``.
+        The caller must write at least one byte for each descriptor before the reactor iteration ends. Otherwise the
+        connection is closed with ``FileDescriptorOverrun``.
         """
         self._descriptors.append(fileno)
         self._touch()

@@ -39,7 +39,10 @@ class AgeClock:
         """One (monotonic start time, offset of the wall clock from the monotonic clock) pair per step."""
 
     def before_ms(self, length_ms: int) -> int:
-        """Return the lowest wall-clock value of the last ``length_ms``. Earlier timestamps are older than that."""
+        """Return the lowest time that the wall clock showed during the last ``length_ms``.
+
+        Data with an earlier timestamp is certain to be more than ``length_ms`` old.
+        """
         now = self._steady_ms()
         wall = self._wall_ms()
         steps = self._steps

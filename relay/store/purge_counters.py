@@ -11,8 +11,10 @@ import zlib
 from typing import Final
 
 SLOTS: Final = 1024
-"""Deleting a channel forces clients of empty channels in the same slot to resynchronize. This many slots make that
-rare.
+"""The number of purge counters.
+
+Deleting a channel forces the clients of all empty channels that share its counter to resynchronize. With this many
+counters, that rarely happens.
 """
 
 

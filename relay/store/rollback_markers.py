@@ -33,7 +33,10 @@ _GET_GENERATION: Final = 0x80087601
 
 @attrs.frozen(order=True)
 class FileGeneration:
-    """Identifies a version of a data file. ``lineage`` is 0 for a backup; both fields are 0 without markers."""
+    """Identifies a version of a data file by its random ID (``lineage``) and an increasing counter (``moment``).
+
+    ``lineage`` is 0 for a backup. Both fields are 0 for a file that has never had markers.
+    """
 
     lineage: int = 0
     moment: int = 0
@@ -41,7 +44,11 @@ class FileGeneration:
 
 @attrs.frozen
 class RollbackMarker:
-    """The contents of a marker file. ``copied`` is a moment that the data file had reached without its log."""
+    """The contents of a marker file.
+
+    ``copied`` is a value of the counter ``moment`` that the main data file is known to contain, without the help of its
+    write-ahead log.
+    """
 
     place: FileGeneration
     copied: int
@@ -57,10 +64,13 @@ class RollbackMarkers:
         self._inode = (0, 0)
         self.lineage = 0
         self.moment = 0
-        """The moment that the data file has durably reached."""
+        """The latest value of the data file's counter that is known to be on disk."""
 
     def doubt(self, place: FileGeneration | None) -> str:
-        """Return a clause explaining why a file of generation ``place`` seems to have been replaced, or ""."""
+        """Return the reason to suspect that the data file was replaced, or "" if there is none.
+
+        ``place`` is the generation found in the file. The reason is worded as part of a sentence.
+        """
         marks = [mark for _, mark in self.read()]
         if place is not None and not place.lineage:
             return "it is a backup"
@@ -103,7 +113,11 @@ class RollbackMarkers:
                 files.unlink(other)
 
     def write(self, moment: int, copied: int) -> None:
-        """Record that the file has durably reached ``moment``, and has reached ``copied`` even without its log."""
+        """Record the data file's progress in the marker.
+
+        ``moment`` is the latest counter value that is on disk. ``copied`` is the latest that is in the main file
+        itself, and not only in its write-ahead log.
+        """
         self.moment = moment
         if self._file is None:
             return

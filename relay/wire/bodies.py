@@ -16,8 +16,10 @@ from relay.wire import kinds
 T = TypeVar("T")
 
 DEPTH_MAX: Final = 100
-"""The maximum nesting depth of a JSON value that is embedded in another message. A value that is barely shallow enough
-to decode could fail to encode there, and that failure would hit the recipient.
+"""The maximum nesting depth of a JSON value that will be embedded in another message.
+
+Without this limit, a value could be just shallow enough to decode, but too deep to encode once it is embedded. The
+error would then affect the recipient instead of the sender.
 """
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 

@@ -69,9 +69,10 @@ class Message(msgspec.Struct, gc=False):
 
 
 def counted(message: Message, apart: int) -> Message:
-    """Return ``message`` without the out-of-band flags ``apart``, so that it travels on the session's counted stream.
+    """Return ``message`` without the flags in ``apart``, which would send it out of band.
 
-    Messages that are resent after a resume or returned from history need this to stay in order.
+    The result travels on the session's ordered stream, and is counted for resuming. Messages that are resent after a
+    resume or returned from history need this to stay in order.
     """
     if not is_loose(message, apart):
         return message

@@ -148,7 +148,9 @@ class QuicLink:
             self.connection.send_stream_data(SESSION_STREAM, data)
 
     def send_apart(self, frame: bytes, key: str | None) -> None:
-        """Send a length-prefixed frame out of band. Of unreliable frames with one ``key``, the newest wins."""
+        """Send a length-prefixed frame out of band. An unreliable frame supersedes earlier frames with the same
+        ``key``.
+        """
         connection = self.connection
         if connection.over:
             self.dropped += 1

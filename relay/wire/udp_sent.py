@@ -58,7 +58,10 @@ class RetransmitHistory:
         sent.earlier = None
 
     def was_lost(self, sent: InflightFrame) -> None:
-        """Remove a frame for which only the last packet was acknowledged. The loss was real, so the window stays."""
+        """Remove a frame whose retransmission was acknowledged but whose earlier packets were not.
+
+        The loss was real, so the congestion window is not restored.
+        """
         self.forget(sent)
         self.window = 0.0
 

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from relay.core.queues.queues import Queues
 
 LEASE_TIMEOUTS: Final = 5
-"""Lease length, in broker timeouts. A message waits for the previous batch, its own, and the dead letters of both."""
+"""How long a queue message is leased, as a multiple of the broker timeout.
+
+The lease must outlast four writes: the previous batch, the message's own batch, and the dead letters of each.
+"""
 _decode: Final = msgspec.msgpack.Decoder(BrokerRecord).decode
 
 
@@ -52,7 +55,11 @@ class OutboxFeed:
         return []
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
-        """Record a batch's results. Records that follow a delayed one are sent again after it, even if accepted."""
+        """Record the results of a batch.
+
+        If a record must be retried, the records that follow it are sent again afterwards to keep their order, even if
+        the broker accepted them.
+        """
         group, self._group = self._group, None
         assert group is not None
         fates: dict[str, list[OutboxEntry]] = {}
@@ -106,7 +113,11 @@ class QueueFeed:
         return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
-        """Settle a batch. Unsendable messages become dead letters of the queue, unless the dead topic took them."""
+        """Report the results of a batch to the queue.
+
+        A message that can never be sent becomes a dead letter of the queue, unless it was written to the broker's
+        dead-letter topic.
+        """
         out, self._out = self._out, []
         consumer = self._present()
         if consumer is None:

@@ -102,10 +102,10 @@ class RecordImporter:
         return fields
 
     def _key(self, record: BrokerRecord) -> str:
-        """Derive an idempotency key from the source name and record ID.
+        """Derive an idempotency key from the source name and the record ID.
 
-        Two sources may route the same record to one destination. Clients' queue keys always contain a newline, so these
-        cannot collide with them.
+        The source name is included because two sources may route the same record to one destination. The result cannot
+        collide with a client's queue key, because those always contain a newline.
         """
         return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
 

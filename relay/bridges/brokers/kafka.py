@@ -40,7 +40,7 @@ PERMANENT_ERRORS: Final = frozenset(
 TEMPORARY_ERRORS: Final = frozenset(
     (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 )
-"""Errors that affect a single topic. Errors in neither set are treated as connection failures."""
+"""Errors that affect a single topic. An error that is not here or in ``PERMANENT_ERRORS`` is a connection failure."""
 LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
 REBALANCED: Final = frozenset(
     (

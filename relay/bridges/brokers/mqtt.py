@@ -56,7 +56,10 @@ class _Client(Client):
 
 
 class _Connection:
-    """One MQTT connection. ``came`` receives messages, and ``answers`` maps packet IDs to their reason codes."""
+    """One connection to an MQTT broker.
+
+    ``came`` is called with incoming messages. ``answers`` maps packet IDs to the reason codes that the broker returned.
+    """
 
     def __init__(
         self, site: ConnectionParams, name: str, lost: Callable[[str], None] = lambda why: None,

@@ -132,7 +132,11 @@ class ReconnectingService(Service):
 
 
 class Wakeup:
-    """Wakes one waiter in a later reactor iteration, which avoids reentrancy and batches each iteration's work."""
+    """Wakes a waiting coroutine when there is work to do.
+
+    The coroutine resumes in a later reactor iteration. This avoids reentrant calls, and lets it handle all the work of
+    an iteration as one batch.
+    """
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
@@ -161,7 +165,11 @@ class ReceiveBuffer:
     """Buffers the records that a broker pushes until they are read. ``error`` is set when the connection is lost."""
 
     WAITING_BATCHES_MAX: Final = 50
-    """The buffer limit, in batches. Brokers throttle acknowledged deliveries; any others may be dropped beyond this."""
+    """The buffer limit, in batches.
+
+    A broker limits how many unacknowledged messages it delivers. Messages that need no acknowledgement have no such
+    limit, and may be dropped when the buffer is full.
+    """
 
     def __init__(self, clock: IReactorTime, batch_max: int) -> None:
         self.error = ""

@@ -16,8 +16,10 @@ TOPIC_CHARS_MAX: Final = 1000
 UNSENDABLE: Final = "relay-error"
 """The header that explains why a record is a dead letter. It is set in advance on records that have no topic."""
 _PLAIN: Final = re.compile(r"(?i)(?!nats-|x-|b?cc\Z)[a-z0-9_.-]{1,128}", re.ASCII).fullmatch
-"""Matches harmless header names. NATS acts on headers such as ``Nats-Rollup``, which empties a stream, and RabbitMQ
-routes by ``CC`` and others.
+"""Matches the header names that are safe to forward.
+
+Brokers treat some headers as commands: ``Nats-Rollup`` empties a NATS stream, and RabbitMQ routes by ``CC``, for
+example.
 """
 
 

@@ -20,8 +20,10 @@ from relay.bridges.brokers.sink import dead_letter
 from relay.config.bridges import Source as SourceConfig
 
 RECENT_BATCHES: Final = 4
-"""Number of batches remembered for deduplication. A broker redelivers batches whose acknowledgement was lost, and
-channels without history do not support idempotency keys.
+"""The number of recent batches that are remembered in order to skip duplicate records.
+
+A broker redelivers a batch if its acknowledgement was lost. Idempotency keys cannot catch all such duplicates, because
+channels without history do not support them.
 """
 
 Take = Callable[[BrokerRecord, bool], Deferred[object] | None]
@@ -97,7 +99,10 @@ class Source(ReconnectingService):
             stored = fail(error)
 
         def other_content(failure: Failure) -> Deferred[object]:
-            """Retry without deduplication: the ID was reused, by a recreated topic or by the sender."""
+            """Deliver a record again without deduplication, because its ID was already used for different content.
+
+            This happens when a topic is recreated, or when a sender reuses an ID.
+            """
             failure.trap(errors.Conflict)
             return self._one(record, keyed=False)
 

@@ -96,7 +96,7 @@ class SpanRecorder(MessageObserver):
         """A tick counter, which unlike the wall clock cannot jump."""
         self._left = config.traced_per_s_max
         self._gap = self._next_gap()
-        """Messages without a ``traceparent`` remaining until one starts a trace."""
+        """The number of untraced messages to let pass before the next new trace is started."""
         self._open: dict[str, MessageSpan] = {}
         """Open spans by the ``traceparent`` that their message carries, oldest first."""
         self._asked: dict[tuple[Session, int], str] = {}

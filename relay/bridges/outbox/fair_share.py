@@ -1,7 +1,8 @@
 """Divides a shared capacity among clients, so that no single client can use all of it.
 
-Each client may use a percentage of what the others leave free. At 90%, one client leaves a tenth and two leave a
-hundredth. Equal shares would waste most of the capacity when the only client is a single back end.
+Each client may use a percentage of the capacity that the other clients leave free. With a limit of 90%, one busy client
+leaves a tenth of the capacity free, and two leave a hundredth. Fixed, equal shares would waste most of the capacity
+when the only client is a single back end.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ from relay.wire.message import Message
 
 
 def client_of(user: str, session: str) -> str:
-    """Return the key of a client's share, which all of a user's sessions have in common.
+    """Return the key under which a client's usage is counted. All sessions of a user have the same key.
 
-    An empty key means no client; only the total capacity limits it.
+    An empty key stands for usage that belongs to no client, which is limited only by the total capacity.
     """
     return f"user {user}" if user else session
 

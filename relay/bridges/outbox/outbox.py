@@ -42,7 +42,10 @@ LOAD_MAX: Final = 500
 RELOAD_S: Final = 5.0
 """Delay before retrying a failed read from the store."""
 FAILURES_MAX: Final = 3
-"""A batch that fails this often without being rejected is split, if other batches have succeeded meanwhile."""
+"""The number of failures, other than rejections, after which a batch is split.
+
+It is split only if other batches were delivered in the meantime, which suggests that one of its events is at fault.
+"""
 
 
 class Destination(Protocol):

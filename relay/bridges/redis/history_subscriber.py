@@ -22,7 +22,10 @@ Place = tuple[str, str]
 """A realm and a channel."""
 
 CHANNELS_MAX: Final = 10_000
-"""Maximum channels whose last delivered offset is remembered. Others catch up by time, from the disconnect."""
+"""The maximum number of channels whose last delivered offset is remembered.
+
+After a reconnect, any other channel fetches the publications made since the time of the disconnect.
+"""
 HELD_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500

@@ -60,7 +60,10 @@ class Kubernetes:
         self._account = account
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the service's endpoints. Pods that are not ready count as draining: they get links but no calls."""
+        """List the service's endpoints.
+
+        A pod that is not ready is reported as draining, so other nodes connect to it but it receives no calls.
+        """
         namespace = self._section.namespace or self._of_pod("namespace")
         token = str(self._section.token) or self._of_pod("token")  # read each time, because it is rotated
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"

@@ -80,7 +80,10 @@ class ZooKeeper:
         self._client.close()
 
     async def _ready(self) -> Any:
-        """Return the client if it is connected, or raise ``Unavailable``. kazoo would queue requests without limit."""
+        """Return the kazoo client, or raise ``Unavailable`` if it is disconnected.
+
+        A disconnected client must not be used, because it would queue requests without limit.
+        """
         if self._connected is None:
             self._connected = self._client.start_async()
             pool = self._reactor.getThreadPool()

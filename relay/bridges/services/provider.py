@@ -30,7 +30,11 @@ log = Logger()
 ATTEMPTS_MAX: Final = 3
 """Maximum number of instances to try for one call."""
 OUTCOMES: Final = ("answered", "failed", "lost", "refused")
-"""In order: a successful response, an error response, sent without a response, and never sent."""
+"""The labels under which calls are counted.
+
+In order, they mean that the call got a successful response, got an error response, was sent but got no response, or was
+never sent.
+"""
 _TRACE: Final = ((b"traceparent", kinds.TRACEPARENT), (b"tracestate", kinds.TRACESTATE))
 
 
@@ -177,7 +181,9 @@ class ServiceProvider:
 
 
 def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
-    """Build the headers that identify the caller and the trace. Names are arbitrary text, so are percent-encoded."""
+    """Build the headers that identify the caller and the trace. Names are percent-encoded, because they may contain any
+    character.
+    """
     said = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
     found = {name: quote(value, safe="@:").encode() for name, value in said.items()}
     for name, field in _TRACE:

@@ -35,7 +35,10 @@ log = Logger(namespace="relay.cluster.keyvalue")
 
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 0.32
-"""The backoff for a write that finds no leader. It starts at a tenth of the shortest election and doubles."""
+"""The longest delay between retries of a write that finds no leader.
+
+The first delay is a tenth of the shortest election timeout, and each retry doubles it.
+"""
 
 _ERRORS: Final[dict[str, type[errors.RelayError]]] = {
     "invalid": errors.BadBody,

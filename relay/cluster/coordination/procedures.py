@@ -49,7 +49,10 @@ from relay.cluster.raft.types import ConfState
 PAIRS_MAX: Final = 1000
 """The maximum number of pairs in one ``range`` response."""
 ANSWER_BYTES_MAX: Final = 262_144
-"""The limit on keys and values in a multi-item response. With escapes and base64, it is half the default frame size."""
+"""The maximum total size of the keys and values in a response that has several items.
+
+After JSON escaping and base64 encoding, this much data takes half of the default frame size.
+"""
 EVENTS_MAX: Final = 256
 """The maximum number of events in one ``watch`` response."""
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f]")
@@ -199,7 +202,10 @@ class KeyValueProcedures:
         seq: Number = 0,
         ack: Number = 0,
     ) -> dict[str, int]:
-        """Delete a key, or all keys under ``prefix``. With ``revision``, the key must be last modified at it."""
+        """Delete a key, or all keys under ``prefix``.
+
+        If ``revision`` is given, the key is deleted only if that is the revision of its last modification.
+        """
         if (key is None) == (prefix is None):
             raise errors.BadBody("give either key or prefix")
         step: c.Step = c.Delete(key) if key is not None else c.DeletePrefix(prefix or "")

@@ -94,7 +94,11 @@ def utf8_bytes(text: str) -> int:
 
 
 class Compare(_Value, frozen=True, array_like=True):
-    """A condition on one key. For a missing key, all numbers are 0 and ``!=`` is the only true value comparison."""
+    """A transaction's condition on one key.
+
+    If the key does not exist, its revisions and other numeric fields count as 0, and a comparison of its value is true
+    only for the operator ``!=``.
+    """
 
     key: str
     what: Literal["create", "mod", "version", "lease", "value"]
@@ -160,9 +164,9 @@ class Revoke(_Value, frozen=True, array_like=True, tag="revoke"):
 class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
     """Advances the replicated clock, which never moves backwards.
 
-    The command is ignored unless its entry has the proposer's ``term``. A deposed leader's time, forwarded late, would
-    be ahead by the time spent without a leader. Entries written before this field existed have 0, which matches any
-    term.
+    ``term`` is the Raft term in which the leader proposed the command. The command is ignored if its log entry has a
+    different term. Otherwise, a late command from a former leader would advance the clock by the time during which
+    there was no leader. A ``term`` of 0 matches any entry; it is found in entries written before the field existed.
     """
 
     now_ms: int

@@ -113,7 +113,11 @@ class KeyValueMachine:
         return result
 
     def _check_capacity(self, session: Session, operation: Operation) -> Result | None:
-        """Return an error if the session is full. It is not recorded, so a retry can succeed after acknowledgements."""
+        """Return an error if the session holds too many unacknowledged results.
+
+        The session does not store this error as the command's result, so the command can be retried once the client has
+        acknowledged earlier results.
+        """
         limits = self.state.limits
         if len(session.results) >= limits.session_results_max:
             return self._error("full", f"{limits.session_results_max} results of the session are not acknowledged")
@@ -226,7 +230,10 @@ class KeyValueMachine:
     # --- reading --------------------------------------------------------------------------------------------------
 
     def range(self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int) -> tuple[list[Pair], str]:
-        """Return at least one pair, then as many as fit both limits, and the key to continue from ('' at the end)."""
+        """Return a page of pairs, and the key at which the next page starts ('' after the last page).
+
+        The page holds as many pairs as fit both limits. The first pair is included even if it exceeds them.
+        """
         found: list[Pair] = []
         size = 0
         for pair in self.state.keys.with_prefix(prefix, start):

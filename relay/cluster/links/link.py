@@ -35,8 +35,10 @@ from relay.wire.secure_records import RECORD_BYTES_MAX, StreamOpener, StreamSeal
 
 LENGTH: Final = Struct("<I")
 RECORDS_MAX: Final = 2**16
-"""The number of records per key: an hour of heartbeats at 50 ms, or 1 GiB of snapshots. Rekeying costs only 50 µs, so
-there is no reason to approach the cipher's limits, and counting records needs no clock.
+"""The number of records that are encrypted with one key before it is replaced.
+
+That is an hour of heartbeats at 50 ms intervals, or 1 GiB of snapshots. It is far below the cipher's limits, because
+replacing a key costs only 50 µs. Records are counted instead of time so that no clock is needed.
 """
 IN_CLEAR: Final = "received unexpected data immediately after the handshake"
 

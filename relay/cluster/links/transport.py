@@ -483,7 +483,11 @@ def _host(address: object) -> str:
 
 
 def _source(address: object) -> str:
-    """Return the key for per-source limits: an IPv4 address, or the /64 of an IPv6 one, which has a single owner."""
+    """Return the key under which connections from one source are counted against the limits.
+
+    This is the address for IPv4. For IPv6 it is the /64 network, because a single host can usually use all of its
+    addresses.
+    """
     host = _host(address)
     if ":" not in host:
         return host

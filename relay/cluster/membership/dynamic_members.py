@@ -163,7 +163,7 @@ class DynamicMembers:
         return None
 
     def met(self, hello: Hello) -> None:
-        """Record the credential with which a node authenticated. The cluster secret overrides a token."""
+        """Record the join token with which a node authenticated, or clear the record if it used the cluster secret."""
         self._holders[hello.node] = ticket_of(hello)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:

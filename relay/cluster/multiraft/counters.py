@@ -17,7 +17,9 @@ class Counters:
         self.leader_changes = 0
         """The number of times a leader became known, even if it was the same node again."""
         self.snapshots_taken = 0
-        """Snapshots written, sent and received in full. The ``un…`` counters hold the failed attempts."""
+        """The number of snapshots that were written completely. ``snapshots_untaken`` counts the failed attempts. Sent
+        and received snapshots have the same pair of counters.
+        """
         self.snapshots_sent = 0
         self.snapshots_received = 0
         self.snapshots_untaken = 0

@@ -24,8 +24,10 @@ from relay.errors import RemoteProtocolError
 NOT_IN_RAFT_FRAMES: Final = LOCAL_MESSAGES | {MSG_FORGET_LEADER, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, MSG_PROP, MSG_SNAP}
 """Message types that have frame kinds of their own, or never cross the network."""
 SENT_FOR_OTHERS: Final = (MSG_TRANSFER_LEADER, MSG_READ_INDEX)
-"""Message types whose ``from_`` may differ from the sending node. A transfer names the successor. A read names its
-original requester, and a former leader forwards it to the new one.
+"""The message types whose ``from_`` field may differ from the node that sent them.
+
+In a leadership transfer, the field names the next leader. In a read request, it names the node that made the request,
+which a former leader may forward to the new leader.
 """
 READS: Final = (MSG_READ_INDEX, MSG_READ_INDEX_RESP)
 

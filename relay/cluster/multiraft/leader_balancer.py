@@ -36,14 +36,17 @@ class LeaderBalancer:
         self.handed_over = 0
 
     def tick(self) -> None:
-        """Continue retiring, or rebalance if a check is due."""
+        """Continue transferring leaderships if the node is shutting down. Otherwise, rebalance them if a check is due.
+        """
         if self._retired is not None:
             self._retire_some()
         elif len(self._groups) > 1 and self._host.ticks % self._host.options.spread_ticks == 0:
             self._spread_some()
 
     def retire(self, done: Callable[[], object]) -> None:
-        """Transfer all leaderships that have a reachable successor. Call ``done`` then, or after two election timeouts.
+        """Transfer the leadership of every group that has a reachable successor.
+
+        ``done`` is called when the transfers have finished, or after two election timeouts.
         """
         self._retired = done
         self._deadline = self._host.ticks + 2 * self._host.options.election_ticks

@@ -122,7 +122,11 @@ class MultiRaft:
         turn.closed = True
 
     def _tick(self) -> None:
-        """Advance all groups by one tick. A late timer counts once, so that a stall here cannot cause elections."""
+        """Advance all groups by one tick.
+
+        Ticks that were missed because the timer fired late are not made up for. Otherwise a stall of this process could
+        trigger elections.
+        """
         turn = self.turn
         if turn.failed is not None:
             return

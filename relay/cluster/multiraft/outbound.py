@@ -70,7 +70,7 @@ class PeerBatch:
             self._urgent.append(raft_part(group, encode_message(message)))
 
     def add_beat(self, beat: Heartbeat) -> None:
-        """Add the last heartbeat of a group that is going quiet."""
+        """Add the last heartbeat of an idle group that is about to stop sending heartbeats."""
         self._beats.append(beat)
 
     def flush(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
@@ -142,7 +142,7 @@ class PeerBatches:
         self._touch(message.to).add(group, message)
 
     def send_beat(self, node: int, beat: Heartbeat) -> None:
-        """Queue the last heartbeat of a group that is going quiet."""
+        """Queue the last heartbeat of an idle group that is about to stop sending heartbeats."""
         self._touch(node).add_beat(beat)
 
     def send_propose(self, node: int, frame: Propose) -> bool:

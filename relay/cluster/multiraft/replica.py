@@ -92,7 +92,10 @@ class ReplicaHost(Protocol):
 
 
 class Replica:
-    """The local member of one Raft group. After any call to ``raw``, the Raft core, call ``host.mark``."""
+    """The local member of one Raft group.
+
+    ``raw`` is the group's Raft core. Code that calls it must then call ``host.mark``, so that its output is processed.
+    """
 
     __slots__ = (
         "_forwarders", "_idle", "_leader", "_paced", "_restored", "_term", "_voted", "applier", "changes", "host",

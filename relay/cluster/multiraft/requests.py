@@ -34,7 +34,7 @@ Outcome = tuple[Done, Any, RelayError | None]
 
 OVERWRITTEN: Final = "another leader's entry took its place"
 BOOTS_MAX: Final = 8
-"""The number of process lifetimes per node for which forwarded proposals are deduplicated."""
+"""How many runs of each node's process are remembered in order to deduplicate the proposals that it forwards."""
 
 
 class ProposalBlock:

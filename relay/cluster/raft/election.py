@@ -123,10 +123,11 @@ def start_election(r: RaftState) -> None:
 
 
 def hup(r: RaftState, campaign_type: str) -> None:
-    """Campaign if this node is eligible.
+    """Start a campaign if this node is eligible.
 
-    It must not while a committed membership change is unapplied, because it would use the old majority. Configurations
-    take effect here when they are applied, unlike in thesis 4.1.
+    A node must not campaign while it has a committed membership change that it has not applied, because it would count
+    votes against the old majority. In this implementation a configuration takes effect when it is applied, not when it
+    is appended as in section 4.1 of the Raft thesis.
     """
     if r.role == LEADER:
         say(r.logger, DEBUG, "%x ignoring MsgHup because already leader", r.id)

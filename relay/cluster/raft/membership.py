@@ -82,7 +82,10 @@ def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> 
 
 
 def applied_to(r: RaftState, index: int, size: int) -> None:
-    """Record that entries up to ``index`` are applied. A leader then proposes to leave an automatic joint state."""
+    """Record that the entries up to ``index`` have been applied.
+
+    If the configuration is joint and has ``auto_leave`` set, the leader then proposes to leave it.
+    """
     log = r.log
     log.applied_to(max(index, log.applied), size)
     if r.configuration.auto_leave and r.role == LEADER and log.applied >= r.pending_conf_index:

@@ -39,7 +39,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     inflight_size_max: int = 0
     """The maximum unacknowledged payload per node: at least ``message_size_max``, or 0 for no limit."""
     waiting_reads_max: int = 10_000
-    """The limit on reads waiting for heartbeats, and on those waiting for the term's first commit. More are dropped."""
+    """The maximum number of reads that wait for heartbeat responses. Further reads are dropped.
+
+    The same limit applies separately to reads that wait for the first commit of the term.
+    """
     check_quorum: bool = False
     """Make a leader step down after ``election_tick`` without an active quorum, and make nodes with an active leader
     ignore vote requests (thesis 6.2, 4.2.3).

@@ -66,7 +66,10 @@ def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Ent
 
 
 def _refusal(r: RaftState, leaves: bool) -> str:
-    """Return the reason to refuse a change now, or ''. It uses the applied configuration, so it may be too strict."""
+    """Return the reason why a membership change cannot be accepted now, or '' if it can.
+
+    The check uses the last applied configuration, which may be out of date, so it may reject a valid change.
+    """
     joint = bool(r.configuration.outgoing)
     if r.pending_conf_index > r.log.applied:
         return f"possible unapplied conf change at index {r.pending_conf_index} (applied to {r.log.applied})"

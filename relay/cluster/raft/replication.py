@@ -40,7 +40,10 @@ def append_entries(r: RaftState, entries: tuple[Entry, ...]) -> bool:
 
 
 def send_append(r: RaftState, to: int, pr: Progress) -> None:
-    """Send an append to ``to`` unless it is paused, even if it only carries the commit index."""
+    """Send an append to the node ``to``, even if there are no new entries and it carries only the commit index.
+
+    Nothing is sent while replication to that node is paused.
+    """
     maybe_send_append(r, to, pr, if_empty=True)
 
 

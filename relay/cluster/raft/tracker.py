@@ -224,5 +224,5 @@ class Progress:
 
 
 def describe_progress(progress: dict[int, Progress]) -> str:
-    """A line per node, ids ascending and in decimal."""
+    """Format the progress of each node on its own line, in ascending order of decimal node ID."""
     return "".join(f"{node}: {progress[node]}\n" for node in sorted(progress))

@@ -264,7 +264,10 @@ def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str
 
 
 class InterestAck(msgspec.Struct, array_like=True, frozen=True):
-    """Acknowledges a peer's interest up to ``version``, for the given process lifetime and link."""
+    """Acknowledges a peer's interest (its channels, users and procedures) up to ``version``.
+
+    The acknowledgement applies only to the run of the peer's process, and the link, that it names.
+    """
 
     boot: int
     version: int

@@ -20,11 +20,12 @@ if TYPE_CHECKING:
 
 
 class PeerInterest:
-    """The interest that one peer node has announced.
+    """The interest that one peer node has announced: the channels, users, procedures and sessions that it has.
 
     Attributes:
         bit: The peer's bit in node bitmasks.
-        boot, version: The peer's process lifetime, and the last version received; 0 if incomplete.
+        boot: Identifies the current run of the peer's process.
+        version: The last version of its interest that was received, or 0 if the copy is incomplete.
         filling: Whether a full copy is being received.
     """
 
@@ -37,7 +38,7 @@ class PeerInterest:
         self.filling = False
         self.bits: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         self.stale: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
-        """Earlier entries that the full copy has not confirmed, which ``sweep`` removes."""
+        """Entries from before the current full copy that the peer has not announced again. ``sweep`` removes them."""
 
 
 class NameIndex:
@@ -117,7 +118,7 @@ class InterestDirectory:
     def __init__(self, turned: Callable[[Key, bool], object]) -> None:
         self.places: dict[str, RealmDirectory] = {}
         self.sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
-        """Sessions that have migrated away from the node in their ID."""
+        """Sessions that have migrated, and so are no longer on the node that their ID names."""
         self.groups = 0
         """The number of shared subscriptions, counted once per node that has subscribers."""
         self._turned = turned

@@ -38,7 +38,9 @@ class HistoryFanout:
         self._away: set[int] = set()
 
     def tell(self, batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
-        """Send a batch to the workers with subscribers, and retained messages to all. Call ``done`` if not congested.
+        """Send a batch of publications to the workers that have subscribers. Retained messages go to all workers.
+
+        ``done`` is called once no link to a worker is congested.
         """
         rows: dict[int, list[Told]] = defaultdict(list)
         sizes: dict[int, int] = defaultdict(int)
@@ -103,9 +105,11 @@ class HistoryFanout:
             done()
 
     def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
-        """Call ``function`` once this process has received ``worker``'s interest up to ``version``.
+        """Call ``function`` once this process knows the subscriptions of ``worker`` up to the interest version
+        ``version``.
 
-        ``boot`` is the worker's process lifetime, once known. The wait ends if it changes, because versions restart.
+        ``boot`` identifies the current run of the worker's process, once it is known. The wait also ends if the worker
+        restarts, because its version numbers then start again.
         """
         peer = self._peers.by_node.get(self._work.node_of(worker))
         if peer is None or peer.known.version >= version or (boot and peer.known.boot != boot):

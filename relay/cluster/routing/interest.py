@@ -32,7 +32,11 @@ OCCUPIED: Final = 4
 CHANGES_MAX: Final = 65_536
 """The most changes that the journal retains for reconnecting peers."""
 CHANGES_MIN: Final = 2048
-"""The fewest changes that it retains. In between, it retains one per key, since a full copy costs no more."""
+"""The minimum number of changes that the journal retains.
+
+Between the two limits, it retains as many changes as there are keys. Replaying more would cost as much as sending a
+full copy.
+"""
 STEP: Final = 250
 """The number of keys per record, which take 0.1 ms to encode and 1 ms to apply."""
 

@@ -86,7 +86,10 @@ class InterestAnnouncer:
         self._wheel.add(waiting, self._neighbours.options.told_s)
 
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
-        """Announce ``user`` ahead of a new session, then call ``function(over)``. ``over()`` ends the reservation."""
+        """Announce ``user`` to the peers before a new session of that user starts, and then call ``function(over)``.
+
+        The caller calls ``over()`` when it no longer needs this advance announcement.
+        """
         key = (USER, realm, user)
         self._expected[key] += 1
         self.set(key, HERE, True)

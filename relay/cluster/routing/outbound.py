@@ -167,7 +167,10 @@ class RemoteNodes:
         return name
 
     def _refuse(self, peer: PeerNode, number: int, push: bool) -> None:
-        """Account for a dropped message. A push fails, while a publication counts no recipients on that node."""
+        """Account for a message that was dropped instead of being sent to a node.
+
+        A push fails with an error. A publication is counted as having no recipients on that node.
+        """
         if push:
             error = errors.Unavailable(f"node {peer.node} cannot accept more messages now; try again later")
             self.queries.answered(peer.known.bit, number, error)
@@ -316,7 +319,9 @@ class RemoteNodes:
 
     @property
     def reports(self) -> bool:
-        """Whether this node should report cluster-wide events, because no peer with a lower number does."""
+        """Whether this node should report cluster-wide events. Of the nodes that report events, the lowest-numbered
+        does so.
+        """
         others = self._peers.of(self._peers.usable)
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
 

@@ -7,9 +7,9 @@
                                                              ▼
                                        not usable; its interest is kept for ``forget_s``, so a short outage is cheap
 
-A node sends on the link that it dialled. Its interest (the channels, users and procedures that it has) goes ahead of
-the messages of the same reactor iteration, so a client that learns of a subscriber there and then gets a message from
-it can answer at once. Interest changes that are lost with a link are resent from the last acknowledged version.
+A node sends on the link that it dialled. Its interest (the channels, users and procedures that it has) is sent ahead of
+the messages of the same reactor iteration. A peer that receives a message from a new subscriber therefore already knows
+where to route the reply. Interest changes that are lost with a link are resent from the last acknowledged version.
 """
 
 from __future__ import annotations
@@ -232,7 +232,10 @@ class PeerNodes:
         self._lose(peer)
 
     def unreachable(self, node: int) -> None:
-        """Treat a refused connection as no worse than a lost link: the node's clients may soon reappear elsewhere."""
+        """Ignore a refused connection.
+
+        The node is treated like any other whose link was lost, because its clients may soon reconnect to another node.
+        """
 
     def received(self, node: int, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is malformed."""

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerWheel
 
 BACKLOG_QUEUES: Final = 16
-"""A backlog's limit in units of ``messages.queue_bytes_max``. By default, twice ``queue_limits.pending_bytes_max``."""
+"""The size limit of a backlog, as a multiple of ``messages.queue_bytes_max``.
+
+With the default settings, this comes to twice ``queue_limits.pending_bytes_max``.
+"""
 NO_SESSION: Final = "-"
 RESET: Final = told_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)
 """Says that the sender has dropped the receiver's requests and consumers. Earlier versions ignore it."""
@@ -110,7 +113,10 @@ class QueueTransport:
         return peer if peer is not None and peer.known.bit & self._peers.usable else None
 
     def _has_room(self, peer: PeerNode) -> bool:
-        """Return whether the link can take a record. Events never fill it past this limit, so cannot starve queues."""
+        """Return whether the link has space for a queue record.
+
+        Events never fill a link beyond the limit used here, so they cannot starve queue traffic.
+        """
         return self._peers.post.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
 
     def _drain(self, node: int) -> None:

@@ -53,7 +53,10 @@ class RemoteCalls:
         self._on_end = on_end
         self._outgoing: RequestTable[_OutgoingCall] = RequestTable()
         self._incoming: dict[tuple[int, int], Callable[..., None]] = {}
-        """By node bit and call number: a function that takes the call's next part, or cancels it if given none."""
+        """The incoming calls, by the caller's node bit and the call number.
+
+        Each value is a function that accepts the call's next part, or cancels the call if it is given no part.
+        """
 
     def __len__(self) -> int:
         return len(self._outgoing) + len(self._incoming)

@@ -24,7 +24,10 @@ log = Logger(namespace="relay.cluster.messages.meeting")
 
 LOOK_S: Final = 0.01
 LATE_S: Final = 0.1
-"""The most time that one poll counts. If it is later than this, this node was too busy to listen."""
+"""The most time that a single poll counts towards the timeout.
+
+A longer gap between polls means that this node was too busy to receive, which must not count against its peers.
+"""
 SLOW_TIMES: Final = 3
 """Peers that are sending data get this multiple of the timeout for silent ones."""
 

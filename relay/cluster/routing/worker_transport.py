@@ -46,7 +46,7 @@ _HANDED: Final = Struct("<BIBBQQI")
 _ROWS: Final = msgspec.msgpack.Decoder(list[tuple[int, int, int]])
 
 Table = dict[int, tuple[int, int]]
-"""For each process, a number that changes with every loss, and the bytes queued."""
+"""Maps each process to ``(number, queued bytes)``. The number changes whenever a frame may have been lost."""
 
 
 def handed(source: int, to: int, number: int, frame: bytes | memoryview) -> bytes:
@@ -264,7 +264,10 @@ class PrimaryWorkerTransport:
             self._poll_soon()
 
     def _find_ways(self) -> None:
-        """Recompute the ways. Each lasts until its link or its destination's incarnation changes."""
+        """Recompute the virtual links ("ways") to remote processes.
+
+        A virtual link ends when the link to its node is replaced, or when its destination process restarts.
+        """
         ways = {}
         for node, link in self._links.items():
             for worker, (incarnation, _) in {0: (0, 0), **self._crews.get(node, (0.0, {}))[1]}.items():

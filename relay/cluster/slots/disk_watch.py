@@ -1,7 +1,8 @@
 """Keeps a node with a full disk from blocking others, and keeps idle Raft groups from pinning the shared log.
 
-The log deletes its segments oldest first. A group takes snapshots only as it grows, so an idle one would pin its last
-segment and all later ones. ``make_room`` appends a no-op entry to such a group and then takes a snapshot.
+The log deletes its segments oldest first. A group takes snapshots only as its log grows, so an idle group would prevent
+the segment with its entries, and all later segments, from being deleted. ``make_room`` appends a no-op entry to such a
+group and then takes a snapshot.
 """
 
 from __future__ import annotations
@@ -18,16 +19,20 @@ if TYPE_CHECKING:
 
 
 class DiskWatch:
-    """Rejects requests and transfers leadership while the disk is full.
+    """Rejects requests and transfers leadership to other nodes while this node's disk is full.
 
-    The replica stores must wait for space, because they cannot skip entries, but clients and other nodes should not.
+    The replica stores cannot skip log entries, so they wait for free space. This class keeps clients and other nodes
+    from having to wait with them.
     """
 
     def __init__(self) -> None:
         self._log_was_full = False
 
     def look(self, slots: Sequence[SlotGroup], log_full: str | None) -> None:
-        """Check for a full disk. ``log_full`` counts only on the second check in a row, as a snapshot may free space.
+        """Check whether the disk is full.
+
+        ``log_full`` takes effect only if it is true in two consecutive checks, because a snapshot may free space in
+        between.
         """
         store_full = next((each.view.full for each in slots if each.view.full), "")
         lasting, self._log_was_full = self._log_was_full, log_full is not None
@@ -39,7 +44,10 @@ class DiskWatch:
 
 
 def make_room(slots: Iterable[SlotGroup], holding: Container[int], log_bytes: int) -> None:
-    """Snapshot the groups in ``holding``, which pin the oldest segment, unless their store is larger than the log."""
+    """Take snapshots of the groups in ``holding``, which prevent the oldest log segment from being deleted.
+
+    A group is skipped if its store is larger than the log.
+    """
     for slot in slots:
         if slot.number in holding and log_bytes >= slot.view.size_bytes:
             slot.line.send(ForgetKeys(0), partial(_applied, slot))

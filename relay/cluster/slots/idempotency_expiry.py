@@ -18,7 +18,11 @@ NOTES_MIN: Final = 8
 NOTES_MAX: Final = 10_000
 """The limits on checkpoints per window. Keys expire one checkpoint at a time."""
 YOUNG_S: Final = 15.0
-"""The usual interval between checkpoints. Younger keys survive ``keys_max``, as a node retries an enqueue for 10 s."""
+"""The usual interval between checkpoints.
+
+Keys younger than this are retained even if there are more than ``keys_max``, because a node may retry an enqueue for 10
+seconds.
+"""
 
 
 class IdempotencyExpiry:

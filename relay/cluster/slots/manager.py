@@ -49,7 +49,9 @@ log = Logger(namespace="relay.cluster.slots.slots")
 KEY: Final = "relay.slots"
 SLOTS: Final = 256
 GROUPS_MIN: Final = 3
-"""This also applies to a cluster that starts with one voter, because more may join."""
+"""The minimum number of Raft groups for slots. It applies even to a cluster that starts with one voter, because more
+voters may join.
+"""
 IDLE_LOOKS: Final = 60
 """The number of maintenance checks between scans for idle channels."""
 ROOM_LOOKS: Final = 10
@@ -199,7 +201,10 @@ class SlotManager:
         self._refuse = refuse
         self._on_begun = begun
         self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
-        """Called when a snapshot skipped publications, with a test ``(realm, name)`` for the affected channels."""
+        """Callbacks to run when restoring a snapshot has skipped publications.
+
+        Each receives a predicate that takes ``(realm, name)`` and returns whether that channel is affected.
+        """
         self._wall_s = wall_s
         self._looked = 0
         self._disk = DiskWatch()

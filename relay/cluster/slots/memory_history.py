@@ -30,11 +30,11 @@ POLL_INTERVAL_S: Final = 0.02
 WAIT_S: Final = 2.0
 """The time for which a request waits for a leader. An election takes less."""
 FIRST_WAIT_S: Final = 10.0
-"""The time for which it waits if this node has not reached any leader yet."""
+"""How long a request waits for a leader if this node has not reached any leader since it started."""
 ANSWER_S: Final = 5.0
 """The timeout for a leader's response."""
 FORMER_S: Final = 1.0
-"""The shorter timeout that applies once that leader is replaced or unreachable."""
+"""The shorter response timeout that applies once the leader that got the request is replaced or unreachable."""
 STARTING: Final = 0
 """The group number of every name until the slot map is known."""
 

@@ -26,11 +26,15 @@ from relay.interfaces.slot_commands import AdoptSessions
 log = Logger(namespace="relay.cluster.slots.orphans")
 
 GONE_S: Final = 0.5
-"""The delay before adoption. A link that merely broke recovers sooner."""
+"""How long a holder must be unreachable before its sessions are adopted. A broken link to a live node recovers sooner.
+"""
 UNKNOWN_S: Final = 2.0
-"""The delay for a holder that was never seen, because this node may have just started and still be connecting."""
+"""The delay before adopting the sessions of a holder that this node has never seen.
+
+It is longer than ``GONE_S`` because this node may have just started, and may still be connecting to the holder.
+"""
 AFTER_S: Final = 2.0
-"""The time after the last adoption for which other nodes may not know where the session is."""
+"""How long after an adoption other nodes may still be unaware of the session's new location."""
 POLL_INTERVAL_S: Final = 1.0
 HURRY_S: Final = 0.1
 """The poll interval while there are orphans."""

@@ -10,8 +10,9 @@
 Each command carries a sequence ID (``life``) and its number in that sequence, and the group executes only the next
 number (``relay.interfaces.slot_commands``). Retries are therefore safe, and a leader failure only delays clients.
 
-No new command is proposed after a known gap, and those already after it are proposed again without waiting for their
-outcome. Otherwise a steady sender would always have a command after a gap, and never recover.
+When a command is known to be lost, the group will skip all later ones. New commands are then held back, and the later
+commands already in flight are proposed again without waiting for their outcome. Otherwise a node that sends
+continuously would always have a skipped command in flight, and would never recover.
 
 A command that fails without a response may still be executed, so its ``outcome`` is ``unknown``.
 """

@@ -223,7 +223,9 @@ class SlotSessions:
         entry: AppliedEntry | None,
         error: RelayError | None,
     ) -> None:
-        """Handle a finished command. ``unknown`` holds the sessions that were possibly unreplicated when it was built.
+        """Handle a finished command.
+
+        ``unknown`` holds the sessions that may not have been replicated yet at the time when the command was built.
         """
         if entry is None:
             batch.error = error

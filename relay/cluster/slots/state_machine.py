@@ -13,8 +13,10 @@ from relay.interfaces.records import LastValue, Publication
 from relay.interfaces.slot_commands import Appends, SetLastValues, values_of
 
 Told = Callable[[str, str, str, Publication], object]
-"""Called with the realm, channel, epoch and publication for each stored publication. It returns False if the channel
-has no local subscribers, so that its other non-retained publications can be skipped.
+"""A callback that receives the realm, channel, epoch and publication for each stored publication.
+
+It returns False if the channel has no local subscribers. The caller may then skip the channel's other publications,
+except for retained messages.
 """
 
 

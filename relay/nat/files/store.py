@@ -74,7 +74,10 @@ class FileMetadata(msgspec.Struct):
 
 @attrs.define(eq=False)
 class StoredFile:
-    """A file's runtime state. The lock ``turn`` guards ``part``. ``used_at`` is None until the first write."""
+    """The runtime state of a stored file.
+
+    ``turn`` is a lock that serializes access to the partial file ``part``. ``used_at`` is None until the first write.
+    """
 
     record: FileMetadata
     turn: DeferredLock = attrs.field(factory=DeferredLock)
@@ -146,7 +149,10 @@ class FileRepository:
         return stored
 
     def find(self, who: Identity, id_: str, sending: bool = False) -> StoredFile:
-        """Return a complete file sent by or to ``who`` or, with ``sending``, any file sent by ``who``."""
+        """Return a complete file that ``who`` sent or is the recipient of.
+
+        If ``sending`` is true, the file must have been sent by ``who``, and it may be incomplete.
+        """
         stored = self.files.get(id_)
         if stored is not None and stored.record.realm == who.realm:
             record = stored.record

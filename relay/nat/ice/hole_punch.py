@@ -34,7 +34,7 @@ Word = Literal["opened", "many", "done", "missed"]
 
 ROUND_TICKS: Final = (0, 1, 2, 4, 8, 16, 32)
 BIRTHDAY_TICK: Final = 8
-"""When the birthday method starts. A peer that filters nothing will have been reached by then."""
+"""The tick at which the birthday method starts. A peer whose NAT does no filtering will have been reached by then."""
 QUIET_TICKS: Final = 20
 """How long to wait for replies in flight after both sides are done."""
 BACK_TICKS: Final = 4
@@ -44,7 +44,10 @@ HEARD_MAX: Final = 8
 PREDICTED: Final = 20
 SOCKETS: Final = 384
 PROBES_MAX: Final = 1024
-"""With ``SOCKETS`` of 64,512 ports open, all these probes miss in one of 470 attempts."""
+"""The maximum number of probes to guessed ports.
+
+If the peer has opened ``SOCKETS`` of the 64,512 possible ports, the chance that every probe misses is 1 in 470.
+"""
 PROBES_PER_TICK: Final = 9
 PORT_MIN: Final = 1024
 PORT_MAX: Final = 65_535
@@ -100,10 +103,10 @@ class PunchResult:
 
 
 def named_places(own: PeerCandidates, other: PeerCandidates) -> list[Place]:
-    """Return the peer's candidates that are safe to probe.
+    """Return those of the peer's candidate addresses that are safe to probe.
 
-    Its local private addresses qualify only if it may be on the same network, loopback addresses only if this side uses
-    loopback too, and link-local addresses never.
+    A private address qualifies only if the peer may be on the same network. A loopback address qualifies only if this
+    side also uses loopback. Link-local addresses never qualify.
     """
     here, there = own.profile.outside, other.profile.outside
     allowed = {"public", "private"}
@@ -203,10 +206,11 @@ class HolePuncher:
                 self.found = PunchResult(socket, source, "birthday" if hit else how)
 
     def _predicted(self) -> Iterator[Place]:
-        """Yield the next ports that the peer's stepping NAT will use.
+        """Yield the ports that the peer's NAT is expected to assign next, given that it assigns them in regular steps.
 
-        If both NATs are stepping, one side tries every second port. Its probe i then meets the other's probe j even if
-        other hosts have taken m remote and k local ports in the meantime (i = m + k, j = m + 2k).
+        If both NATs assign ports in steps, one side tries only every second port. The two sides then meet even if other
+        hosts have taken ports in the meantime: with m ports taken on the remote NAT and k on the local NAT, this side's
+        probe number m + k meets the other side's probe number m + 2k.
         """
         step = self._other.profile.step
         if self._plan.method != "predict" or self._guessed is None or not 0 < abs(step) <= STEP_MAX:

@@ -6,8 +6,9 @@
     unknown    Only one server replied.
     silent     No server replied: there is none, or UDP is blocked.
 
-The first server is also queried with low TTLs. The lowest that gets a reply approximates its distance. Half of that is
-a TTL with which a datagram passes the local NATs without reaching the peer's.
+The first server is also queried with low IP time-to-live (TTL) values. The lowest TTL that gets a reply approximates
+the number of hops to that server. A datagram sent with half of that TTL passes the local NATs, but expires before it
+reaches the peer's NAT.
 
 Time is counted in ticks instead of read from a clock, so that a stalled process does not time out early.
 """

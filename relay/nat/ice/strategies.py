@@ -31,7 +31,9 @@ METHODS: Final[dict[tuple[Kind, Kind], tuple[Method, ...]]] = {
 }
 """The methods for each (caller, callee) pair of NAT types. Other pairs only dial."""
 PRIOR_TRIES: Final = 8
-"""The weight of the default order, in attempts, so that a single failure does not change it."""
+"""The number of attempts that the default order of methods counts for, so that a single failure does not change the
+order.
+"""
 
 
 def methods_for(caller: Kind, callee: Kind) -> tuple[Method, ...]:

@@ -59,9 +59,10 @@ class AcmeRunner:
         self._running: Deferred[ProcessResult] | None = None
 
     def look(self, acme: Acme, own: Iterable[str], tunnels: Iterable[str] = ()) -> None:
-        """Start a run if a host needs a certificate and the rate limits allow it.
+        """Run the ACME client if a host needs a certificate and the rate limits allow it.
 
-        Users choose the hosts in ``tunnels``, so those come after the operator's ``own`` and get at most half the runs.
+        The operator's hosts (``own``) take priority. The hosts in ``tunnels`` are chosen by users, so they get at most
+        half of the permitted runs.
         """
         now = self._reactor.seconds()
         while self._runs and self._runs[0][0] <= now - HOUR_S:

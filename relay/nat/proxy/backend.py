@@ -33,7 +33,9 @@ class ConnectionUser(Protocol):
 
 
 class BackendConnection(protocol.Protocol):
-    """A connection to a backend. While it has no ``user`` it is in ``Backend.idle``, and ``since`` is when that began.
+    """A connection to a backend.
+
+    While it has no ``user``, it waits in ``Backend.idle``, and ``since`` is the time at which it became idle.
     """
 
     transport: Any
@@ -112,7 +114,11 @@ class Backend:
 
     @property
     def state(self) -> State:
-        """The health state. ``resting`` means suspended after failed requests, and ``starting`` in slow start."""
+        """The backend's health state.
+
+        ``resting`` means that it is suspended after failed requests. ``starting`` means that its weight is still being
+        increased gradually (slow start).
+        """
         if self.removed:
             return "removed"
         if self.draining:

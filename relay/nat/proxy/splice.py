@@ -16,7 +16,8 @@ CLOSE_S: Final = 30.0
 
 
 class Splice(TimerEntry, protocol.Protocol):
-    """Joins a client's connection to the backend connection ``link``. ``ended()`` is called when the client's closes.
+    """Joins a client's connection to the backend connection ``link``. ``ended()`` is called when the client's
+    connection closes.
     """
 
     transport: Any
@@ -80,7 +81,9 @@ class Splice(TimerEntry, protocol.Protocol):
 
 
 class _Valve:
-    """A producer that only pauses and resumes a transport. Registered directly, it would be closed with its consumer.
+    """A producer that pauses and resumes a transport, but never closes it.
+
+    If the transport itself were registered as the producer, Twisted would close it together with its consumer.
     """
 
     def __init__(self, transport: Any) -> None:

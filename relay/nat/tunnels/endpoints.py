@@ -124,7 +124,7 @@ class TunnelEndpoint:
         self.door = make_ingress(self)
 
     def usable(self) -> list[Tunnel]:
-        """Return the healthy tunnels, using those of disconnected clients only if there are no others."""
+        """Return the healthy tunnels. Tunnels whose client is disconnected are returned only if there are no others."""
         healthy = [each for each in self.tunnels if each.healthy]
         return [each for each in healthy if each.carrier.attached] or healthy
 
@@ -153,6 +153,7 @@ class TunnelEndpoint:
 
 
 def _affinity(tunnel: Tunnel, host: str) -> float:
-    """Score a tunnel by weighted rendezvous hashing, so that removing one moves only its own clients."""
+    """Score a tunnel by weighted rendezvous hashing, so that removing a tunnel reassigns only the clients that used it.
+    """
     digest = blake2b(f"{host} {tunnel.carrier.lease.ticket} {tunnel.number}".encode(), digest_size=6).digest()
     return -tunnel.wanted.weight / log((int.from_bytes(digest) + 1) / (2**48 + 1))

@@ -17,7 +17,7 @@ class TunnelProcedures:
 
     @app.pull
     def carrier(self, ctx: app.Context, ticket: Short = "") -> Lease:
-        """Resume the carrier with this ticket, or create an empty one if it does not exist."""
+        """Resume the multiplexed connection (carrier) that has this ticket, or create an empty one if there is none."""
         return self._registry.lease(ctx.session, ticket)
 
     @app.pull

@@ -33,7 +33,10 @@ NAME_BYTES: Final = 5
 """The random bytes in a generated name, enough to prevent guessing."""
 
 MakeIngress = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
-"""Creates an endpoint's ingress, on the first free one of the given ports if it needs a port. Raises ``RelayError``."""
+"""Creates an endpoint's ingress. Raises ``RelayError``.
+
+An ingress that needs a port listens on the first of the given ports that is free.
+"""
 
 
 class TunnelRegistry:
@@ -154,7 +157,9 @@ class TunnelRegistry:
             carrier.tick()
 
     def session_ended(self, session: Session, text: str) -> None:
-        """Disconnect the session's carrier (plugin hook). A draining node closes its tunnels but lets streams finish.
+        """Disconnect the carrier of a session that has ended. This is a plugin hook.
+
+        If the node is draining, the carrier's tunnels are closed instead, and its open streams are allowed to finish.
         """
         carrier = self._of.pop(session, None)
         if carrier is None:

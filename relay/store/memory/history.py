@@ -45,8 +45,10 @@ SWEEP_MESSAGES: Final = 50_000
 SLACK_SHARE: Final = 8
 SLACK_MAX: Final = 64
 SLACK_BYTES_MAX: Final = 65_536
-"""``keep`` lets a channel exceed its retention by an eighth, up to these limits, and then trims in one batch. Readers
-never see the excess.
+"""The most bytes by which a channel may exceed its retention limit.
+
+``keep`` lets a channel grow an eighth beyond its retention limits, up to a maximum count and size, and then trims it in
+one batch. Readers never see the excess.
 """
 UNLIMITED: Final = 1 << 63
 FRAME_BYTES_BUT_BODY: Final = HEADER_BYTES + NAME_BYTES_MAX + FIELD_SECTION_BYTES_MAX
@@ -402,7 +404,10 @@ class MemoryHistory:
         return append.offset > 0
 
     def _room(self, channel: ChannelLog, append: HistoryAppend, size: int) -> bool:
-        """Return whether the publication fits once those it displaces are trimmed. If not, set ``append.error``."""
+        """Return whether the publication fits, after trimming the older publications that it would displace.
+
+        If it does not fit, set ``append.error``.
+        """
         if append.retained:
             size *= 2  # once in the history, once as the last value
             if channel.retained is not None:

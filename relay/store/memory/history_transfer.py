@@ -66,8 +66,9 @@ _decode: Final = msgspec.msgpack.Decoder(list[ChannelRecord | PublicationRecord 
 class TransferableHistory(MemoryHistory):
     """A ``MemoryHistory`` that can export and import its contents.
 
-    Its purge counters start at a random value. A client that saw a channel empty in a different history is therefore
-    not told that it missed nothing, unless this history imported that one.
+    Its purge counters start at a random value, so they match those of another history only if they were imported from
+    it. This keeps a client that last saw an empty channel in an unrelated history from being told that it missed
+    nothing.
     """
 
     always_reports_purges = True

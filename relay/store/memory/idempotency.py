@@ -34,9 +34,9 @@ class IdempotencyCache:
                 yield owner, key, *found
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
-        """Return the position and digest stored under ``key``, or None if it is unknown or has expired.
+        """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
 
-        The key's window is assumed to have been ``window_ms``, the current one.
+        ``window_ms`` is the current idempotency window. The key is assumed to have been stored with the same window.
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         # Fast path: a new key.
@@ -52,7 +52,8 @@ class IdempotencyCache:
     def sweep(self, keys_max: int) -> None:
         """Evict up to ``keys_max`` expired keys, oldest first.
 
-        A key with a longer window blocks those after it until it expires or the cache fills up.
+        The sweep stops at the first key that has not expired. A key with a longer window therefore delays the eviction
+        of newer keys until it expires or the cache fills up.
         """
         order = self._order
         now_ms = self._age_clock.end_ms(KEYS_MS)

@@ -17,7 +17,9 @@ from itertools import chain
 from typing import Any, Final
 
 ROWS_MAX: Final = 512
-"""Doubling this is no faster. A statement is parsed once for each distinct row count."""
+"""The maximum number of rows per statement. Twice as many would be no faster, and each distinct row count needs its own
+parsed statement.
+"""
 EXACT_MAX: Final = 20
 """Batches up to this size use one statement, because latency-sensitive commits are small. Each statement stays
 prepared, which costs 1 KB per row plus the values last bound to it.
@@ -25,8 +27,10 @@ prepared, which costs 1 KB per row plus the values last bound to it.
 VARIABLES_MAX: Final = 32_766
 """SQLite's default compile-time limit on the variables in a statement."""
 INSERT: Final = "INSERT OR ROLLBACK INTO"
-"""The writer rolls back the whole transaction after any error. Declaring that saves SQLite from copying each changed
-page to a statement journal.
+"""The start of every INSERT statement.
+
+The writer rolls back the whole transaction after any error. Saying so with OR ROLLBACK saves SQLite from copying each
+changed page to a statement journal.
 """
 
 # sqlite3 looks for an adapter for every type except int, float, str and bytearray, and a failed lookup costs more than

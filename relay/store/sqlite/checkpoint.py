@@ -47,10 +47,10 @@ def log_bytes(path: str) -> int:
 
 
 class Checkpointer:
-    """Runs checkpoints for the database at ``path``, from any thread but one at a time.
+    """Runs checkpoints for the database at ``path``. It may be used from any thread, but runs one checkpoint at a time.
 
-    Commits are identified by the file's moment (see ``relay.store.sqlite.rollback_markers``). Initially the file is at
-    ``moment`` and is fully checkpointed.
+    Commits are identified by the file's "moment", a counter that is stored in the file and only increases (see
+    ``relay.store.sqlite.rollback_markers``). ``moment`` is its initial value, at which the file is fully checkpointed.
     """
 
     def __init__(self, path: str, moment: int) -> None:

@@ -25,7 +25,10 @@ from relay.store.rollback_markers import NO_ROOM
 
 PROBE_SUFFIX: Final = ".room"
 PROBE_BYTES: Final = 65_536
-"""More than SQLite writes at once. If the probe does not fit, SQLite had little or no space either."""
+"""The size of the test write that checks for a full disk.
+
+It is more than SQLite writes at once. If the test write fails, SQLite's own write had little or no space either.
+"""
 PERHAPS_FULL: Final = (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
 
 

@@ -26,10 +26,11 @@ PAGE_BYTES: Final = 4096
 """A commit writes whole pages to the WAL. With this small size, a single publication costs two pages, or 8 KiB."""
 LOCK_SUFFIX: Final = ".lock"
 LINEAGE_BYTES: Final = 7
-"""Random bytes in a lineage; few enough to fit in a SQLite integer."""
+"""The number of random bytes in a file's ID (its "lineage"), which must fit in a SQLite integer."""
 NO_TEMPORARY_FILES: Final = "PRAGMA temp_store = MEMORY"
-"""A node sorts little data, and a full ``/var/tmp`` must not stop it. Migrations and tools sort whole tables, so they
-do not use this setting.
+"""Makes SQLite keep temporary data in memory, so that a full ``/var/tmp`` cannot stop a node.
+
+A running node sorts little data. Migrations and tools sort whole tables, so they do not use this setting.
 """
 
 

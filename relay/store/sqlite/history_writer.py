@@ -166,7 +166,10 @@ class ChannelWriter:
         return None
 
     def _fits(self, channel: ChannelRow, append: HistoryAppend, size: int) -> bool:
-        """Return whether the publication fits once those it displaces are trimmed. If not, set ``append.error``."""
+        """Return whether the publication fits, after trimming the older publications that it would displace.
+
+        If it does not fit, set ``append.error``.
+        """
         if append.retained:
             size = 2 * size - channel.retained_bytes  # once in the history, once as the last value
         refused = self._room.refuses(size)

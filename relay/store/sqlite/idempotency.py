@@ -55,9 +55,9 @@ class IdempotencyKeys:
             self._found[owner, key] = numbers[index + 1], numbers[index + 2], numbers[index + 3]
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
-        """Return the position and digest stored under ``key``, or None if it is unknown or has expired.
+        """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
 
-        The key's window is assumed to have been ``window_ms``, the current one.
+        ``window_ms`` is the current idempotency window. The key is assumed to have been stored with the same window.
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None

@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 _KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 5)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
 _EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
-"""Matches on the expiry time, because a newer value may have arrived through the Raft log."""
+"""Deletes expired last values. It also compares the expiry time, so that it does not delete a newer value that has
+arrived through the Raft log.
+"""
 _ALL: Final = (
     "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '' FROM last_values l JOIN realms r ON r.id = l.realm"
     " UNION ALL SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch FROM retained t"

@@ -42,8 +42,11 @@ once costs no more than deleting one.
 OVER_MAX: Final = 64
 """Maximum number of channels trimmed per transaction."""
 SHARE_MIN: Final = 50
-"""Channels are trimmed together, each by its share of ``store.trim_rows``. Their publications are interleaved in the
-same pages, which are then written only once. A smaller share is not worth writing an index page.
+"""The minimum number of rows to delete from one channel in a trimming step.
+
+Several channels are trimmed together and share the budget ``store.trim_rows``. Their publications are interleaved in
+the same pages, so each page is then written only once. Deleting fewer rows than this would not justify writing the
+channel's index page.
 """
 SWEEP_CHANNELS: Final = 1000
 """Channels checked for age per tick, so 100,000 channels take 100 ticks."""

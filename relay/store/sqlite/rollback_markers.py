@@ -1,7 +1,7 @@
 """Detects that the SQLite file was rolled back, using the markers of ``relay.store.rollback_markers``.
 
-The file's moment increases at each start and stop, and once a second while data is being written. The next start
-detects these cases::
+The file stores a random ID, its *lineage*, and a counter, its *moment*. The moment increases at each start and stop,
+and once a second while data is being written. The next start detects these cases::
 
     the file alone was restored, removed or replaced    a marker has a later moment or another lineage
     the file alone was copied elsewhere                 there is no marker
@@ -28,8 +28,10 @@ from relay.store.sqlite.connection import connect
 from relay.store.sqlite.schema import ADVANCE, FORGOTTEN
 
 NUMBERS_SKIPPED: Final = 100_000_000_000
-"""How far message numbers jump after a rollback. This exceeds what a queue can have used since the copy (10,000 per
-second for 100 days), and allows 90,000 rollbacks below 2^53.
+"""How far message numbers jump after a rollback.
+
+The jump is larger than the range that a queue can have used since the copy was made (10,000 messages a second for 100
+days). Numbers still stay below 2^53 after 90,000 rollbacks.
 """
 
 _REMEDY: Final = "`relay store backup` makes complete copies"
@@ -108,7 +110,11 @@ def reset_epochs(connection: sqlite3.Connection) -> None:
 
 
 def _place_without_log(path: str) -> FileGeneration | None:
-    """Read the generation from the main file alone. Closing it drops the locks of this process's other connections."""
+    """Read the generation from the main database file, ignoring its WAL.
+
+    Call this only while no other connection is open. Closing the file releases the locks of all of this process's
+    connections to it.
+    """
     connection = connect(path, 0, without_log=True)
     try:
         return place_of(connection)

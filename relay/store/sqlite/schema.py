@@ -45,8 +45,10 @@ PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
 DEAD_MESSAGES: Final = "dead"
 FORGOTTEN: Final = "forgotten"
-"""Name of the purge counter; ``forgotten.N`` counts slot N (see ``relay.store.purge_counters``). It starts at a random
-value, so that a new file can be distinguished from a lost one that it replaces.
+"""The name of the counter of deleted channels. ``forgotten.N`` is the counter for slot N (see
+``relay.store.purge_counters``).
+
+It starts at a random value, so that a new file can be distinguished from a lost file that it replaces.
 """
 
 ADVANCE: Final = (

@@ -195,9 +195,10 @@ class SqliteWriter:
         """Write additional state just before COMMIT. This is a hook for subclasses."""
 
     def _overwrite_failed(self) -> None:
-        """Overwrite a failed transaction that is complete in the WAL, so that crash recovery cannot revive it.
+        """Overwrite a transaction whose COMMIT failed after it was fully written to the WAL.
 
-        The replacement is a dummy transaction, so it does not matter if it fails in the same way.
+        Otherwise crash recovery would treat it as committed. It is overwritten with a dummy transaction, which does no
+        harm if it fails in the same way.
         """
         try:
             self._connection.execute("BEGIN IMMEDIATE")
@@ -229,7 +230,11 @@ class SqliteWriter:
             self._marks.write(moment, copier.synced)
 
     def _write(self, ops: Sequence[Op]) -> None:
-        """Execute ``ops`` in order, merging runs of appends and puts, which are independent, into one batch each."""
+        """Execute ``ops`` in order.
+
+        Appends and puts do not affect each other, so a consecutive run of them is merged into one batch of appends and
+        one batch of puts.
+        """
         appends: list[Sequence[HistoryAppend]] = []
         puts: list[Sequence[QueuePut]] = []
         for op in ops:

@@ -293,7 +293,10 @@ class WriteAheadLog:
             self.on_work()
 
     def _copy_out(self) -> None:
-        """Copy small logs out of the oldest segment, so that an idle group does not pin all later segments."""
+        """Copy the entries of groups with small logs out of the oldest segment.
+
+        Otherwise an idle group would prevent that segment, and all later ones, from being deleted.
+        """
         if len(self._segments) < self.options.segments_kept:
             return
         budget = self.options.segment_bytes // COPY_SHARE

@@ -66,7 +66,10 @@ class EntryCache:
         self.holders: dict[CachedEntries, None] = {}  # in the order of their last append
 
     def age(self) -> None:
-        """Evict entries that were cached at the previous call. Only lagging nodes need them, and they are on disk."""
+        """Evict the entries that were already cached at the previous call.
+
+        Only lagging nodes still need such entries, and they can be read from disk.
+        """
         for holder in list(self.holders):
             holder.keep(holder.fresh)
             holder.fresh = 0
@@ -84,7 +87,11 @@ class CachedEntries:
         self._shared = shared
 
     def extend(self, entries: Sequence[Entry], size: int) -> None:
-        """Add entries totalling ``size`` bytes. Over budget, evict this group's oldest, then the idlest groups'."""
+        """Add entries that total ``size`` bytes.
+
+        If the cache is then over budget, evict this group's oldest entries first, and then those of the least recently
+        active groups.
+        """
         shared = self._shared
         self.entries.extend(entries)
         self.fresh += len(entries)

@@ -107,7 +107,9 @@ class SegmentScan:
             yield record
 
     def holds_records(self) -> bool:
-        """Return whether there is a valid first record or a mark. A flipped bit among zeros does not count."""
+        """Return whether a segment has a valid first record or a mark record. A segment of zeros with a flipped bit
+        counts as empty.
+        """
         salt = self.segment.salt
         return isinstance(decode_record(self.data, HEADER_BYTES, salt), Record) or (
             find_mark(self.data, HEADER_BYTES, salt) is not None

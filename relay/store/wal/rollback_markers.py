@@ -2,7 +2,8 @@
 
 A node that has lost a vote or an acknowledged entry must not rejoin: two leaders could be elected, and committed data
 could be lost. A log that is older than its marker (see ``relay.store.rollback_markers``) is therefore rejected. The
-marker's moment is the synced position from the hint file, and is updated once a second.
+marker records the position up to which the log has been synced, as found in the hint file, and is updated once a
+second.
 
 A directory that was copied as a whole may have simply been moved, or may be stale. That case only logs a warning.
 """

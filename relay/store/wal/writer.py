@@ -4,8 +4,8 @@ A batch is a single write to one segment: ``mark · records``. If it does not fi
 record and synced. The batch then goes into the next segment, after a mark and a checkpoint with every group's hard
 state, snapshot and compaction point.
 
-An old segment is therefore needed only for its entries. One without live entries can be deleted once a later batch has
-recorded that; a segment that is missing without such a record means corruption.
+An old segment is therefore needed only for its entries. A segment without live entries can be deleted once a later
+batch has recorded that it is no longer needed. If a segment is missing and there is no such record, the log is corrupt.
 """
 
 from __future__ import annotations

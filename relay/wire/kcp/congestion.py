@@ -16,7 +16,11 @@ RTO_MS_MIN_NODELAY: Final = 30
 RTO_MS_MAX: Final = 60_000
 THRESHOLD_MIN: Final = 2
 WINDOW_START: Final = 10
-"""From RFC 6928. ``ikcp.c`` starts at 1, with the threshold that it would use after a loss."""
+"""The initial congestion window, from RFC 6928.
+
+The reference implementation, ``ikcp.c``, starts with a window of 1 and with the slow start threshold that it would use
+after a loss.
+"""
 BURST_BYTES_MIN: Final = 16_384
 """The minimum token bucket size, so that a medium-sized message is sent without delay."""
 BURST_MS: Final = 10

@@ -33,7 +33,11 @@ NUMBER_MAX: Final = 0xFFFF_FFFF
 GAP_MS_MAX: Final = 500
 """A group whose packets are further apart than this gets no parity, which would arrive too late to help."""
 SHARDS_HELD_MAX: Final = 256
-"""The packets of incomplete groups to buffer, at most 400 KB: one group of the largest size, or 19 of 10+3."""
+"""The maximum number of packets buffered for incomplete groups.
+
+They take at most 400 KB. That is enough for one group of the largest size, or 19 groups of 10 data and 3 parity
+packets.
+"""
 DONE_MAX: Final = 32
 """The number of completed groups to remember, so that their remaining packets can be ignored."""
 PULSES_MAX: Final = 768

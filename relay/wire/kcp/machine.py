@@ -364,9 +364,10 @@ class Kcp:
         return parts
 
     def _room_for_validation(self) -> int:
-        """Allow a single one-byte segment, whose ack validates the peer's address, if nothing is in flight.
+        """Allow one segment of a single byte to be sent if nothing is in flight. Its ack validates the peer's address.
 
-        An unvalidated peer sends nothing while it awaits a reply, so a reply above its allowance would never be sent.
+        This avoids a deadlock. The amount sent to an unvalidated peer is limited by the amount received from it, and a
+        peer that is waiting for a reply sends nothing more. A reply above the limit would therefore never be sent.
         """
         if self.in_flight or not self._queue:
             return 0

@@ -26,8 +26,9 @@ CONTROL_BYTES_MAX: Final = 4_194_304
 ROUND_TRIPS: Final = 2
 """A window grows if half of it is used within this many round trips."""
 ROUND_TRIP_KEPT_S: Final = 10.0
-"""The period over which the minimum round trip is taken. Longer samples include queueing, which a larger window would
-only increase.
+"""The period over which the minimum round-trip time is taken.
+
+The minimum is used because longer round trips include time spent in queues, which a larger window would only increase.
 """
 IDS: Final = 2**32 - 1
 HEAD_BYTES: Final = HEAD.size
@@ -194,7 +195,10 @@ class Mux:
             self._pumping = False
 
     def growth(self, window: int, since: float) -> tuple[int, float]:
-        """Return the growth for a window whose last half was consumed after ``since``, and the current time."""
+        """Return the number of bytes by which a stream's window should grow, and the current time.
+
+        ``since`` is the time at which the stream began to consume the last half of its window.
+        """
         now = self._now()
         more = min(window, self._windows.stream_bytes_max - window, self._spare)
         if more <= 0:

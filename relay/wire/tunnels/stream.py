@@ -59,7 +59,10 @@ class StreamOwner(Protocol):
         """Send queued stream data until the pipe is full."""
 
     def growth(self, window: int, since: float) -> tuple[int, float]:
-        """Return the growth for a window whose last half was consumed after ``since``, and the current time."""
+        """Return the number of bytes by which a stream's window should grow, and the current time.
+
+        ``since`` is the time at which the stream began to consume the last half of its window.
+        """
 
     def forget(self, stream: Stream) -> None:
         """Remove a finished stream."""

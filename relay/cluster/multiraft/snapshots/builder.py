@@ -110,8 +110,9 @@ class SnapshotBuilder:
         raise SnapshotUnavailable
 
     def log_grown(self) -> None:
-        """Take a snapshot after ``snapshot_log_bytes`` of growth. A large file waits until the log has grown by its
-        size.
+        """Take a snapshot once the log has grown by ``snapshot_log_bytes``.
+
+        If the snapshot would be larger than that, wait until the log has grown by the size of the snapshot.
         """
         self._grown += self._host.options.snapshot_log_bytes
         if self._filed is None or self._grown >= self._filed.size_bytes:

@@ -1,7 +1,8 @@
 """Link state and path selection for multi-hop routing, without I/O.
 
-Each node advertises to its peers the nodes that it reaches directly or through one other node. It never repeats
-third-hand information, so advertisements cannot keep a dead link alive, and a path has at most three hops.
+Each node advertises to its peers the nodes that it reaches directly or through one other node. It does not advertise
+longer paths that it learned from others. A dead link therefore cannot live on in circulating advertisements, and a path
+has at most three hops.
 """
 
 from __future__ import annotations
@@ -17,11 +18,19 @@ SAMPLES: Final = 10
 DOUBTED_LOOKS: Final = 3
 """A link that is silent for this many polls is no longer advertised."""
 SILENT_LOOKS: Final = 6
-"""After this many, it is bypassed. This comes later, so that a stopped node is no longer advertised by then."""
+"""A link that is silent for this many polls is bypassed.
+
+This is longer than ``DOUBTED_LOOKS``, so that the other nodes have stopped advertising paths to a dead node before this
+node looks for one.
+"""
 HOP_US: Final = 100
 """The cost added per intermediate node, so that the path with fewer hops wins within one network."""
 BETTER_US: Final = 20_000
-"""A new path must save this much, and over half the round trip, because switching loses the frames in flight."""
+"""The time, in microseconds, that a new path must save before it replaces the current path.
+
+It must also save more than half of the round-trip time. The threshold is high because switching loses the frames in
+flight.
+"""
 
 
 class HopRoute(NamedTuple):

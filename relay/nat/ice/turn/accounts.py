@@ -22,7 +22,10 @@ from relay.config.direct import Turn
 from relay.nat.ice.stun import Place
 
 REALM: Final = "relay"
-"""The STUN realm. It is short because a challenge may be only three times the size of the request."""
+"""The STUN realm.
+
+It is short so that an authentication challenge, which contains it, stays within three times the size of the request.
+"""
 NONCE_S: Final = 3600
 DRAW_BYTES: Final = 16_384
 """Bytes are drawn from the quotas in batches of this size, so that a packet usually costs one subtraction."""
@@ -146,6 +149,10 @@ class Accounts:
         account.realm.allocations -= 1
 
     def sweep(self) -> None:
-        """Remove accounts without allocations. Doing so immediately would let a user reset the token bucket."""
+        """Remove the accounts that have no allocations.
+
+        An account is not removed as soon as its last allocation ends, because a user could then reset the rate limit by
+        allocating again.
+        """
         self._users = {name: each for name, each in self._users.items() if each.allocations}
         self._realms = {name: each for name, each in self._realms.items() if each.allocations}

@@ -54,7 +54,10 @@ class Rule(NamedTuple):
     strip: bool = False
 
     def pattern(self) -> str:
-        """Return a regex for the path prefix. Rules for the node also match paths with ``;``, which only it can route.
+        """Return a regular expression for the path prefix.
+
+        A rule that forwards to the built-in proxy also matches paths with ``;`` parameters, which the external proxy
+        cannot route.
         """
         plain = f"{pattern_of(self.prefix)}(/|$)"
         return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain

@@ -64,7 +64,10 @@ DROPPED_HEADERS: Final = (
         "Uri", "Url", "User",
     )),
 )  # fmt: skip
-"""Forwarding headers that a client could forge. nginx cannot drop headers by prefix, so this names those in use."""
+"""Forwarding headers that are removed because a client could forge them.
+
+nginx cannot remove headers by prefix, so the commonly used names are listed individually.
+"""
 EACH_SERVER: Final = f"""\
     if ($request_uri ~* "{DOTS}") {{ return 400; }}
     proxy_http_version 1.1;

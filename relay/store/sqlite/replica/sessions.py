@@ -41,7 +41,7 @@ _HOLDERS: Final = (
     " SELECT (SELECT min(holder) FROM session_holders WHERE holder > found.holder) FROM found WHERE holder NOTNULL)"
     " SELECT holder FROM found WHERE holder NOTNULL"
 )
-"""Takes one step per holder instead of one per session."""
+"""Lists the distinct session holders. The query takes one step per holder instead of one per session."""
 _SESSION: Final = (
     "SELECT dialect, realm, user, device, ends_ms FROM sessions JOIN session_holders ON session = id"
     " WHERE id = ? AND holder = ?"

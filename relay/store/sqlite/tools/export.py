@@ -30,7 +30,11 @@ from relay.store.sqlite.tools.replace import StoreLock, remove
 IMPORT: Final = "import.db"
 CACHE_BYTES: Final = 4_194_304
 DEAD_DUE_MS: Final = 1 << 52
-"""A dead letter is enqueued with this far-future due time and then dead-lettered, so it is never delivered."""
+"""A due time in the far future.
+
+A dead letter is imported by enqueuing it and then marking it as dead. This due time keeps it from being delivered in
+between.
+"""
 PART_BYTES: Final = 262_144
 PART_ROWS: Final = 1000
 

@@ -59,7 +59,9 @@ _OWNED: Final = {
     "messages": ("queue", "queue_names", "generation, number"),
     "dead": ("queue", "queue_names", "generation, number"),
 }
-"""Large tables that are read again per channel or queue, since the second index may reach rows that the first cannot.
+"""The large tables, which are read a second time, by channel or queue.
+
+That uses a different index, which may reach rows that corruption hides from the first scan.
 """
 
 RECOUNT: Final = f"""
@@ -242,7 +244,10 @@ def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) ->
 
 
 class _Reading:
-    """Salvages rows by scanning a table from both ends and, for large tables, each owner's rows from both ends."""
+    """Salvages the rows of a corrupt table by scanning it from both ends.
+
+    In a large table, the rows of each channel or queue are also scanned from both ends.
+    """
 
     def __init__(self, connection: sqlite3.Connection, table: str) -> None:
         self._connection = connection

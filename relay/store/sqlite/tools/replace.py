@@ -30,8 +30,8 @@ class StoreLock:
 def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
     """Move ``new_path`` to ``path``. Return the new name of the replaced file, or "" if there was none.
 
-    A crash leaves either the old or the new file at ``path``. If neither were there, a node would create an empty
-    store.
+    After a crash, ``path`` holds either the old file or the new one. It is never missing, which would make a node
+    create an empty store.
     """
     kept_as = ""
     files = OsFileSystem()
