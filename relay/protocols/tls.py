@@ -128,7 +128,8 @@ def _verified(connection: SSL.Connection, certificate: Any, error: int, depth: i
 
 def common_name(transport: Any) -> str:
     """Return the common name of the verified client certificate, or "" if there is none."""
-    certificate = transport.getPeerCertificate()
+    # A connection that another worker has handed over arrives without its TLS layer.
+    certificate = transport.getPeerCertificate() if hasattr(transport, "getPeerCertificate") else None
     if certificate is None:
         return ""
     names = certificate.to_cryptography().subject.get_attributes_for_oid(NameOID.COMMON_NAME)

@@ -2,13 +2,16 @@
 
 import http.client
 import socket
+import ssl
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
+from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -67,6 +70,25 @@ class AdminListenerTests(SynchronousTestCase):
                 connection.sendall(b"POST /api/v1/publish HTTP/1.1\r\nHost: localhost\r\n" + framing)
                 self.assertEqual(connection.makefile("rb").read()[:12], b"HTTP/1.1 413")
         self.assertNotIn("Traceback", self.node.log)
+
+
+class WorkerTests(SynchronousTestCase):
+    def test_https_without_a_client_certificate_is_served_through_every_worker(self):
+        certificate, key = make_certificate(str(Path(self.mktemp()).absolute().parent))
+        ports = {"admin": free_port(), "http": free_port()}
+        node = NodeProcess({"workers": 2})
+        self.addCleanup(node.close)
+        for protocol, port in ports.items():
+            node.config["listeners"].append({
+                "address": f"tcp:{port}:interface=127.0.0.1", "protocols": [protocol],
+                "tls": {"certificate": str(certificate), "key": str(key)},
+            })  # fmt: skip
+        node.start()
+        context = ssl.create_default_context(cafile=certificate)
+        for port in [*ports.values()] * 20:  # the kernel picks a worker for each connection
+            with closing(http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=30)) as connection:
+                connection.request("GET", "/healthz")
+                self.assertEqual(connection.getresponse().status, 200)
 
 
 class ExternalListenerTests(SynchronousTestCase):
