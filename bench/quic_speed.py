@@ -49,12 +49,12 @@ class FlowLine:
         """Ask."""
         self.transport = transport
         transport.write(self.back.to_bytes(8) + self.coming.to_bytes(8))
-        self.go_on()
+        self.proceed()
 
     def reached(self) -> None:
         """Nothing waits for that."""
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         """Send while there is room."""
         while self.coming > 0 and not self.full:
             chunk = bytes(min(65_536, self.coming))
@@ -64,7 +64,7 @@ class FlowLine:
     def writable(self, yes: bool) -> None:
         """Room, or none."""
         self.full = not yes
-        self.go_on()
+        self.proceed()
 
     def received(self, data: bytes) -> None:
         """Count."""

@@ -70,9 +70,9 @@ class World:
         self.got = 0
         options: dict[str, Any] = {"secure": Secure()} if secure else {}
         self.door = Door(on_receive=self._receive, **options)
-        self.door.entrance.identity = NODE if secure else b""
+        self.door.listener_context.identity = NODE if secure else b""
         self.reactor = Turns()
-        self.door.entrance.flusher.at_turn_end = self.reactor.callAtTurnEnd
+        self.door.listener_context.flusher.at_turn_end = self.reactor.callAtTurnEnd
         reactor: Any = self.reactor
         self.port = UdpPort(self.door.factory, Udp(window_max=1024), reactor, time.monotonic, os.urandom)
         self.socket = DatagramSocket(bound_socket("udp:127.0.0.1:0"), reactor, self.port.receive)

@@ -30,7 +30,7 @@ from twisted.logger import Logger
 from relay.errors import ConfigError, Refused, RelayError
 from relay.interfaces import INode, IPeer
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import MISTAKES, run
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, run
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class PluginHook:
             result = self._function(*args)
             if isinstance(result, CoroutineType):
                 result = run(result, operations, self.label)
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             operations.spent(self.label, operations.now() - started_at)
             raise self._refusal(error) from error
         # Fast path: a plain hook.
@@ -97,7 +97,7 @@ class PluginHook:
                 raise TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
         except CancelledError:
             raise
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             raise self._refusal(error) from error
         finally:
             if operation is not None:
@@ -171,7 +171,7 @@ class Hooks:
         for number, plugin in enumerate(self._plugins):
             try:
                 await _maybe(plugin, "start", node)
-            except MISTAKES as error:
+            except APPLICATION_EXCEPTIONS as error:
                 log.failure("the plugin {name} failed to start", name=plugin.name)
                 await self._stop_plugins(self._plugins[:number])
                 raise ConfigError(f"the plugin {plugin.name} failed to start: {error}") from error
@@ -199,7 +199,7 @@ class Hooks:
         for plugin in reversed(plugins):
             try:
                 await _maybe(plugin, "stop")
-            except MISTAKES:  # the remaining plugins must still be stopped
+            except APPLICATION_EXCEPTIONS:  # the remaining plugins must still be stopped
                 log.failure("the plugin {name} failed to stop", name=plugin.name)
 
     def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from twisted.python import usage
 
 from relay.config import Config
-from relay.config.loader.load import centre_of, load
+from relay.config.loader.load import load, remote_config_source
 from relay.errors import ConfigError
 from relay.node.checks.config import check
 from relay.node.checks.preflight import folders, moved, ports
@@ -64,7 +64,7 @@ class Options(usage.Options):
             # Make the path absolute, so that a reload finds it after twistd changes directory.
             self["config"] = os.path.abspath(os.path.expanduser(self["config"]))
         try:
-            centre = centre_of(self["config"] or None, os.environ)
+            centre = remote_config_source(self["config"] or None, os.environ)
             if centre is not None:
                 from relay.node.bridges.remote_config import (
                     fetch_at_start,  # imported lazily: it loads the HTTP client

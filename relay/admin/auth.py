@@ -32,7 +32,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import METHOD
-from relay.admin.rest.csrf import from_other_page
+from relay.admin.rest.csrf import is_cross_origin
 from relay.admin.schema.base import Permission
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
 from relay.config.auth import EVERYTHING, Permit
@@ -328,7 +328,7 @@ class ApiKeyAuthenticator:
             return self._with_token(key.decode("ascii", "replace"), address, client)
         return self._temporary_caller(name, address, client) or self._refuse(address)
 
-    def of_back_end(self, request: Request) -> Caller | Awaitable[Caller]:
+    def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
         """Identify the caller of a Centrifugo-style request.
 
         The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If there is none,
@@ -369,7 +369,7 @@ class ApiKeyAuthenticator:
         """
         known = self._known.get(b"certificate " + request.client.certificate.encode())
         origin, host = (request.all(each).decode("latin-1") for each in (b"origin", b"host"))
-        if known is None or (not same_host(origin, host) if origin else from_other_page(request)):
+        if known is None or (not same_host(origin, host) if origin else is_cross_origin(request)):
             return None
         return attrs.evolve(known, address=request.caller.address)
 

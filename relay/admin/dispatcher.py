@@ -69,13 +69,13 @@ class Caller:
     only: tuple[str, ...] = ()
 
     @property
-    def of_node(self) -> bool:
+    def node_wide(self) -> bool:
         """True if the caller may see node-wide data. Node operators have no realm, or are in ``default``."""
         return self.realm in ("", "default")
 
-    def check_of_node(self) -> None:
+    def require_node_wide(self) -> None:
         """Raise ``Denied`` unless the caller may see node-wide data."""
-        if not self.of_node:
+        if not self.node_wide:
             raise errors.Denied(f"this operation covers all realms; the caller belongs to realm {self.realm}")
 
 
@@ -85,7 +85,7 @@ class RemoteDispatcher(Protocol):
     def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Return True if this process can handle the request on its own."""
 
-    def carry_out(
+    def execute(
         self,
         operation: Operation[RequestT, ReplyT],
         request: RequestT,
@@ -98,7 +98,7 @@ class RemoteDispatcher(Protocol):
 class AdminDispatcher:
     """Routes each admin operation to its handler.
 
-    A node has one dispatcher. Services register exactly one handler per operation with ``take``.
+    A node has one dispatcher. Services register exactly one handler per operation with ``register``.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -110,14 +110,14 @@ class AdminDispatcher:
         """Use ``others`` for operations that involve other nodes."""
         self._remote = others
 
-    def take(
+    def register(
         self, operation: Operation[RequestT, ReplyT], function: Callable[[RequestT, Caller], ReplyT | Awaitable[ReplyT]]
     ) -> None:
         """Register ``function`` as the handler of ``operation``."""
         assert operation.name not in self._handlers, operation.name
         self._handlers[operation.name] = function
 
-    def take_stream(
+    def register_stream(
         self,
         operation: Operation[RequestT, ReplyT],
         function: Callable[[RequestT, Caller], AsyncGenerator[ReplyT, None]],
@@ -131,13 +131,13 @@ class AdminDispatcher:
     ) -> AsyncGenerator[ReplyT, None]:
         """Start a streaming operation and return its replies. The caller must close the generator.
 
-        Raises the same errors as ``carry_out``.
+        Raises the same errors as ``execute``.
         """
         _check(operation, request, caller)
         found: AsyncGenerator[ReplyT, None] = self._handlers[operation.name](request, caller)
         return found
 
-    async def carry_out(self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller) -> ReplyT:
+    async def execute(self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller) -> ReplyT:
         """Run an operation and return its reply.
 
         Raises:
@@ -152,7 +152,7 @@ class AdminDispatcher:
             if caller.relayed or self._remote is None or self._remote.alone(operation, request):
                 found = handler(request, caller)
             else:
-                found = self._remote.carry_out(operation, request, caller, handler)
+                found = self._remote.execute(operation, request, caller, handler)
             # Test for the reply type, because testing a struct against ``Awaitable`` adds 10% to the cost.
             reply: ReplyT = found if isinstance(found, operation.reply) else await found
         except errors.RelayError as error:
@@ -165,7 +165,7 @@ class AdminDispatcher:
         """Run an operation by name, on behalf of code in the node.
 
         Raises ``NotFound`` for an unknown name and ``BadBody`` for an invalid request, in addition to the errors of
-        ``carry_out``.
+        ``execute``.
         """
         operation = OPERATIONS.get(name)
         if operation is None:
@@ -174,7 +174,7 @@ class AdminDispatcher:
             parsed = msgspec.convert(request, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(f"{name}: {error}") from None
-        reply: Reply = await self.carry_out(operation, parsed, Caller(who="the node", realm=realm))
+        reply: Reply = await self.execute(operation, parsed, Caller(who="the node", realm=realm))
         return reply
 
     def _audit(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:

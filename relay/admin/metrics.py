@@ -209,7 +209,7 @@ class NodeCollector(Collector):
         yield from (delivered, failed, waiting, dropped)
 
     def _queues(self, metrics: Metrics) -> Iterator[Metric]:
-        registry = self._admission.router.queues.desk
+        registry = self._admission.router.queues.registry
         yield GaugeMetricFamily("relay_queues", "Queues with messages or consumers.", len(registry.queues))
         waiting = sum(queue.waiting for queue in registry.queues.values())
         yield GaugeMetricFamily("relay_queue_waiting", "Queued messages, including unacknowledged ones.", waiting)
@@ -281,10 +281,10 @@ def resident_bytes() -> int:
         with open("/proc/self/statm") as file:
             return int(file.read().split()[1]) * resource.getpagesize()
     except OSError:
-        return resident_bytes_most()
+        return peak_resident_bytes()
 
 
-def resident_bytes_most() -> int:
+def peak_resident_bytes() -> int:
     """Return the process's peak resident memory."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024

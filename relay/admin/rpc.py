@@ -31,7 +31,7 @@ def _procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any]
 ) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
-        reply: Reply = await dispatcher.carry_out(operation, request, _caller(ctx))
+        reply: Reply = await dispatcher.execute(operation, request, _caller(ctx))
         return reply
 
     # The application decodes the body according to these annotations.

@@ -98,7 +98,7 @@ def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -
             raise HttpError(403, message)
         found = keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
-        if "read" not in caller.permissions or not caller.of_node:
+        if "read" not in caller.permissions or not caller.node_wide:
             raise HttpError(403, "metrics need an API key with the read permission that is not limited to a realm")
         return await serve(request)
 

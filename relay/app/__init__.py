@@ -38,7 +38,7 @@ from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, RelayError, Unavailable
 from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import MISTAKES, run
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, run
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -230,7 +230,7 @@ class Application:
         """Register the public methods of ``instance`` as routes.
 
         Args:
-            own: The routes are built-in ``$`` procedures, which also need an access check in ``Hub.doors``.
+            own: The routes are built-in ``$`` procedures, which also need an access check in ``Hub.guards``.
 
         Raises:
             ConfigError: A method is not a valid handler, or its name is already in use.
@@ -239,7 +239,7 @@ class Application:
             self._put(found)
 
     def add_own(self, name: str, function: Callable[..., Any]) -> None:
-        """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.doors``."""
+        """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.guards``."""
         where = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
         self._put(RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=where))
@@ -300,7 +300,7 @@ class Application:
                 answer.reply(result, kinds.RAW)
                 operations.spent(method.label, operations.now() - started_at)
                 return
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             operations.spent(method.label, operations.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
@@ -322,7 +322,7 @@ class Application:
                 operations.spent(method.label, operations.now() - started_at)
                 return
             operations.spent(method.label, operations.now() - started_at)
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             operations.spent(method.label, operations.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
@@ -340,7 +340,7 @@ class Application:
             result = method.arguments.call(method.function, message.body, message.codec, context)
             if isinstance(result, CoroutineType):
                 result = run(result, self._operations, method.label)
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             raise self._error_for_caller(method, error) from error
         finally:
             self._operations.spent(method.label, self._operations.now() - started_at)
@@ -397,7 +397,7 @@ class Application:
             return
         try:
             _reply(answer, result, codec)
-        except MISTAKES as error:  # a result that cannot be encoded is a bug in the handler
+        except APPLICATION_EXCEPTIONS as error:  # a result that cannot be encoded is a bug in the handler
             answer.fail(self._error_for_caller(method, error, answer))
 
     def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
@@ -445,7 +445,7 @@ def _direct(application: Application, method: Method, bytes_max: int) -> Callabl
                 raise _unavailable(application)
             calls[label] += 1
             result = function(body) if bare else call(function, body, codec, None)
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             operations.spent(label, ticks() - began)
             return partial(_fail, application._error_for_caller(method, error))
         took_s = ticks() - began

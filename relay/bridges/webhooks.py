@@ -139,7 +139,7 @@ class WebhookSender:
         """The seconds left in the current pause, or 0."""
         return 0.0 if self._pause is None else max(0.0, self._paused_until - self._shared.clock.seconds())
 
-    def hurry(self) -> None:
+    def retry_now(self) -> None:
         """Retry pending events now, skipping any remaining backoff."""
         if self._pause is not None:
             self._pause.cancel()

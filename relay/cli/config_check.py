@@ -13,7 +13,7 @@ from relay.errors import ConfigError
 from relay.node.checks.config import problems
 from relay.node.checks.preflight import folders, ports
 from relay.node.checks.warnings import notes
-from relay.node.plugins import load_plugins, look_beside
+from relay.node.plugins import add_config_directory_to_path, load_plugins
 
 
 def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]]:
@@ -40,7 +40,7 @@ def _plugins(config: Config, file: str) -> list[str]:
 
     Each plugin is first imported on its own, so that an error in one cannot hide an error in another.
     """
-    look_beside(file)
+    add_config_directory_to_path(file)
     handlers = config.handlers
     found = []
     for plugin in handlers.plugins:

@@ -142,7 +142,7 @@ class ClusterService(Service):
         links = LinkOptions(frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.room,) * LANES)
         self.message_links = self._links(MESSAGES, links)
         self.transport.also(self.message_links)
-        self.comers = DynamicMembers(
+        self.dynamic_members = DynamicMembers(
             config, self.transport, self.message_links, self._random.random, time.time, self.refuse
         )
 
@@ -178,7 +178,7 @@ class ClusterService(Service):
                     self.message_links.add(peer.node, peer.address)
             self.transport.start()
             self.message_links.start()
-            self.comers.start(self._registries, self._port_number())
+            self.dynamic_members.start(self._registries, self._port_number())
             if identity.founders or identity.node not in self.founders or self.founders == (identity.node,):
                 self._begin()
             else:
@@ -199,7 +199,7 @@ class ClusterService(Service):
                 self._poller.stop()
             if self.groups is not None:
                 self.groups.stop()
-            self.comers.stop()
+            self.dynamic_members.stop()
             self.transport.stop()
             self.message_links.stop()
             if self._port is not None:
@@ -268,7 +268,7 @@ class ClusterService(Service):
         self.kept.start()
         groups.start()
         self.transport.use(groups)
-        self.comers.begin(groups)
+        self.dynamic_members.begin(groups)
         log.info(
             "node {node} of cluster {name} takes part in {count} groups",
             node=identity.node, name=self.config.name, count=len(self._machines),
@@ -284,7 +284,7 @@ class ClusterService(Service):
     # --- handshake callbacks ------------------------------------------------------------------------------------------
 
     def _hello(self, to: int) -> Hello:
-        identity, ticket = self.identity, self.comers.ticket
+        identity, ticket = self.identity, self.dynamic_members.ticket
         own = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
             VERSION,
@@ -309,13 +309,13 @@ class ClusterService(Service):
             return REFUSED_CLUSTER, f"node {hello.node} is in cluster {hello.cluster!r}, not {identity.cluster!r}"
         if hello.to not in (identity.node, ANYBODY) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
-        refused = self.comers.check(hello)
+        refused = self.dynamic_members.check(hello)
         reason = "" if refused or hello.node in MEMBERS else identity.refusal(hello.node, hello.incarnation)
         return (REFUSED_INCARNATION, reason) if reason else refused
 
     def _handshake_done(self, hello: Hello) -> None:
         if hello.node in MEMBERS:
-            self.comers.met(hello)
+            self.dynamic_members.met(hello)
             return  # a member never returns with the same ID
         self.identity.meet(hello.node, hello.incarnation)
         self._met.add(hello.node)

@@ -48,15 +48,15 @@ class SessionBacklog:
     """One session's in-flight writes and the frames waiting for them.
 
     Attributes:
-        under_way: The number of writes in flight.
+        in_flight: The number of writes in flight.
         where: The store they go to, or "" if they go to more than one.
         waiting: The waiting frames, each with its handler.
     """
 
-    __slots__ = ("paused", "under_way", "waiting", "where")
+    __slots__ = ("in_flight", "paused", "waiting", "where")
 
     def __init__(self) -> None:
-        self.under_way = 0
+        self.in_flight = 0
         self.waiting: deque[tuple[Message, Routed]] = deque()
         self.paused = False
         self.where = ""
@@ -83,9 +83,9 @@ class FrameSequencer:
         backlog = self.lines.get(session)
         if backlog is None:
             backlog = self.lines[session] = SessionBacklog()
-        backlog.where = where if not backlog.under_way or where == backlog.where else ""
-        backlog.under_way += count
-        if backlog.under_way >= self._hub.config.history.under_way_max:
+        backlog.where = where if not backlog.in_flight or where == backlog.where else ""
+        backlog.in_flight += count
+        if backlog.in_flight >= self._hub.config.history.under_way_max:
             self._update_pause(session, backlog)
 
     def end(self, session: Session, count: int = 1) -> None:
@@ -93,8 +93,8 @@ class FrameSequencer:
         backlog = self.lines.get(session)
         if backlog is None:
             return  # the session has ended meanwhile
-        backlog.under_way -= count
-        if not backlog.under_way:
+        backlog.in_flight -= count
+        if not backlog.in_flight:
             self.drain(session)
         elif backlog.paused:
             self._update_pause(session, backlog)
@@ -156,7 +156,7 @@ class FrameSequencer:
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
-        if not waiting and not backlog.under_way:
+        if not waiting and not backlog.in_flight:
             self.lines.pop(session, None)
         self._update_pause(session, backlog)
 
@@ -173,12 +173,12 @@ class FrameSequencer:
     def _can_start(self, backlog: SessionBacklog, session: Session, message: Message) -> bool:
         """Return whether a frame can start now: no write is in flight, or it goes to the same store as those that are.
         """
-        return not backlog.under_way or (backlog.where != "" and self._store_for(session, message) == backlog.where)
+        return not backlog.in_flight or (backlog.where != "" and self._store_for(session, message) == backlog.where)
 
     def _update_pause(self, session: Session, backlog: SessionBacklog) -> None:
         """Pause or resume the connection. It resumes only once in-flight writes have fallen to half the limit."""
         limit = self._hub.config.history.under_way_max
-        in_flight = backlog.under_way
+        in_flight = backlog.in_flight
         wanted = bool(backlog.waiting) or in_flight >= limit or (backlog.paused and in_flight * 2 > limit)
         if wanted != backlog.paused:
             backlog.paused = wanted

@@ -8,7 +8,7 @@ encoding, and all receivers of that encoding get the same bytes.
 
 The ``on_…`` attributes are observer callbacks. They can change while the node runs and are empty when there is no
 observer. ``MessageObservers`` sets ``on_accepted``, ``on_stored``, ``on_delivered`` and ``on_sent`` for tracing;
-``on_refused`` feeds the rejection log, and ``on_occurrence`` the webhooks.
+``on_refused`` feeds the rejection log, and ``on_lifecycle_event`` the webhooks.
 """
 
 from __future__ import annotations
@@ -103,26 +103,27 @@ class Hub:
         "clock_watch",
         "config",
         "directory",
-        "doors",
-        "elsewhere",
         "features",
         "flusher",
         "grouped",
+        "guards",
         "hooks",
-        "inlets",
         "local",
         "local_unknown",
         "metrics",
-        "moves",
+        "migrations",
         "on_accepted",
         "on_delivered",
-        "on_occurrence",
+        "on_lifecycle_event",
         "on_refused",
         "on_sent",
         "on_stored",
         "operators",
+        "push_handlers",
+        "realm_observers",
         "realms",
         "rechecks",
+        "remote_nodes",
         "rooms",
         "sessions",
         "shared",
@@ -131,7 +132,6 @@ class Hub:
         "wanted",
         "watch",
         "wheel",
-        "witnesses",
     )  # fmt: skip
 
     def __init__(
@@ -151,14 +151,14 @@ class Hub:
         self.sessions: dict[str, Session] = {}
         self.local: dict[str, ILocalProvider] = {}
         """Procedures implemented inside this node, available in every realm."""
-        self.doors: dict[str, Callable[[Session, str], None]] = {}
+        self.guards: dict[str, Callable[[Session, str], None]] = {}
         """Access checks for ``$`` procedures, by the first segment of the name. Each raises ``Denied`` to reject."""
         self.authorizer: ExternalAuthorizer | None = None
         """The external authorizer, once one has been configured."""
-        self.inlets: dict[str, Callable[[Session, Message], None]] = {}
+        self.push_handlers: dict[str, Callable[[Session, Message], None]] = {}
         """Handlers for pushes to the server, by full ``$`` name. They may raise ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None
-        self.witnesses = MessageObservers(self)
+        self.realm_observers = MessageObservers(self)
         self.on_accepted: Accepted | None = None
         """Wraps the handling of each incoming message. It must call the handler that it is given."""
         self.wanted: Callable[[Message], bool] | None = None
@@ -170,7 +170,7 @@ class Hub:
         self.on_sent: tuple[Callable[[Session, Message], None], ...] = ()
         """Called before a message is written to a single session, such as a reply, a call or a queue delivery."""
         self.on_refused: Callable[[Session, Message, errors.RelayError], None] | None = None
-        self.on_occurrence: Callable[[LifecycleEvent], None] | None = None
+        self.on_lifecycle_event: Callable[[LifecycleEvent], None] | None = None
         self.watch: IRealmObserver | None = None
         """Observes sessions, subscriptions and registrations while clients subscribe to WAMP meta events."""
         self.rechecks: list[Callable[[Session, Identity], None]] = []
@@ -192,8 +192,8 @@ class Hub:
         """Copy the collaborators into slots, where the fast path reads them for every message."""
         found = self._collaborators()
         self.directory = found.directory
-        self.elsewhere = found.remote_nodes
-        self.moves = found.migrations
+        self.remote_nodes = found.remote_nodes
+        self.migrations = found.migrations
         self.shared = found.shared_tables
         self.features = found.features
         self.operators = found.remote_admin

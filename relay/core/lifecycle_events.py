@@ -1,6 +1,6 @@
 """Lifecycle events about sessions, channel members and users, for external consumers such as webhooks.
 
-``Hub.on_occurrence`` receives the events in order. It is None when there is no consumer.
+``Hub.on_lifecycle_event`` receives the events in order. It is None when there is no consumer.
 """
 
 from __future__ import annotations

@@ -99,8 +99,8 @@ class NodeApi:
         push = msgspec.structs.replace(self._hub.check_made(message), kind=kinds.PUSH, seq=0)
         addressed = self._sessions_of(realm, user, device)
         others = 0
-        if self._hub.elsewhere is not None:
-            others = self._hub.elsewhere.tell(realm, Target(internode.USER, user, device or None), push, None, None)
+        if self._hub.remote_nodes is not None:
+            others = self._hub.remote_nodes.tell(realm, Target(internode.USER, user, device or None), push, None, None)
         return len(addressed) + others, self._hub.deliver(push, addressed) + others
 
     def _sessions_of(self, realm: str, user: str, device: str) -> list[Session]:

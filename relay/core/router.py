@@ -299,9 +299,9 @@ class Router:
             hub.rule(message.name)
         except errors.Denied:
             # Look up the server's $ names only here, so that ordinary pushes do not pay for it.
-            if message.name not in hub.inlets:
+            if message.name not in hub.push_handlers:
                 raise
-            hub.inlets[message.name](session, hub.for_handler(message))
+            hub.push_handlers[message.name](session, hub.for_handler(message))
             hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
             return
         fields = message.fields
@@ -320,7 +320,7 @@ class Router:
         skip = session if message.flags & kinds.NO_ECHO else None
         if fields is not None and (kinds.USER in fields or kinds.SESSION in fields):
             # Inlined because most pushes take this path and each extra call costs 60 ns.
-            if hub.elsewhere is not None and self._push_elsewhere(session, message, told, skip):
+            if hub.remote_nodes is not None and self._push_elsewhere(session, message, told, skip):
                 return
             addressed = targets(session, fields, "push", message.name)
             if not addressed:
@@ -339,16 +339,18 @@ class Router:
     def _push_elsewhere(self, session: Session, message: Message, told: Message, skip: Session | None) -> bool:
         """Push to a user or session on other nodes. Return False if only this node is involved."""
         hub = self._hub
-        elsewhere = hub.elsewhere
+        remote_nodes = hub.remote_nodes
         fields = message.fields
-        assert elsewhere is not None and fields is not None
+        assert remote_nodes is not None and fields is not None
         if fields.get(kinds.SESSION, "") in hub.sessions:
             return False
         target = target_of(session, message, "push")
         if target.what == internode.SESSION:
             # Only the session's node knows its user, so that node checks the sender's permission.
-            return bool(elsewhere.tell(session.realm.name, target, told, session, answer_with(session, message, 0, 0)))
-        if not elsewhere.find(session.realm.name, target):
+            return bool(
+                remote_nodes.tell(session.realm.name, target, told, session, answer_with(session, message, 0, 0))
+            )
+        if not remote_nodes.find(session.realm.name, target):
             return False
         addressed = targets(session, fields, "push", message.name)
         self._answer(session, message, told, target, len(addressed), hub.deliver(told, addressed, skip))
@@ -359,9 +361,9 @@ class Router:
     ) -> None:
         """Forward the push to other nodes. If the sender wants a reply, send it once they have reported their counts.
         """
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
         answer = answer_with(session, message, addressed, reached)
-        if elsewhere is None or not elsewhere.tell(
+        if remote_nodes is None or not remote_nodes.tell(
             session.realm.name, target, told, session, answer if message.seq else None
         ):
             answer(NOBODY)
@@ -372,10 +374,10 @@ class Router:
         authorize(session, "push", "procedure", wanted)
         if wanted != message.name:
             authorize(session, "push", "procedure", message.name)  # the provider chooses its handler by this name
-        elsewhere = self._hub.elsewhere
-        if elsewhere is not None and wanted not in self._hub.local:
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is not None and wanted not in self._hub.local:
             own = self.procedures.offer(session.realm, wanted, message)
-            node = elsewhere.choose(session.realm.name, wanted, own, message, 0)
+            node = remote_nodes.choose(session.realm.name, wanted, own, message, 0)
             if node:
                 self._answer(session, message, told, Target(internode.PROCEDURE, wanted, node=node), 0, 0)
                 return

@@ -170,14 +170,14 @@ class DialectProtocol:
     """Whether the client has a backlog. Shared subscriptions then prefer members that have capacity."""
     declines = False
     """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""
-    changes_words = False
-    """Whether the client's will messages (``last_words``) can change during a connection.
+    wills_change = False
+    """Whether the client's will messages (``will_messages``) can change during a connection.
 
     If so, the protocol calls ``line.changed()`` after each change.
     """
     answers_cancel = False
     """Whether the client also answers a cancelled call, if only to confirm the cancellation."""
-    ends_apart = False
+    uses_expire_at = False
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
     certificate = ""
     """The common name of the client's verified certificate."""
@@ -263,7 +263,7 @@ class DialectProtocol:
         """
         return "takes no streamed calls" if message.flags & kinds.MORE else ""
 
-    def last_words(self) -> Iterable[tuple[float, Message]]:
+    def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the will messages to publish when the connection is lost, closed or replaced.
 
         Each is paired with a delay in seconds. It is published after that delay or at the end of the session, whichever

@@ -26,7 +26,7 @@ from typing import Final
 import attrs
 
 from relay.config import Proxies
-from relay.http.origin import allows, from_other_page, gets_fetch_site, names_this_machine, same_host
+from relay.http.origin import allows, gets_fetch_site, is_cross_origin, names_this_machine, same_host
 from relay.util.addresses import NetworkFilter, is_loopback
 
 Headers = Sequence[tuple[bytes, bytes]]
@@ -120,7 +120,7 @@ def _may_be_cross_site(headers: dict[bytes, bytes]) -> bool:
     """Return whether a page of another origin may have caused a request that has no Origin header."""
     host, fetch_site, referer = headers[b"host"], headers.get(b"sec-fetch-site"), headers.get(b"referer", b"")
     if fetch_site is not None or referer:
-        return from_other_page(fetch_site, referer, host)
+        return is_cross_origin(fetch_site, referer, host)
     # A page can suppress Referer and use a host that gets no Sec-Fetch-Site, but it cannot change the User-Agent.
     return headers.get(b"user-agent", b"").startswith(b"Mozilla/") and not gets_fetch_site(host)
 

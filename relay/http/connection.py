@@ -62,7 +62,7 @@ class RequestProcessor(Protocol):
     def lost(self) -> None:
         """Handle the loss of the connection."""
 
-    def patience_s(self) -> float | None:
+    def timeout_s(self) -> float | None:
         """Return the timeout for the current phase, or None for no timeout."""
 
     def expire(self) -> bool:
@@ -201,13 +201,13 @@ class HttpConnection(TimerEntry):
 
     def watch(self) -> None:
         """Restart the timer for the current phase."""
-        patience_s: float | None = self.factory.options.idle_s
+        timeout_s: float | None = self.factory.options.idle_s
         if self.exchange is not None and not self.outlet.blocked:
-            patience_s = self.exchange.patience_s()
-        if patience_s is None:
+            timeout_s = self.exchange.timeout_s()
+        if timeout_s is None:
             self.cancel()
         else:
-            self.factory.wheel.add(self, patience_s)
+            self.factory.wheel.add(self, timeout_s)
 
     def pace(self) -> None:
         """Pause or resume reading, depending on how much input is buffered."""

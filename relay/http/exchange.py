@@ -83,7 +83,7 @@ class HttpExchange:
 
     # --- time -------------------------------------------------------------------------------------------------------
 
-    def patience_s(self) -> float | None:
+    def timeout_s(self) -> float | None:
         """Return the timeout for the current phase, or None for no timeout."""
         limits = self._route.limits
         if self.answering:

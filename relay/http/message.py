@@ -62,12 +62,12 @@ class HttpPeer(msgspec.Struct, frozen=True):
 
 
 class HttpError(Exception):
-    """Raised to answer a request with an error status and a human-readable message, ``sentence``."""
+    """Raised to answer a request with an error status and a human-readable ``message``."""
 
-    def __init__(self, status: int, sentence: str, headers: Headers | None = None) -> None:
-        super().__init__(sentence)
+    def __init__(self, status: int, message: str, headers: Headers | None = None) -> None:
+        super().__init__(message)
         self.status = status
-        self.sentence = sentence
+        self.message = message
         self.headers: Headers = headers or []
 
 

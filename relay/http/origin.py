@@ -57,7 +57,7 @@ def allows(origins: Iterable[str], origin: str, host: str) -> bool:
     return any(pattern_of(each).fullmatch(origin) for each in origins)
 
 
-def from_other_page(fetch_site: bytes | None, referer: bytes, host: bytes) -> bool:
+def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bool:
     """Return whether Sec-Fetch-Site or Referer shows that a page of another origin caused the request.
 
     Browsers send no Origin for images, scripts, links and GET forms. "same-site" includes other ports of localhost.

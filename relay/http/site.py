@@ -19,7 +19,7 @@ from relay.http.message import TEXT, Handler, HttpError, Request, Response, Rout
 
 def plain(refused: HttpError) -> Response:
     """Render an error as a plain-text response."""
-    return Response(refused.sentence.encode() + b"\n", refused.status, [TEXT, *refused.headers])
+    return Response(refused.message.encode() + b"\n", refused.status, [TEXT, *refused.headers])
 
 
 class Route(msgspec.Struct, frozen=True):

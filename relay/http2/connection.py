@@ -210,7 +210,7 @@ class Http2Connection(TimerEntry):
                 call.timeout_s = timeout_s(timeout)
             receiver = self._answering(call)
         except status.GrpcError as error:
-            call.finish(error.code, error.sentence, error.trailers)
+            call.finish(error.code, error.message, error.trailers)
             return
         call.receiver = receiver
         receiver.makeConnection(call)

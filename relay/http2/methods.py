@@ -58,9 +58,9 @@ class MessageReceiver:
         if self.call.over or self.call.ending is not None:
             return  # The function was cancelled.
         if isinstance(error, HttpError):
-            self.call.finish(status.OF_HTTP.get(error.status, status.UNKNOWN), error.sentence)
+            self.call.finish(status.OF_HTTP.get(error.status, status.UNKNOWN), error.message)
         elif isinstance(error, status.GrpcError):
-            self.call.finish(error.code, error.sentence, error.trailers)
+            self.call.finish(error.code, error.message, error.trailers)
         else:
             log.failure("failed to answer {path!r}", failure, path=self.call.request.path)
             self.call.finish(status.INTERNAL, "the node failed to answer; its log has the error")

@@ -46,24 +46,24 @@ operation was not performed.
 class GrpcError(Exception):
     """Raised to end a call with an error status and message."""
 
-    def __init__(self, code: int, sentence: str, trailers: Trailers | None = None) -> None:
-        super().__init__(sentence)
+    def __init__(self, code: int, message: str, trailers: Trailers | None = None) -> None:
+        super().__init__(message)
         self.code = code
-        self.sentence = sentence
+        self.message = message
         self.trailers: Trailers = trailers or []
 
 
-def trailers(code: int, sentence: str = "", more: Trailers | None = None) -> Trailers:
+def trailers(code: int, message: str = "", more: Trailers | None = None) -> Trailers:
     """Build the trailers that end a call."""
     found = [(b"grpc-status", b"%d" % code)]
-    if sentence:
-        found.append((b"grpc-message", escaped(sentence)))
+    if message:
+        found.append((b"grpc-message", escaped(message)))
     return [*found, *more] if more else found
 
 
-def escaped(sentence: str) -> bytes:
+def escaped(message: str) -> bytes:
     """Percent-encode a status message, and truncate it to ``SENTENCE_BYTES_MAX``."""
-    data = quote(sentence, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~", errors="replace").encode()
+    data = quote(message, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~", errors="replace").encode()
     if len(data) <= SENTENCE_BYTES_MAX:
         return data
     # Do not cut inside an escape sequence.

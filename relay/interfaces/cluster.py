@@ -28,7 +28,7 @@ class IStartupSync(Interface):
 
 
 class IRemoteNodes(Interface):
-    """The core's interface to the other nodes. ``Hub.elsewhere`` is None on a standalone node.
+    """The core's interface to the other nodes. ``Hub.remote_nodes`` is None on a standalone node.
 
     Messages arrive in order, after any earlier ``IDirectory`` updates, or are lost when the link fails. Methods that
     take ``done`` return the number of nodes involved. If that is 0, ``done`` is never called; otherwise it is called
@@ -95,7 +95,8 @@ class IRemoteNodes(Interface):
         """
 
     def pull(
-        node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[[Message | None], object]
+        node: int, realm: str, target: Target, message: Message, sender: Any,
+        on_reply: Callable[[Message | None], object],
     ) -> Callable[..., None]:
         """Forward a call to ``node``. The callback receives each reply, or None if the node is lost.
 

@@ -95,7 +95,7 @@ class TurnProcedures:
 
     def __init__(self, hub: Hub, issue: Callable[[str, str, float], Credentials]) -> None:
         self._issue = issue
-        hub.doors["$turn"] = _may_relay
+        hub.guards["$turn"] = _may_relay
 
     @app.pull
     def credentials(self, ctx: app.Context) -> Credentials:

@@ -97,7 +97,7 @@ class SignalingService:
         self._random_id = random_id
         self._calls: dict[str, dict[str, CallLeg]] = {}
         self._of: dict[Session, dict[str, CallLeg]] = {}
-        hub.doors[PREFIX] = lambda session, name: None
+        hub.guards[PREFIX] = lambda session, name: None
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -271,20 +271,20 @@ class SignalingService:
 
     def _nodes(self, realm: str, target: Target) -> list[int]:
         """Return one bit for each remote node that hosts ``target``."""
-        elsewhere = self._hub.elsewhere
-        if elsewhere is None or not elsewhere.knows(internode.CALLS):
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None or not remote_nodes.knows(internode.CALLS):
             return []
         if target.what == internode.SESSION and target.name in self._hub.sessions:
             return []
-        nodes = elsewhere.find(realm, target)
+        nodes = remote_nodes.find(realm, target)
         return [1 << at for at in range(nodes.bit_length()) if nodes >> at & 1]
 
     def _call_remote(self, node: int, realm: str, session: str, message: Message) -> Deferred[Message]:
         """Send a signaling request to the ``pull`` method of another node."""
-        elsewhere = self._hub.elsewhere
-        assert elsewhere is not None
+        remote_nodes = self._hub.remote_nodes
+        assert remote_nodes is not None
         answered: Deferred[Message] = Deferred(lambda _: stop())
-        if not elsewhere.find(realm, Target(internode.DIRECT, node=node)):
+        if not remote_nodes.find(realm, Target(internode.DIRECT, node=node)):
             answered.errback(errors.Unavailable(_LOST))
             return answered
 
@@ -297,7 +297,7 @@ class SignalingService:
                 answered.errback(errors.Unavailable(_LOST) if reply is None else error_of(reply))
 
         asked = msgspec.structs.replace(message, kind=kinds.PULL)
-        stop = elsewhere.pull(node, realm, Target(internode.DIRECT, text=session), asked, None, on_reply)
+        stop = remote_nodes.pull(node, realm, Target.for_signaling(session), asked, None, on_reply)
         return answered
 
 

@@ -32,7 +32,7 @@ from relay.admin.rest.api import RestApi
 from relay.admin.rpc import add_procedures
 from relay.admin.schema.catalog import PREFIX
 from relay.config import Config
-from relay.core.auth.chain import asks_anonymous, elsewhere
+from relay.core.auth.chain import asks_anonymous, external_credential_setting
 from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.admission import AdmissionService
@@ -56,7 +56,7 @@ class AdminService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         config, core, gate = node.config, node[CoreService], node[AdmissionService].gate
-        desk, hub, requester = core.desk, core.hub, RouterRequester(core.hub)
+        dispatcher, hub, requester = core.dispatcher, core.hub, RouterRequester(core.hub)
         self._core = core
         member = _member(node)
         workers = node.place is not None
@@ -65,42 +65,42 @@ class AdminService(NodeService):
             hub, config.api, lambda: () if member is None else member.members(), first,
             lambda: 0 if member is None else member.leader(), config.cluster is not None,
         )  # fmt: skip
-        desk.join(self._fanout)
-        self._remote_requests = RemoteRequestHandler(desk, workers)
-        MessageOperations(desk, hub, core.router, requester)
-        ChannelOperations(desk, hub, core.router, core.sessions.memberships, requester)
-        QueueOperations(desk, hub, core.router.queues, requester)
+        dispatcher.join(self._fanout)
+        self._remote_requests = RemoteRequestHandler(dispatcher, workers)
+        MessageOperations(dispatcher, hub, core.router, requester)
+        ChannelOperations(dispatcher, hub, core.router, core.sessions.memberships, requester)
+        QueueOperations(dispatcher, hub, core.router.queues, requester)
         authenticators = node[AuthService]
-        SessionOperations(desk, hub, core.sessions, authenticators.revocations)
-        UserOperations(desk, hub, core.router, core.sessions.memberships)
-        ProcedureOperations(desk, hub)
-        WebhookOperations(desk, node[WebhookService])
-        ClusterOperations(desk, member)
-        TokenOperations(desk, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
-        self._traces = TraceOperations(desk, hub, config.api, self._fanout)
-        ConfigOperations(desk, lambda: settings(node.config), node.file)
+        SessionOperations(dispatcher, hub, core.sessions, authenticators.revocations)
+        UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
+        ProcedureOperations(dispatcher, hub)
+        WebhookOperations(dispatcher, node[WebhookService])
+        ClusterOperations(dispatcher, member)
+        TokenOperations(dispatcher, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
+        self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
+        ConfigOperations(dispatcher, lambda: settings(node.config), node.file)
         self.log_buffer = LogBuffer(config.api.log_lines_max, self._admits)
         self._levels = node.levels
-        LoggerOperations(desk, node.levels, node.reactor, hub.wall)
-        DrainOperations(desk, gate)
+        LoggerOperations(dispatcher, node.levels, node.reactor, hub.wall)
+        DrainOperations(dispatcher, gate)
         refusals = self.refusals = RejectionLog(hub.wall, config.api.refusals_max)
-        hub.on_refused, gate.on_closed, gate.on_turned_away = refusals.request, refusals.connection, refusals.arrival
-        listeners = core.entrances
+        hub.on_refused, gate.on_closed, gate.on_rejected = refusals.request, refusals.connection, refusals.arrival
+        listeners = core.listener_contexts
         operations = NodeOperations(
-            desk, gate, core.node_id,
+            dispatcher, gate, core.node_id,
             lambda: {name: (each.listener, each.open) for name, each in listeners.items()},
             lambda: node.draining or gate.draining.on, refusals, self.log_buffer,
         )  # fmt: skip
         self._figures = operations.figures
-        add_procedures(core.application, desk)
+        add_procedures(core.application, dispatcher)
         hub.provide(core.application.providers())
         self._install_guard(config)
         keys = ApiKeyAuthenticator(
-            config.api, hub.wheel, node.tried_out, refusals.key, authenticators.of_token, hub.wall
+            config.api, hub.wheel, node.without_config_file, refusals.key, authenticators.of_token, hub.wall
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
-        self.api = RestApi(desk, keys, config.api.request_bytes_max)
-        self.centrifugo = CentrifugoApi(desk, keys, config.api.request_bytes_max, hub.wall)
+        self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
+        self.centrifugo = CentrifugoApi(dispatcher, keys, config.api.request_bytes_max, hub.wall)
         of_workers = None
         if node.place is not None:
             from relay.node.workers import metrics
@@ -129,19 +129,21 @@ class AdminService(NodeService):
         self._figures.take()
 
     def _install_guard(self, config: Config) -> None:
-        self._core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, asks_anonymous(config.auth, not elsewhere(config)))
+        self._core.hub.guards[PREFIX] = SystemProcedureGuard(
+            PREFIX, asks_anonymous(config.auth, not external_credential_setting(config))
+        )
 
     def _admits(self, event: LogEvent) -> bool:
         return self._levels(event) is not PredicateResult.no
 
     def _listener_counts(self) -> Iterable[tuple[str, dict[str, int]]]:
-        for name, entrance in self._core.entrances.items():
-            yield name, {"unknown": entrance.unknown, "timeout": entrance.expired, "refused": entrance.refused}
+        for name, each in self._core.listener_contexts.items():
+            yield name, {"unknown": each.unknown, "timeout": each.expired, "refused": each.refused}
 
 
 def _member(node: NodeServices) -> ClusterBackend | None:
     """Return the backend for cluster operations, or None on a standalone node. Only the one in use is imported."""
-    if node.config.cluster is not None and not node.keeps_data:
+    if node.config.cluster is not None and not node.owns_data:
         from relay.node.workers.shared_state import SharedStateService
 
         return node[SharedStateService].member

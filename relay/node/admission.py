@@ -39,5 +39,5 @@ class AdmissionService(NodeService):
         timing = hub.config.timing
         until_s = hub.clock.seconds() + timing.handover_max_s
         await self.gate.drain()
-        if hub.moves is not None:
-            await hub.moves.hand_over(timing.handover_s, max(until_s - hub.clock.seconds(), timing.handover_s))
+        if hub.migrations is not None:
+            await hub.migrations.hand_over(timing.handover_s, max(until_s - hub.clock.seconds(), timing.handover_s))

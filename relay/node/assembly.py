@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity
 
 
-def capabilities(config: Config, place: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
+def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
     """Yield the service classes that ``config`` needs.
 
     Services are created and started in this order, and stopped in reverse. Each may use the ones before it.

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
 from relay.config import Config
-from relay.core.auth.chain import AuthenticatorChain, elsewhere, proofs
+from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
@@ -37,7 +37,7 @@ class AuthService(NodeService):
         self._node = node
         self._threads = ThreadPool(0, max(1, config.auth.scrypt_threads_max), "relay-scrypt")
         self.revocations = Revocations(
-            Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.keeps_data
+            Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.owns_data
         )
         self._users = _users_in_redis(node)
         self._authentication = self._made(config)
@@ -78,7 +78,7 @@ class AuthService(NodeService):
     def _warn_about_plugins(self, config: Config) -> None:
         """Log the warning about anonymous names that the configuration check misses, because it loads no plugins."""
         plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
-        if plugin is not None and not (proofs(config.auth) or elsewhere(config)):
+        if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):
             for sentence in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
                 log.warn("{sentence}", sentence=sentence)
 
@@ -91,11 +91,15 @@ class AuthService(NodeService):
 
     def _made(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]
-        plugins = core.plugins if self._users is None or not elsewhere(config) else (*core.plugins, self._users)
+        plugins = (
+            core.plugins
+            if self._users is None or not external_credential_setting(config)
+            else (*core.plugins, self._users)
+        )
         asks = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
         return AuthenticatorChain(
             config.auth, self._node.reactor, core.http_client() if asks else None, self._threads, plugins,
-            core.hub.clock_watch.look, self.revocations.check, not elsewhere(config),
+            core.hub.clock_watch.look, self.revocations.check, not external_credential_setting(config),
             ProcedureCaller(core.hub, core.router), config.listeners,
         )  # fmt: skip
 

@@ -54,7 +54,7 @@ class CoreService(NodeService):
 
     Attributes:
         prefix: The prefix of this process's session IDs.
-        entrances: The contexts of the open listeners, by label.
+        listener_contexts: The contexts of the open listeners, by label.
     """
 
     name = "routing"
@@ -66,7 +66,7 @@ class CoreService(NodeService):
         self._agent: IAgent | None = None
         self._due: float | None = None
         self._heap = HeapTrimmer(trimmer())
-        self._keeps_data = node.keeps_data
+        self._keeps_data = node.owns_data
         self._shared_bytes_max = 0 if node.place is None else WHOLE_MAX
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers)
@@ -91,8 +91,8 @@ class CoreService(NodeService):
         self._queues = _queues(node)
         self.router = Router(hub, random.random, histories, seen)
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
-        self.desk = AdminDispatcher(reactor)
-        self.access = NodeApi(hub, self.router, self.sessions, self.desk.ask)
+        self.dispatcher = AdminDispatcher(reactor)
+        self.access = NodeApi(hub, self.router, self.sessions, self.dispatcher.ask)
         self.application = Application(self.access, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
         hub.provide(self.application.providers(), self.application.unknown())
@@ -103,10 +103,10 @@ class CoreService(NodeService):
             "heap/current": _memory_bytes, "heap/maximum": _memory_bytes_most,
         }  # fmt: skip
         hub.topics[SYSTEM] = SystemTopics(hub, release, figures).subscribe
-        self.entrances: dict[str, ListenerContext] = {}
+        self.listener_contexts: dict[str, ListenerContext] = {}
 
     def provide(self, instance: object) -> None:
-        """Expose an internal object's procedures to clients. Their prefix needs an access check in ``Hub.doors``."""
+        """Expose an internal object's procedures to clients. Their prefix needs an access check in ``Hub.guards``."""
         self.application.add(instance, own=True)
         self.hub.provide(self.application.providers())
 
@@ -140,12 +140,12 @@ class CoreService(NodeService):
         self.router.histories.submit()
         self.router.last_values.submit()
         self.sessions.stored.submit()
-        self.router.queues.desk.flush()
+        self.router.queues.registry.flush()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits, rules and schedules."""
         self.hub.reconfigure(config)
-        self.router.queues.desk.reconfigure()
+        self.router.queues.registry.reconfigure()
         self.router.queues.schedules.reconfigure()
 
     def tick(self, now_s: float) -> None:
@@ -163,7 +163,7 @@ class CoreService(NodeService):
 
 def _is_member(node: NodeServices) -> bool:
     """Return whether this process runs a cluster's Raft groups for slots (shards)."""
-    return node.config.cluster is not None and not node.config.cluster.alone and node.keeps_data
+    return node.config.cluster is not None and not node.config.cluster.alone and node.owns_data
 
 
 def _memory(node: NodeServices) -> Callable[[], IHistory]:
@@ -210,9 +210,9 @@ def _memory_bytes() -> int:
 
 def _memory_bytes_most() -> int:
     """Return the process's peak resident memory size."""
-    from relay.admin.metrics import resident_bytes_most
+    from relay.admin.metrics import peak_resident_bytes
 
-    return max(resident_bytes_most(), _memory_bytes())  # the kernel updates the peak less often
+    return max(peak_resident_bytes(), _memory_bytes())  # the kernel updates the peak less often
 
 
 def _shared(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:

@@ -22,7 +22,7 @@ from relay.dialects.registry import protocols
 from relay.errors import ConfigError
 from relay.http.site import Route, refusing
 from relay.node.admin import AdminService
-from relay.node.assembly import capabilities
+from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
 from relay.node.checks.preflight import moved
 from relay.node.listeners import ListenersService
@@ -175,7 +175,7 @@ class RelayService(MultiService):
         if self.parts is None:
             place = self._worker_identity()
             parts = NodeServices(
-                self.config, self.reactor, capabilities(self.config, place), self, place, self._levels,
+                self.config, self.reactor, service_classes(self.config, place), self, place, self._levels,
                 self._plugin_failed, self._has_defaults_only(),
             )  # fmt: skip
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped

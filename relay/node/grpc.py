@@ -42,8 +42,8 @@ class LazyGrpcService:
 
         node, core = self._node, self._node[CoreService]
         keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max
-        cable = dict.fromkeys(grpc.PATHS, partial(grpc.answer, core.desk, keys))
-        return GrpcAdminService(core.desk, keys, limit, lambda: not node.draining, core.hub.wheel, cable)
+        cable = dict.fromkeys(grpc.PATHS, partial(grpc.answer, core.dispatcher, keys))
+        return GrpcAdminService(core.dispatcher, keys, limit, lambda: not node.draining, core.hub.wheel, cable)
 
 
 def _hand_on(tell: Callable[[T], None], result: T) -> T:

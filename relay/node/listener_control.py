@@ -87,8 +87,8 @@ class ListenerControl:
             from relay.node.workers.links import WorkerLinkService
 
             work = node[WorkerLinkService].work
-            work.take("send away", tuple[str, float], lambda worker, what, answer: self._send_away(*what))
-            self._others = partial(work.tell_all, node.place.count, "send away")
+            work.register("send away", tuple[str, float], lambda worker, what, answer: self._send_away(*what))
+            self._others = partial(work.notify_all, node.place.count, "send away")
 
     def states(self) -> Iterator[ListenerState]:
         """Yield the state of each listener, starting with the configured ones."""
@@ -155,12 +155,12 @@ class ListenerControl:
         self._node.changed(msgspec.structs.replace(config, listeners=others), self._listeners)
         service = self._listeners.listening.pop(name, None)
         if service is not None:
-            entrance = self._leaving[name] = self._node[CoreService].entrances.pop(name)
+            listener_context = self._leaving[name] = self._node[CoreService].listener_contexts.pop(name)
             await maybeDeferred(service.disownServiceParent)
-            if entrance.pages is not None:
-                entrance.pages.stop()
-            if entrance.calls is not None:
-                entrance.calls.stop()
+            if listener_context.pages is not None:
+                listener_context.pages.stop()
+            if listener_context.calls is not None:
+                listener_context.calls.stop()
             self._others((name, over_s))
             # Wait briefly, so that the operator gets the response even if connected to this listener.
             self._node.reactor.callLater(ANSWER_S, self._send_away, name, over_s)
@@ -170,7 +170,7 @@ class ListenerControl:
         gate = self._node[AdmissionService].gate
         clients = [each for each in gate.connections if each.peer.listener == name]
         text = f"the listener {name} was stopped; connect to another address of the node"
-        GradualDisconnect(self._node.reactor, clients, over_s, lambda each, _: gate.send_away(each, text))
+        GradualDisconnect(self._node.reactor, clients, over_s, lambda each, _: gate.disconnect(each, text))
 
     def _declared(self, name: str, settings: object) -> Listener:
         file = self._node.file
@@ -182,7 +182,7 @@ class ListenerControl:
 
     def _state(self, label: str, listener: Listener) -> ListenerState:
         service, leaving = self._listeners.listening.get(label), self._leaving.get(label)
-        count = 0 if service is None else service.entrance.open
+        count = 0 if service is None else service.listener_context.open
         state: Literal["listening", "stopping", "stopped", "failed"] = "listening"
         if service is None:
             state = "stopped" if label in self.switched.stopped else "failed"

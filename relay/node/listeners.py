@@ -75,7 +75,7 @@ class ListenersService(NodeService, MultiService):
         self.failed: dict[str, str] = {}
         """The error for each configured listener that failed to start, by label."""
         self.run_time = ListenerControl(node, self)
-        ListenerOperations(self._core.desk, self.run_time)
+        ListenerOperations(self._core.dispatcher, self.run_time)
         for listener in node.config.listeners:
             self.add(node.config, listener)
 
@@ -93,8 +93,8 @@ class ListenersService(NodeService, MultiService):
         """Close every listener's socket, but not its connections."""
         for service in self.listening.values():
             service.stop_accepting().addErrback(lambda failure: log.failure("closing a listener", failure))
-            if service.entrance.calls is not None:
-                service.entrance.calls.stop()
+            if service.listener_context.calls is not None:
+                service.listener_context.calls.stop()
 
     def reconfigure(self, config: Config) -> None:
         """Stop removed listeners, start new ones and update the rest.
@@ -112,10 +112,10 @@ class ListenersService(NodeService, MultiService):
                 log.error("listener {name} keeps its old settings: {error}", name=name, error=str(error))
                 continue
             if not stays:
-                del self.listening[name], self._core.entrances[name]
+                del self.listening[name], self._core.listener_contexts[name]
                 closing.append(maybeDeferred(service.disownServiceParent))
             else:
-                service.entrance.web = _web(config, service.entrance.listener)
+                service.listener_context.web = _web(config, service.listener_context.listener)
 
         def add(_: object) -> None:
             for name, listener in wanted.items():
@@ -136,14 +136,14 @@ class ListenersService(NodeService, MultiService):
     def add(self, config: Config, listener: Listener) -> None:
         """Create a listener's service, which listens immediately if the node is running. May raise ``ConfigError``."""
         service = self._make(config, listener)
-        service.entrance.web = _web(config, listener)
+        service.listener_context.web = _web(config, listener)
         try:
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
         except ConfigError:
             service.disownServiceParent()  # type: ignore[no-untyped-call]  # as above
             raise
         self.listening[listener.label] = service
-        self._core.entrances[listener.label] = service.entrance
+        self._core.listener_contexts[listener.label] = service.listener_context
 
     def _make(self, config: Config, listener: Listener) -> ListenerService:
         core, gate, administration = self._core, self._node[AdmissionService].gate, self._node[AdminService]
@@ -160,7 +160,7 @@ class ListenersService(NodeService, MultiService):
                 from relay.node.compat.cable import api as cable
 
                 limit = config.api.request_bytes_max
-                api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
+                api += cable.routes(core.dispatcher, administration.api.keys, limit, lambda: self._ready()[0] == 200)
             api += self._of_majula(config, listener)
             api += self._node[FileService].routes()
             if listener.http.files:
@@ -170,22 +170,24 @@ class ListenersService(NodeService, MultiService):
         service = ListenerService(
             listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
             config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
-            doors=direct.doors, turn=lambda: direct.turn,
+            demuxes=direct.demuxes, turn=lambda: direct.turn,
         )  # fmt: skip
         if ADMIN in listener.protocols:
-            service.entrance.pages = self._admin_server(service.entrance)
+            service.listener_context.pages = self._admin_server(service.listener_context)
         if PROXY in listener.protocols:
-            service.entrance.pages = self._node[ProxyService].make(config).door(service.entrance, service.contexts)
+            service.listener_context.pages = (
+                self._node[ProxyService].make(config).door(service.listener_context, service.contexts)
+            )
         if self._node.place is not None:
             from relay.node.workers.datagram_handoff import equip
 
-            equip(service.entrance, self._node)
+            equip(service.listener_context, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
-            service.entrance.carriers = self._node[TunnelService].greeting
-        service.entrance.common = self._node[AdmissionService].common
-        service.entrance.on_refused = administration.refusals.page(listener.label)
+            service.listener_context.carriers = self._node[TunnelService].greeting
+        service.listener_context.common = self._node[AdmissionService].common
+        service.listener_context.on_refused = administration.refusals.page(listener.label)
         if listener.secure is not None:
-            service.entrance.identity = load_identity(Path(config.data))
+            service.listener_context.identity = load_identity(Path(config.data))
         return service
 
     def _site(self, listener: Listener, more: Iterable[Route] = ()) -> Site:
@@ -228,8 +230,8 @@ class ListenersService(NodeService, MultiService):
     def _ready(self) -> tuple[int, object]:
         if self._node.draining or self._node[AdmissionService].gate.draining.on:
             return 503, {"status": "draining", "node": self._core.node_id}
-        place, elsewhere = self._node.place, self._core.hub.elsewhere
-        if (place is not None and not place.complete) or (elsewhere is not None and not elsewhere.meeting.over):
+        place, remote_nodes = self._node.place, self._core.hub.remote_nodes
+        if (place is not None and not place.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
             return 503, {"status": "starting", "node": self._core.node_id}
         sessions = len(self._core.hub.sessions)
         return 200, {"status": "ready", "node": self._core.node_id, "sessions": sessions}

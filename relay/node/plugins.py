@@ -24,7 +24,7 @@ from relay.config import Handlers
 from relay.errors import ConfigError
 from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 NAME_CHARACTERS_MAX: Final = 64
 TICK_S_MIN: Final = 0.001
@@ -52,7 +52,7 @@ def load_plugins(handlers: Handlers) -> list[Any]:
     return found
 
 
-def look_beside(path: str | None) -> None:
+def add_config_directory_to_path(path: str | None) -> None:
     """Append the directory of the configuration file ``path`` to ``sys.path``."""
     folder = os.path.dirname(os.path.abspath(path)) if path else ""
     if folder and folder not in sys.path:
@@ -67,7 +67,7 @@ def attribute_of(reference: str, setting: str) -> Any:
         raise ConfigError(f"{where}: write it as module:attribute")
     try:
         found: Any = importlib.import_module(module_name)
-    except MISTAKES as error:
+    except APPLICATION_EXCEPTIONS as error:
         log.failure("importing {module} failed", module=module_name)
         raise ConfigError(f"{where}: importing {module_name} failed: {type(error).__name__}: {error}") from error
     for part in attribute.split("."):
@@ -86,7 +86,7 @@ def _named(reference: str) -> Any:
         return found
     try:
         return found()
-    except MISTAKES as error:
+    except APPLICATION_EXCEPTIONS as error:
         log.failure("creating {reference} failed", reference=reference)
         raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
 

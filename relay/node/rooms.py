@@ -70,9 +70,9 @@ class RoomCollector(Collector):
         members = GaugeMetricFamily("relay_room_members", "Players and spectators in rooms.", labels=["pattern"])
         counted: Counter[str] = Counter()
         seated: Counter[str] = Counter()
-        for stage in self._host.stages.values():
+        for stage in self._host.runners.values():
             counted[stage.kind.pattern] += 1
-            seated[stage.kind.pattern] += len(stage.sitters)
+            seated[stage.kind.pattern] += len(stage.occupants)
         for pattern in self._classes.by_pattern:
             rooms.add_metric([pattern], counted[pattern])
             members.add_metric([pattern], seated[pattern])

@@ -19,7 +19,7 @@ from relay.config import Config
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.node.process.logs import LogLevelFilter
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -83,7 +83,7 @@ class NodeServices(MultiService):
 
     Attributes:
         file: The configuration file, for reloads.
-        tried_out: Whether the node was started without a configuration file.
+        without_config_file: Whether the node was started without a configuration file.
         place: This process's worker identity, or None in a single-process node.
         levels: The log level filter.
         plugin_failed: Stops the node because a plugin could not start.
@@ -98,7 +98,7 @@ class NodeServices(MultiService):
         place: WorkerIdentity | None = None,
         levels: LogLevelFilter | None = None,
         plugin_failed: Callable[[], object] = lambda: None,
-        tried_out: bool = False,
+        without_config_file: bool = False,
     ) -> None:
         MultiService.__init__(self)
         self.config = config
@@ -107,8 +107,8 @@ class NodeServices(MultiService):
         self.place = place
         self.levels = levels or LogLevelFilter(config.log)
         self.plugin_failed = plugin_failed
-        self.tried_out = tried_out
-        self.keeps_data = place is None or not place.number
+        self.without_config_file = without_config_file
+        self.owns_data = place is None or not place.number
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.draining = False
         self._made: dict[type[NodeService], NodeService] = {}
@@ -179,5 +179,5 @@ class NodeServices(MultiService):
                 waiting = getattr(each, method)()
                 if waiting is not None:
                     await waiting
-            except MISTAKES:
+            except APPLICATION_EXCEPTIONS:
                 log.failure("{method} of {name} failed", method=method, name=type(each).__name__)

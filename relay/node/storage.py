@@ -18,7 +18,7 @@ class StorageService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         config = node.config
         store = config.store
-        if not node.keeps_data:
+        if not node.owns_data:
             store = msgspec.structs.replace(store, kind="memory")  # a placeholder: secondary workers do not use it
         self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=awake_or_asleep)
         if any(each.history is not None and each.history.kind == "durable" for each in config.channels):
@@ -27,7 +27,7 @@ class StorageService(NodeService):
         self.presence = self.stores.presence
         self.sessions = self.stores.sessions
         self.last_values = self.stores.last_values if config.last_values.kind == "durable" else None
-        if not node.keeps_data:
+        if not node.owns_data:
             self._use_remote_stores(node, config.last_values.kind == "durable")
 
     def _use_remote_stores(self, node: NodeServices, last_values: bool) -> None:

@@ -57,22 +57,22 @@ class ProtocolDetector(SetupProtocol):
         TLS, the handover waits for ``handshakeCompleted``.
         """
         super().connectionMade()
-        if self.arrival.entrance.quiet and not self.arrival.secure:
+        if self.arrival.listener_context.quiet and not self.arrival.secure:
             self.dataReceived(b"")
 
     def handshakeCompleted(self) -> None:
         """Hand the connection over after the TLS handshake, under the same condition as ``connectionMade``."""
-        if self.arrival.entrance.quiet:
+        if self.arrival.listener_context.quiet:
             self.dataReceived(b"")
 
     def step(self) -> None:
         """Hand over as soon as the protocol is known."""
         arrival = self.arrival
         secure = arrival.secure
-        found = sniff.sniff(self.data, arrival.entrance.sniffed(secure))
+        found = sniff.sniff(self.data, arrival.listener_context.sniffed(secure))
         if found is None:
             return
-        passage = arrival.entrance.passage
+        passage = arrival.listener_context.passage
         if passage is not None:
             wanted = passage.wants(found, self.data)
             if wanted is None:
@@ -88,25 +88,29 @@ class ProtocolDetector(SetupProtocol):
         row = ROWS.get(found)
         if row is not None:
             assert row.stream is not None
-            self._stream(row.stream(arrival.entrance), data)
+            self._stream(row.stream(arrival.listener_context), data)
         elif found == sniff.HTTP:
             pass_on(self.transport, RequestHead(arrival), data)
         elif found == PROXY:
-            assert arrival.entrance.pages is not None
+            assert arrival.listener_context.pages is not None
             arrival.arrived()
-            pass_on(self.transport, arrival.entrance.pages.serve(arrival), data)
+            pass_on(self.transport, arrival.listener_context.pages.serve(arrival), data)
         elif found == GRPC:
-            assert arrival.entrance.calls is not None
-            arrival.entrance.calls.take(arrival, self.transport, data)
+            assert arrival.listener_context.calls is not None
+            arrival.listener_context.calls.take(arrival, self.transport, data)
         elif found == sniff.STUN:
             pass_on(self.transport, StunStream(arrival), data)
         elif found == sniff.TLS:
             self._encrypted(data)
         elif found == sniff.RELAY_TUNNEL:
-            assert arrival.entrance.carriers is not None
-            pass_on(self.transport, arrival.entrance.carriers(arrival), data)
+            assert arrival.listener_context.carriers is not None
+            pass_on(self.transport, arrival.listener_context.carriers(arrival), data)
         elif found == sniff.RELAY_SECURE:
-            pass_on(self.transport, SecureHandshakeProtocol(arrival, arrival.entrance.identity, ProtocolDetector), data)
+            pass_on(
+                self.transport,
+                SecureHandshakeProtocol(arrival, arrival.listener_context.identity, ProtocolDetector),
+                data,
+            )
         else:
             self._unknown(data)
 
@@ -122,7 +126,11 @@ class ProtocolDetector(SetupProtocol):
         answer = directions(self.arrival, data)
         if answer:
             self.transport.write(answer)
-        elif not self.arrival.helped and self.arrival.entrance.spoken and (answer := help_for(self.arrival, data)):
+        elif (
+            not self.arrival.helped
+            and self.arrival.listener_context.spoken
+            and (answer := help_for(self.arrival, data))
+        ):
             self.arrival.helped = True
             self.transport.write(answer)
             return
@@ -139,10 +147,10 @@ class ProtocolDetector(SetupProtocol):
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)
-        pass_on(self.transport, kind(arrival.entrance, peer, dialect), data)
+        pass_on(self.transport, kind(arrival.listener_context, peer, dialect), data)
 
     def _encrypted(self, data: bytes) -> None:
-        tls = self.arrival.entrance.tls
+        tls = self.arrival.listener_context.tls
         assert tls is not None
         self.arrival.secure = True
         pass_on(self.transport, TLSMemoryBIOProtocol(tls, ProtocolDetector(self.arrival)), data)
@@ -154,21 +162,21 @@ class ProtocolDetectorFactory:
 
     noisy = False
 
-    def __init__(self, entrance: ListenerContext) -> None:
-        self.entrance = entrance
+    def __init__(self, listener_context: ListenerContext) -> None:
+        self.listener_context = listener_context
         self.accepting = True
         self._pace: TokenBucket | None = None
 
     def repace(self) -> None:
         """Apply the configured accept rate, allowing a burst of one second's worth."""
-        rate = self.entrance.limits.accepts_per_s_max / self.entrance.sharers
-        self._pace = TokenBucket(rate, rate, self.entrance.clock.seconds())
+        rate = self.listener_context.limits.accepts_per_s_max / self.listener_context.sharers
+        self._pace = TokenBucket(rate, rate, self.listener_context.clock.seconds())
 
     def admits(self, host: str) -> bool:
         """Return whether ``host`` may open another connection, logging the reason if not."""
         refusal = self.refusal(host)
         if refusal is not None and refusal[1]:
-            self.entrance.report(refusal[1], host, refusal[1])
+            self.listener_context.report(refusal[1], host, refusal[1])
         return refusal is None
 
     def refusal(self, host: str) -> tuple[int, str] | None:
@@ -176,23 +184,23 @@ class ProtocolDetectorFactory:
 
         An attempt that is within the connection limits is charged against the accept rate.
         """
-        entrance = self.entrance
-        limits = entrance.limits
+        listener_context = self.listener_context
+        limits = listener_context.limits
         if not self.accepting:
             return kinds.UNAVAILABLE, ""
-        if entrance.open + entrance.addresses.elsewhere >= limits.connections_max:
+        if listener_context.open + listener_context.addresses.in_other_workers >= limits.connections_max:
             return kinds.LIMIT, FULL
-        if not entrance.has_proxy(host) and entrance.crowded(host):
+        if not listener_context.has_proxy(host) and listener_context.crowded(host):
             return kinds.LIMIT, CROWDED
         if self._pace is None:
             self.repace()
         assert self._pace is not None
-        now = entrance.clock.seconds()
+        now = listener_context.clock.seconds()
         if self._pace.take(0, now) > 0:
             return kinds.RATE, "too many new connections in a second (limits.accepts_per_s_max)"
         self._pace.take(1, now)
         try:
-            reason = entrance.gate.admit(host, entrance.name)
+            reason = listener_context.gate.admit(host, listener_context.name)
         except Exception:  # noqa: BLE001 - a bug in relay or a plugin must not reach the reactor
             log.failure("unexpected error in admission control")
             return kinds.INTERNAL, ""
@@ -202,23 +210,31 @@ class ProtocolDetectorFactory:
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol | None:
         """Return the first protocol for a connection from ``addr``, or None to close it at once."""
-        entrance = self.entrance
+        listener_context = self.listener_context
         host = host_of(addr)
         refusal = self.refusal(host)
         if refusal is not None:
             reason, sentence = refusal
-            entrance.refused += 1
+            listener_context.refused += 1
             if sentence:
-                entrance.report(sentence, host, sentence)
-            if sentence not in EXPLAINED or entrance.told >= REJECTIONS_MAX or entrance.listener.transport != "stream":
+                listener_context.report(sentence, host, sentence)
+            if (
+                sentence not in EXPLAINED
+                or listener_context.told >= REJECTIONS_MAX
+                or listener_context.listener.transport != "stream"
+            ):
                 return None
             return RejectionProtocol(
-                PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress)), reason, sentence
+                PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress)), reason, sentence
             )
         # A proxy's connection is not counted by address until its header names the client.
-        entrance.arrive("" if entrance.has_proxy(host) else host)
-        arrival = PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress))
-        return ProxyHeader(arrival, ProtocolDetector) if entrance.listener.proxy_protocol else ProtocolDetector(arrival)
+        listener_context.arrive("" if listener_context.has_proxy(host) else host)
+        arrival = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+        return (
+            ProxyHeader(arrival, ProtocolDetector)
+            if listener_context.listener.proxy_protocol
+            else ProtocolDetector(arrival)
+        )
 
     def doStart(self) -> None:
         """Do nothing when a port starts listening."""

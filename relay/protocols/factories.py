@@ -155,7 +155,7 @@ class _TransportSocket:
 
 def _find(service: ListenerSource, name: str, transport: str) -> ListenerService:
     found = service.listener(name)
-    configured = found.entrance.listener.transport
+    configured = found.listener_context.listener.transport
     if configured != transport:
         raise ConfigError(f"listener {name} has transport: {configured}, but this port needs transport: {transport}")
     return found

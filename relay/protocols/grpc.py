@@ -56,8 +56,8 @@ class GrpcSession(StreamProtocol):
 
     __slots__ = ("token",)
 
-    def __init__(self, entrance: ListenerContext, peer: Peer, dialect: BoundedDialect, token: str) -> None:
-        super().__init__(entrance, peer, dialect)
+    def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: BoundedDialect, token: str) -> None:
+        super().__init__(listener_context, peer, dialect)
         self.token = token
 
     def _receive_first(self, message: Message) -> None:
@@ -87,8 +87,8 @@ class GrpcServer:
     """Serves gRPC on one listener. ``answers`` provides the method table, which the first client may have to wait for.
     """
 
-    def __init__(self, entrance: ListenerContext, answers: Callable[[], Deferred[GrpcMethods]]) -> None:
-        self._entrance = entrance
+    def __init__(self, listener_context: ListenerContext, answers: Callable[[], Deferred[GrpcMethods]]) -> None:
+        self._listener_context = listener_context
         self._answers = answers
         self._open: set[Http2Connection] = set()
 
@@ -117,53 +117,53 @@ class GrpcServer:
 
     def _serve(self, arrival: PendingConnection, answers: GrpcMethods) -> Http2Connection:
         """Create the HTTP/2 protocol for a connection."""
-        entrance = self._entrance
-        given = entrance.listener.grpc
+        listener_context = self._listener_context
+        given = listener_context.listener.grpc
         options = Http2Options(given.calls_max, given.headers_bytes_max, given.idle_frames_max, given.idle_timeout_s)
         client: HttpPeer = ListenerHttpPeer(
-            arrival.remote, arrival.host, arrival.secure, entrance.name, arrival.certificate, arrival=arrival
+            arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
         )
         answer = partial(self._answer, answers)
 
         def lost() -> None:
             self._open.discard(made)
-            entrance.leave(arrival.host)
+            listener_context.leave(arrival.host)
 
-        made = Http2Connection(answer, client, options, entrance.wheel, lost)
+        made = Http2Connection(answer, client, options, listener_context.wheel, lost)
         self._open.add(made)
         return made
 
     def _answer(self, answers: GrpcMethods, call: GrpcCall) -> Any:
         """Check the client's address and return the handler for ``call``."""
-        entrance, request = self._entrance, call.request
+        listener_context, request = self._listener_context, call.request
         address = request.caller.address
-        if address != request.client.host and entrance.gate.admit(address, entrance.name):
+        if address != request.client.host and listener_context.gate.admit(address, listener_context.name):
             sentence = "this address may not connect (allow and deny of the listener)"
             raise status.GrpcError(status.PERMISSION_DENIED, sentence)
         if request.path == answers.session:
             return self._session(call, request)
-        return answers.find(call, entrance.listener.grpc.api)
+        return answers.find(call, listener_context.listener.grpc.api)
 
     def _session(self, call: GrpcCall, request: Request) -> GrpcSession:
         """Create a session, which counts as a connection of the listener until it closes."""
         from relay.dialects.relay_grpc import GrpcFrames
 
-        entrance, client = self._entrance, request.client
+        listener_context, client = self._listener_context, request.client
         host = request.caller.address
-        if entrance.open >= entrance.limits.connections_max or entrance.crowded(host):
+        if listener_context.open >= listener_context.limits.connections_max or listener_context.crowded(host):
             sentence = "too many connections (limits.connections_max, limits.connections_per_address_max)"
             raise status.GrpcError(status.RESOURCE_EXHAUSTED, sentence)
         arrival = PendingConnection(
-            entrance, client.address, host, secure=client.secure, certificate=client.certificate
+            listener_context, client.address, host, secure=client.secure, certificate=client.certificate
         )
         arrival.local = request.caller.local
-        entrance.arrive(host)
+        listener_context.arrive(host)
         call.lasting = True
         call.within(None)
         dialect = GrpcFrames()
         scheme, _, token = (request.get(b"authorization") or b"").decode("latin-1").partition(" ")
         token = token.strip() if scheme.lower() == "bearer" and not token.startswith(API_KEY) else ""
-        return GrpcSession(entrance, Peer(arrival, call, LABEL, dialect), dialect, token)
+        return GrpcSession(listener_context, Peer(arrival, call, LABEL, dialect), dialect, token)
 
 
 def with_token(hello: Message, token: str) -> Message:

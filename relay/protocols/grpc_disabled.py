@@ -70,6 +70,6 @@ class GrpcDisabledProtocol(SetupProtocol):
 
 def why(arrival: PendingConnection) -> str:
     """Return the reason why gRPC is unavailable on this connection."""
-    if arrival.entrance.tls is not None and not arrival.secure:
+    if arrival.listener_context.tls is not None and not arrival.secure:
         return NEEDS_TLS
     return NO_GRPC if INSTALLED else NO_GRPC + NOT_INSTALLED

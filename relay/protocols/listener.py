@@ -178,7 +178,7 @@ class ListenerService(Service):
         addresses: AddressCounter | None = None,
         given: Callable[[Listener], socket.socket | None] = lambda _: None,
         answers: Callable[[], Deferred[GrpcMethods]] | None = None,
-        doors: DatagramDemuxRegistry | None = None,
+        demuxes: DatagramDemuxRegistry | None = None,
         turn: Callable[[], TurnServer | None] = lambda: None,
     ) -> None:
         """Load the certificates without listening yet. May raise ``ConfigError``."""
@@ -187,11 +187,11 @@ class ListenerService(Service):
         self._given = given
         self._port: IListeningPort | None = None
         self._listening: Deferred[None] | None = None
-        self.entrance = ListenerContext(
+        self.listener_context = ListenerContext(
             listener, gate, flusher, wheel, reactor, limits, timing, slow, addresses or AddressCounter(),
-            doors=doors or DatagramDemuxRegistry(), turn=turn,
+            demuxes=demuxes or DatagramDemuxRegistry(), turn=turn,
         )  # fmt: skip
-        self.factory = ProtocolDetectorFactory(self.entrance)
+        self.factory = ProtocolDetectorFactory(self.listener_context)
         # An application may open its port before the node has started.
         self.factory.accepting = listener.address != EXTERNAL
         self.contexts: TlsContexts | None = None
@@ -201,24 +201,24 @@ class ListenerService(Service):
             else:
                 load = partial(context_of, grpc=GRPC in listener.protocols)
                 self.contexts = TlsContexts(listener.tls, reactor, load)
-                self.entrance.tls = TLSMemoryBIOFactory(self.contexts, False, self.factory, reactor)
-        self.entrance.plain = _plain(listener)
+                self.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, self.factory, reactor)
+        self.listener_context.plain = _plain(listener)
         if "websocket" in listener.protocols:
-            self.entrance.websockets = AutobahnFactory(self.entrance)
+            self.listener_context.websockets = AutobahnFactory(self.listener_context)
         if "http" in listener.protocols:
             if site is None:
                 raise ConfigError(f"listener {self.name}: nothing is configured to be served over http")
-            self.entrance.pages = HttpServer(self.entrance, site)
+            self.listener_context.pages = HttpServer(self.listener_context, site)
         if GRPC in listener.protocols and answers is not None:
             from relay.protocols.grpc import GrpcServer
 
-            self.entrance.calls = GrpcServer(self.entrance, answers)
+            self.listener_context.calls = GrpcServer(self.listener_context, answers)
 
     # --- for tap and tests ------------------------------------------------------------------------------------------
 
     def listen(self) -> Deferred[None]:
         """Open the socket and start accepting. Fail with a one-line ``ConfigError`` if that is not possible."""
-        listener = self.entrance.listener
+        listener = self.listener_context.listener
 
         def listening(port: IListeningPort) -> None:
             self._port = port
@@ -262,8 +262,8 @@ class ListenerService(Service):
         Raises:
             ConfigError: If the new certificates are unusable. Nothing is changed.
         """
-        entrance = self.entrance
-        old = entrance.listener
+        listener_context = self.listener_context
+        old = listener_context.listener
         if any(getattr(listener, name) != getattr(old, name) for name in FIXED):
             return False
         if (listener.secure is None) != (old.secure is None):
@@ -273,20 +273,20 @@ class ListenerService(Service):
         routes = ("page", "demo", "console", "openapi", "metrics", "metrics_networks", "api", "events", "files")
         if any(getattr(listener.http, name) != getattr(old.http, name) for name in routes):
             return False  # the routes must be rebuilt
-        if entrance.pages is not None and listener.websocket.path != old.websocket.path:
+        if listener_context.pages is not None and listener.websocket.path != old.websocket.path:
             return False  # the path is embedded in relay.js
         if self.contexts is not None and listener.tls is not None and listener.tls != old.tls:
             self.contexts.configure(listener.tls)
-        entrance.use(listener)
-        entrance.plain = _plain(listener)
-        entrance.limits = limits
-        entrance.timing = timing
-        entrance.slow = slow
+        listener_context.use(listener)
+        listener_context.plain = _plain(listener)
+        listener_context.limits = limits
+        listener_context.timing = timing
+        listener_context.slow = slow
         self.factory.repace()
-        if entrance.websockets is not None:
-            entrance.websockets.configure()
-        if entrance.pages is not None:
-            entrance.pages.configure()
+        if listener_context.websockets is not None:
+            listener_context.websockets.configure()
+        if listener_context.pages is not None:
+            listener_context.pages.configure()
         return True
 
     # --- IService ---------------------------------------------------------------------------------------------------
@@ -311,7 +311,7 @@ class ListenerService(Service):
     def _begin(self) -> None:
         if self._port is not None:
             return
-        if self.entrance.listener.address == EXTERNAL:
+        if self.listener_context.listener.address == EXTERNAL:
             self.factory.accepting = bool(self.running)
             if self.contexts is not None and self.running:
                 self.contexts.start()
@@ -324,7 +324,7 @@ class ListenerService(Service):
             failures[0].raiseException()
 
     def _endpoint(self) -> IStreamServerEndpoint:
-        listener = self.entrance.listener
+        listener = self.listener_context.listener
         given = self._given(listener)
         if listener.transport == "kcp":
             assert listener.kcp is not None

@@ -133,7 +133,7 @@ class ListenerContext:
         common: State shared by the connections of each protocol. See ``ListenerSettings``.
         web: Where to redirect HTTP clients that this listener cannot serve.
         workers: Forwards datagrams to the other workers that share the port.
-        doors: The demultiplexers for the node's UDP addresses.
+        demuxes: The demultiplexers for the node's UDP addresses.
         turn: Returns the node's TURN server, if it has one.
         sharers: The number of processes that share the port.
         passage: Hands connections to the worker that must serve them.
@@ -163,7 +163,7 @@ class ListenerContext:
     common: dict[str, Any] = attrs.field(factory=dict)
     web: HttpLocation | None = None
     workers: WorkerHandoff | None = None
-    doors: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
+    demuxes: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
     turn: Callable[[], TurnServer | None] = lambda: None
     sharers: int = 1
     passage: ConnectionHandoff | None = None
@@ -264,7 +264,7 @@ class PendingConnection:
         local: Whether the client is on this host.
     """
 
-    entrance: ListenerContext
+    listener_context: ListenerContext
     remote: IAddress | None
     host: str
     unix: bool = False
@@ -281,22 +281,22 @@ class PendingConnection:
 
     def speaks_for(self, host: str) -> bool:
         """Count the connection under ``host``, the address that a proxy reported. Return whether it is admitted."""
-        entrance = self.entrance
-        admitted = not entrance.crowded(host) and not entrance.gate.admit(host, entrance.name)
-        entrance.leave("")
-        entrance.arrive(host)
+        listener_context = self.listener_context
+        admitted = not listener_context.crowded(host) and not listener_context.gate.admit(host, listener_context.name)
+        listener_context.leave("")
+        listener_context.arrive(host)
         self.host = host
         return admitted
 
     def expect(self, transport: StreamTransport) -> None:
         """Start the handshake timeout, which aborts ``transport`` when it expires."""
-        entrance = self.entrance
+        listener_context = self.listener_context
 
         def too_late() -> None:
-            entrance.expired += 1
+            listener_context.expired += 1
             transport.abortConnection()
 
-        self.deadline = entrance.wheel.after(entrance.timing.handshake_timeout_s, too_late)
+        self.deadline = listener_context.wheel.after(listener_context.timing.handshake_timeout_s, too_late)
 
     def arrived(self) -> None:
         """Cancel the handshake timeout, because the connection has been handed over or closed."""
@@ -309,7 +309,7 @@ class PendingConnection:
         """The transport's name for logs and metrics, such as ``tcp`` or ``tls``."""
         if self.channel:
             return "secure"
-        carrier = self.entrance.listener.transport
+        carrier = self.listener_context.listener.transport
         if carrier != "stream":
             return carrier
         return "tls" if self.secure else "unix" if self.unix else "tcp"
@@ -329,12 +329,12 @@ class SetupProtocol:
 
     def drop(self) -> None:
         """Close the connection and count it as an unrecognized protocol."""
-        self.arrival.entrance.unknown += 1
+        self.arrival.listener_context.unknown += 1
         self._close()
 
     def refuse(self, response: bytes = b"") -> None:
         """Send ``response``, close the connection and count it as rejected."""
-        self.arrival.entrance.refused += 1
+        self.arrival.listener_context.refused += 1
         if response:
             self.transport.write(response)
         self._close()
@@ -361,7 +361,7 @@ class SetupProtocol:
         arrival = self.arrival
         if arrival.deadline is None:
             arrival.expect(transport)
-            wanted = arrival.entrance.listener.nodelay
+            wanted = arrival.listener_context.listener.nodelay
             # relay's transports expose the current value. Querying the socket would cost as much as setting it.
             if not arrival.unix and wanted != getattr(transport, "nodelay", False):
                 transport.setTcpNoDelay(wanted)
@@ -374,12 +374,14 @@ class SetupProtocol:
         try:
             self.step()
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-            log.failure("unexpected error in a new connection on {listener}", listener=self.arrival.entrance.name)
+            log.failure(
+                "unexpected error in a new connection on {listener}", listener=self.arrival.listener_context.name
+            )
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure) -> None:
         """Release a connection that closed during set-up."""
-        self.arrival.entrance.leave(self.arrival.host)
+        self.arrival.listener_context.leave(self.arrival.host)
         self.arrival.arrived()
         self.transport = None
 

@@ -53,7 +53,7 @@ class Peer(BufferedPeer):
     """
 
     __slots__ = (
-        "_deadline", "_entrance", "_forgotten_bytes", "_io", "_line", "_orderly", "_pauses", "address", "apart",
+        "_deadline", "_forgotten_bytes", "_io", "_line", "_listener_context", "_orderly", "_pauses", "address", "apart",
         "certificate", "dialect", "fits", "fresh", "key", "listener", "local", "loose", "machine", "transport",
     )  # fmt: skip
 
@@ -68,7 +68,7 @@ class Peer(BufferedPeer):
         dialect: Dialect,
         write: Callable[[bytes], object] | None = None,
     ) -> None:
-        entrance = arrival.entrance
+        listener_context = arrival.listener_context
         self.transport = transport
         self.dialect = dialect.name
         self.encode: Callable[[Message], Frame] = dialect.encode
@@ -76,7 +76,7 @@ class Peer(BufferedPeer):
         # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.
         self.encoding = dialect.encoding + (0 if self.machine is None else self.carrier)
         self.address = arrival.host
-        self.listener = entrance.name
+        self.listener = listener_context.name
         self.certificate = arrival.certificate
         self.key = arrival.key
         self.local = arrival.local
@@ -87,11 +87,11 @@ class Peer(BufferedPeer):
         self.ended = ""
         self.fresh = False
         self._orderly = False
-        slow = entrance.listener.slow or entrance.slow
+        slow = listener_context.listener.slow or listener_context.slow
         # Skip the outbox's batching if the transport coalesces writes, unless they are compressed or encrypted.
         straight = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
         box = WriteThroughOutbox if straight else Outbox
-        self.outbox = box(entrance.flusher, write or io.write, slow, self._overflow)
+        self.outbox = box(listener_context.flusher, write or io.write, slow, self._overflow)
         # A wrapper method here would add a sixth to the cost of each delivery.
         self.send: Callable[..., None] = self.outbox.send
         self._line: StreamOutput | None = None
@@ -100,7 +100,7 @@ class Peer(BufferedPeer):
             self.send = self._line.send
             if arrival.certificate:
                 self.machine.certificate = arrival.certificate
-        self._entrance = entrance
+        self._listener_context = listener_context
         self._io: StreamTransport | None = io
         self._pauses = NOT_PAUSED
         self._deadline: TimerCall | None = None
@@ -137,7 +137,7 @@ class Peer(BufferedPeer):
         # The outbox now pauses at the first congestion, such as a brief signal loss. Do not treat that as lagging.
         self.outbox.patient_bytes = JOIN_BYTES_MAX
         if self._io is not None:
-            shrink_send_buffer(self._io, self._entrance.limits.unsent_bytes_max)
+            shrink_send_buffer(self._io, self._listener_context.limits.unsent_bytes_max)
 
     def pause(self, why: str) -> None:
         """Pause reading for the reason ``why``. Data that has already been read is still delivered."""
@@ -192,8 +192,8 @@ class Peer(BufferedPeer):
             # The client's close can only be detected while reading.
             self._pauses = NOT_PAUSED
             io.resumeProducing()
-        entrance = self._entrance
-        self._deadline = entrance.wheel.after(entrance.timing.close_timeout_s, io.abortConnection)
+        listener_context = self._listener_context
+        self._deadline = listener_context.wheel.after(listener_context.timing.close_timeout_s, io.abortConnection)
         lose_half = None if self.transport in SECURE else getattr(io, "loseWriteConnection", None)
         if lose_half is not None:
             lose_half()

@@ -45,14 +45,14 @@ class RejectionProtocol(SetupProtocol):
 
     def connectionMade(self) -> None:
         """Start a short timeout for the first bytes."""
-        entrance = self.arrival.entrance
-        entrance.told += 1
-        self.arrival.deadline = entrance.wheel.after(REJECTION_TIMEOUT_S, self.transport.abortConnection)
+        listener_context = self.arrival.listener_context
+        listener_context.told += 1
+        self.arrival.deadline = listener_context.wheel.after(REJECTION_TIMEOUT_S, self.transport.abortConnection)
 
     def step(self) -> None:
         """Answer as soon as the protocol is known."""
-        entrance = self.arrival.entrance
-        found = sniff.sniff(self.data, entrance.sniffed(False))
+        listener_context = self.arrival.listener_context
+        found = sniff.sniff(self.data, listener_context.sniffed(False))
         if found is None:
             return
         row = ROWS.get(found)
@@ -62,24 +62,24 @@ class RejectionProtocol(SetupProtocol):
         elif row is not None and row.protocol == RELAY and row.stream is not None:
             name, reconnect = kinds.CLOSE_REASONS[self.reason]
             goodbye = Goodbye(self.reason, name, reconnect, text=self.text)
-            answer = bytes(row.stream(entrance).encode(write(kinds.GOODBYE, goodbye)))
+            answer = bytes(row.stream(listener_context).encode(write(kinds.GOODBYE, goodbye)))
         if answer:
             self.transport.write(answer)
         self._close()
 
     def connectionLost(self, reason: object) -> None:
         """Release the connection's slot in ``REJECTIONS_MAX``."""
-        self.arrival.entrance.told -= 1
+        self.arrival.listener_context.told -= 1
         self.arrival.arrived()
         self.transport = None
 
 
 def directions(arrival: PendingConnection, data: bytes) -> bytes:
     """Return a redirect or error for an HTTP request that this port cannot serve, or ``b""`` for other data."""
-    entrance, web = arrival.entrance, arrival.entrance.web
+    listener_context, web = arrival.listener_context, arrival.listener_context.web
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
         return b""
-    wants_tls = entrance.tls is not None and not arrival.secure
+    wants_tls = listener_context.tls is not None and not arrival.secure
     sentence = "this port needs TLS" if wants_tls else "this port speaks relay's own protocol, not HTTP"
     found = _REQUEST.match(data)
     if web is None or found is None or (web.local and not arrival.local):
@@ -90,8 +90,11 @@ def directions(arrival: PendingConnection, data: bytes) -> bytes:
 
 def help_for(arrival: PendingConnection, data: bytes) -> bytes:
     """Return a help line for text typed by hand on a port that accepts JSON lines, or ``b""`` for other data."""
-    entrance = arrival.entrance
-    if RELAY not in entrance.listener.protocols or arrival.entrance.sniffed(arrival.secure) != entrance.spoken:
+    listener_context = arrival.listener_context
+    if (
+        RELAY not in listener_context.listener.protocols
+        or arrival.listener_context.sniffed(arrival.secure) != listener_context.spoken
+    ):
         return b""
     return HELP if is_typed(data) else b""
 

@@ -92,7 +92,7 @@ class SecureTransport:
         self._below: Any = None
         self._sealer: StreamSealer | None = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
-        self._wheel = arrival.entrance.wheel
+        self._wheel = arrival.listener_context.wheel
         self._rekeying: TimerCall | None = None
 
     @property

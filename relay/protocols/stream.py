@@ -45,13 +45,13 @@ class StreamProtocol:
         lane: The fast path. It is set after the first message, if the dialect supports it.
     """
 
-    __slots__ = ("connection", "dialect", "entrance", "lane", "peer", "receive", "transport")
+    __slots__ = ("connection", "dialect", "lane", "listener_context", "peer", "receive", "transport")
 
     laned: type = BinaryStream
     """The dialect whose frames the fast path can read directly from ``dataReceived``."""
 
-    def __init__(self, entrance: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
-        self.entrance = entrance
+    def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
+        self.listener_context = listener_context
         self.peer = peer
         self.dialect = dialect
         self.transport: Any = None
@@ -89,11 +89,11 @@ class StreamProtocol:
 
     def tell(self, message: Message) -> None:
         """Pass a message from the dialect to the core in the next reactor iteration."""
-        self.entrance.clock.callLater(0, self.apart, message)
+        self.listener_context.clock.callLater(0, self.apart, message)
 
     def after(self, delay_s: float, function: Callable[[], object]) -> None:
         """Call ``function`` after ``delay_s`` seconds, unless the connection has closed."""
-        self.entrance.wheel.after(delay_s, lambda: self.transport is None or self.peer.ended or function())
+        self.listener_context.wheel.after(delay_s, lambda: self.transport is None or self.peer.ended or function())
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
@@ -105,7 +105,7 @@ class StreamProtocol:
         """Register the peer with the core."""
         self.transport.registerProducer(self.peer.outbox, True)
         try:
-            self.connection = self.entrance.gate.connected(self.peer)
+            self.connection = self.listener_context.gate.connected(self.peer)
             if self.peer.machine is not None:
                 for message in self.peer.machine.opened(self):
                     self.receive(message)
@@ -138,7 +138,7 @@ class StreamProtocol:
 
     def connectionLost(self, reason: Failure) -> None:
         """Notify the core and release all references."""
-        self.entrance.leave(self.peer.address)
+        self.listener_context.leave(self.peer.address)
         text, clean = self.peer.gone(reason)
         connection, self.connection = self.connection, None
         self.transport = self.lane = None
@@ -160,9 +160,9 @@ class StreamProtocol:
     def _receive_first(self, message: Message) -> None:
         # The configured frame limit applies only from here. Before the hello, the protocol's smaller one does.
         assert self.connection is not None
-        self.dialect.frame_bytes_max = self.entrance.limits.frame_bytes_max
+        self.dialect.frame_bytes_max = self.listener_context.limits.frame_bytes_max
         self.receive = self.connection.receive
-        gate = self.entrance.gate
+        gate = self.listener_context.gate
         if isinstance(gate, ConnectionAdmission) and type(self.dialect) is self.laned:
             self.lane = gate.lane
         self.receive(message)

@@ -74,7 +74,7 @@ class MuxProtocol(protocol.Protocol):
     def __init__(self, arrival: PendingConnection, carrier: MuxTarget) -> None:
         self._arrival = arrival
         self._carrier: MuxTarget | None = carrier
-        self._soon = at_turn_end(arrival.entrance.clock)
+        self._soon = at_turn_end(arrival.listener_context.clock)
         self._gathered: list[bytes] = []
 
     def write(self, data: bytes) -> None:
@@ -131,7 +131,7 @@ class MuxProtocol(protocol.Protocol):
         """Detach from the session, which then waits for the client to reconnect."""
         self._hand_on_gathered()
         self._arrival.arrived()
-        self._arrival.entrance.leave(self._arrival.host)
+        self._arrival.listener_context.leave(self._arrival.host)
         carrier, self._carrier = self._carrier, None
         if carrier is not None:
             carrier.cut()

@@ -97,13 +97,13 @@ class WebSocket(StreamProtocol):
 
     def __init__(
         self,
-        entrance: ListenerContext,
+        listener_context: ListenerContext,
         peer: WebSocketPeer,
         dialect: BoundedDialect,
         opcode: int,
         machine: WebSocketMachine,
     ) -> None:
-        super().__init__(entrance, peer, dialect)
+        super().__init__(listener_context, peer, dialect)
         self.opcode = opcode
         self.machine = machine
 
@@ -176,8 +176,8 @@ class DialectWebSocket(WebSocket):
 
 def denied(arrival: PendingConnection, path: str, page: str, host: str) -> tuple[int, str] | None:
     """Check a request's path, Origin and Host. Return an HTTP status and message to reject it, or None."""
-    options = arrival.entrance.listener.websocket
-    websockets = arrival.entrance.websockets
+    options = arrival.listener_context.listener.websocket
+    websockets = arrival.listener_context.websockets
     if websockets is None or path not in websockets.offers.paths:
         return 404, "this path does not accept WebSocket connections"
     if not origin.allows(options.origins, page, host):
@@ -191,7 +191,7 @@ def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | N
     A page that reaches this host through DNS rebinding is allowed to connect, but gets no session without a token. That
     way it receives the reason, whereas browsers hide the status of a failed upgrade.
     """
-    client = arrival.entrance.locality.client(arrival.host, headers, arrival.local)
+    client = arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
     arrival.local = client.local
     if client.address != arrival.host and not arrival.speaks_for(client.address):
         return 403, f"{client.address} may not connect, or has too many connections"
@@ -202,13 +202,13 @@ def connection_of(
     arrival: PendingConnection, transport: Any, row: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:
     """Create the protocol for an established WebSocket. ``write``, if given, replaces ``transport.write``."""
-    entrance = arrival.entrance
+    listener_context = arrival.listener_context
     assert row.messages is not None
-    dialect = row.messages(entrance)
+    dialect = row.messages(listener_context)
     peer = WebSocketPeer(arrival, transport, "wss" if arrival.secure else "ws", dialect, write)
-    machine = WebSocketMachine(True, entrance.listener.websocket.message_bytes_max)
+    machine = WebSocketMachine(True, listener_context.listener.websocket.message_bytes_max)
     kind = WebSocket if peer.machine is None else DialectWebSocket
-    return kind(entrance, peer, dialect, websocket.TEXT if row.text else websocket.BINARY, machine)
+    return kind(listener_context, peer, dialect, websocket.TEXT if row.text else websocket.BINARY, machine)
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
@@ -221,7 +221,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     def __init__(self, arrival: PendingConnection) -> None:
         super().__init__()
         self.arrival = arrival
-        self.entrance = arrival.entrance
+        self.listener_context = arrival.listener_context
         self.carried: WebSocket | None = None
         self.row: DialectSpec | None = None
 
@@ -229,8 +229,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
         denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""))
         if denial is not None:
-            if self.entrance.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
-                self.entrance.on_refused(self.arrival.host, request.origin or "", denial[1])
+            if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
+                self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
             raise ConnectionDeny(*denial)
         offers = self.factory.offers
         query = [f"{name}={value}" for name, values in request.params.items() for value in values]
@@ -332,9 +332,9 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         responseHeaders: Iterable[tuple[str, str]] | None = None,  # noqa: N803 - autobahn's name
     ) -> None:
         """Send a complete error response instead of only a status line."""
-        self.entrance.refused += 1
+        self.listener_context.refused += 1
         if code == HTTPStatus.FORBIDDEN:
-            self.entrance.report("websocket", self.arrival.host, reason)
+            self.listener_context.report("websocket", self.arrival.host, reason)
         headers = list(responseHeaders or ())
         if code == HTTPStatus.UPGRADE_REQUIRED:
             headers.append(("Upgrade", "websocket"))
@@ -366,7 +366,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             carried.connectionLost(reason)
         else:
             self.arrival.arrived()
-            self.entrance.leave(self.arrival.host)
+            self.listener_context.leave(self.arrival.host)
 
 
 class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
@@ -374,15 +374,15 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
 
     noisy = False
 
-    def __init__(self, entrance: ListenerContext) -> None:
-        super().__init__(server=None, reactor=entrance.clock)
-        self.entrance = entrance
+    def __init__(self, listener_context: ListenerContext) -> None:
+        super().__init__(server=None, reactor=listener_context.clock)
+        self.listener_context = listener_context
         self._compression = self._star_origin = False
         self.configure()
 
     def configure(self) -> None:
         """Apply the listener's current settings to future connections."""
-        listener = self.entrance.listener
+        listener = self.listener_context.listener
         options = listener.websocket
         self.offers = SubprotocolSelector(listener.protocols, options.path)
         self.protocols = self.offers.subprotocols
@@ -398,7 +398,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
             openHandshakeTimeout=0,
             closeHandshakeTimeout=0,
             allowNullOrigin=True,
-            tcpNoDelay=self.entrance.listener.nodelay,
+            tcpNoDelay=self.listener_context.listener.nodelay,
             perMessageCompressionAccept=_deflate if options.compression else _no_extension,
         )
         # Autobahn would copy these settings to each connection and format them for an unused log line, which takes 0.3
@@ -425,7 +425,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
             if found is not None and denied(arrival, request.path, request.origin, request.host) is None:
                 denial = located(arrival, request.headers)
                 if denial is not None:
-                    arrival.entrance.report("websocket", arrival.host, denial[1])
+                    arrival.listener_context.report("websocket", arrival.host, denial[1])
                     return error_response(*denial)
                 row, subprotocol = found
                 transport.write(upgrade.response(request, subprotocol))

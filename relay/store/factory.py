@@ -96,7 +96,7 @@ class StoreFactory:
         store = self._durable()
         return None if isinstance(store, MemoryStore) else store.sessions
 
-    def moving_history(self) -> TransferableHistory:
+    def transferable_history(self) -> TransferableHistory:
         """Create a transferable in-memory history that shares the memory quota. The caller must sweep it."""
         from relay.store.memory.history_transfer import TransferableHistory
 

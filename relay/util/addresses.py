@@ -19,15 +19,15 @@ class AddressCounter:
     Attributes:
         counts: This process's connections by address, except for loopback addresses and Unix sockets.
         total: The number of connections in this process, from any address.
-        elsewhere: The number of connections in the node's other worker processes.
+        in_other_workers: The number of connections in the node's other worker processes.
         others: The ``counts`` of each of the other worker processes.
     """
 
-    __slots__ = ("_changed", "counts", "elsewhere", "others", "total")
+    __slots__ = ("_changed", "counts", "in_other_workers", "others", "total")
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
-        self.total = self.elsewhere = 0
+        self.total = self.in_other_workers = 0
         self.others: tuple[dict[str, int], ...] = ()
         self._changed: Callable[[str], object] | None = None
 

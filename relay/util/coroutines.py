@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MISTAKES: Final = (Exception, SystemExit, KeyboardInterrupt, asyncio.CancelledError)
+APPLICATION_EXCEPTIONS: Final = (Exception, SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 """The exceptions to catch from application code, so that even ``sys.exit()`` in a handler fails only that call.
 ``GeneratorExit`` is excluded because closing a coroutine depends on it.
 """

@@ -12,7 +12,7 @@ from typing import Final
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 TICK_S: Final = 0.05
 """Precise enough for call deadlines. The cost of 20 wake-ups a second is too small to measure."""
@@ -124,5 +124,5 @@ class TimerWheel:
     def _expire(timed: TimerEntry) -> None:
         try:
             timed.expire()
-        except MISTAKES:  # a bug in one callback must not block the others
+        except APPLICATION_EXCEPTIONS:  # a bug in one callback must not block the others
             log.failure("a deadline failed")

@@ -68,6 +68,9 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         BEHIND *    Reply once pending outgoing migrations have finished (``migration.barrier``).
         ARRIVED *   Reply once pending incoming migrations have finished.
 
+    The meaning of ``text`` depends on the type, so prefer the ``for_…`` constructors and the named properties. Room
+    traffic and forwarded pushes use the field directly, because they are on the per-message path.
+
     Attributes:
         deadline_ms: The deadline of a call.
         node: A bitmask of destination nodes, used only by the sender.
@@ -87,6 +90,81 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     audience: Audience | None = None
     way: str = ""
     move: str = ""
+
+    @classmethod
+    def for_operation(cls, name: str, request: str, node: int) -> Target:
+        """Build the one-way OPERATE target that earlier versions understand."""
+        return cls(OPERATE, name, text=request, node=node)
+
+    @classmethod
+    def for_device_claim(cls, user: str, device: str, *, check_only: bool) -> Target:
+        """Build a DEVICE target."""
+        return cls(DEVICE, user, device, text="refuse" if check_only else "")
+
+    @classmethod
+    def for_older_session(cls, user: str, device: str | None, age: str) -> Target:
+        """Build an OLDER target."""
+        return cls(OLDER, user, device, text=age)
+
+    @classmethod
+    def for_commands(cls, session: str, credential: str) -> Target:
+        """Build a COMMANDS target."""
+        return cls(COMMANDS, session, text=credential)
+
+    @classmethod
+    def for_signaling(cls, session: str) -> Target:
+        """Build a DIRECT target."""
+        return cls(DIRECT, text=session)
+
+    @classmethod
+    def for_mark(cls, session: str, origin_prefix: str, move: str) -> Target:
+        """Build a MARK target."""
+        return cls(MARK, session, text=origin_prefix, move=move)
+
+    @classmethod
+    def for_marked(cls, session: str, linked_nodes: str, node: int, move: str) -> Target:
+        """Build a MARKED target."""
+        return cls(MARKED, session, text=linked_nodes, node=node, move=move)
+
+    @property
+    def request(self) -> str:
+        """OPERATE: the encoded request."""
+        return self.text
+
+    @property
+    def check_only(self) -> bool:
+        """DEVICE: whether to report that the device is connected instead of closing its session."""
+        return bool(self.text)
+
+    @property
+    def age(self) -> str:
+        """OLDER: the start time and ID of the other session. Older sessions sort first."""
+        return self.text
+
+    @property
+    def credential(self) -> str:
+        """COMMANDS: the secret with which the client proves that the session is its own."""
+        return self.text
+
+    @property
+    def session_id(self) -> str:
+        """DIRECT: the session that the signaling step is for."""
+        return self.text
+
+    @property
+    def migrated(self) -> bool:
+        """WATCHERS: whether the member has migrated, rather than newly joined."""
+        return bool(self.text)
+
+    @property
+    def origin_prefix(self) -> str:
+        """MARK: the session ID prefix of the node that the session is leaving."""
+        return self.text
+
+    @property
+    def linked_nodes(self) -> str:
+        """MARKED: the new node's report of its links. See ``OutgoingMigration.marked``."""
+        return self.text
 
 
 ERRANDS: Final = "errands"

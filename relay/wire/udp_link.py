@@ -178,8 +178,8 @@ class UdpLink:
 
     __slots__ = (
         "_earlier", "_halved_at", "_highest_acked", "_late_at", "_latest_sent", "_number", "_owed", "_owed_at",
-        "_place", "_prepared", "_unreliable_queue", "_urgent", "content_bytes_max", "ended", "heard_at", "lost_packets",
-        "proved", "received", "round_trip", "sent_again", "under_way", "waiting", "waiting_bytes", "window",
+        "_place", "_prepared", "_unreliable_queue", "_urgent", "content_bytes_max", "ended", "heard_at", "in_flight",
+        "lost_packets", "proved", "received", "round_trip", "sent_again", "waiting", "waiting_bytes", "window",
         "window_max",
     )  # fmt: skip
 
@@ -196,10 +196,10 @@ class UdpLink:
         """When the last packet arrived, or 0 if none has."""
         self.lost_packets = 0
         self.sent_again = 0
-        # Send state. ``under_way`` holds the frames in flight, in ascending order of packet number.
+        # Send state. ``in_flight`` holds the frames in flight, in ascending order of packet number.
         self.waiting: deque[InflightFrame] = deque()
         self.waiting_bytes = 0
-        self.under_way: dict[int, InflightFrame] = {}
+        self.in_flight: dict[int, InflightFrame] = {}
         self._number = 0
         self._place = 0
         self._unreliable_queue: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
@@ -262,8 +262,8 @@ class UdpLink:
         small = self._unreliable_queue
         while small:
             out.append(self._content(*small.popleft()))
-        waiting, under_way = self.waiting, self.under_way
-        while waiting and len(under_way) < self.window:
+        waiting, in_flight = self.waiting, self.in_flight
+        while waiting and len(in_flight) < self.window:
             sent = waiting.popleft()
             self.waiting_bytes -= len(sent.frame)
             out.append(self._content(RELIABLE, sent.place, sent.frame))
@@ -271,7 +271,7 @@ class UdpLink:
             sent.at = now
             sent.first_at = sent.first_at or now
             sent.tries += 1
-            under_way[sent.number] = sent
+            in_flight[sent.number] = sent
         if self._owed and (self._urgent or self._owed >= ACK_EVERY or now >= self._owed_at - TIMER_SLACK_S):
             out.append(self._content(NOTHING, 0, b""))
         return out
@@ -329,7 +329,7 @@ class UdpLink:
         if kind > END or not number or ack > self._number:
             raise RemoteProtocolError("a packet has an unknown kind or acknowledges a packet that was never sent")
         self.heard_at = now
-        if self.under_way or self._earlier.by_number:
+        if self.in_flight or self._earlier.by_number:
             self._acknowledged(ack, acks, now)
         return number, kind, place
 
@@ -342,16 +342,16 @@ class UdpLink:
             self._prepared.append(self._content(NOTHING, 0, b""))
 
     def _acknowledged(self, ack: int, acks: int, now: float) -> None:
-        under_way = self.under_way
-        newest: InflightFrame | None = under_way.pop(ack, None)
+        in_flight = self.in_flight
+        newest: InflightFrame | None = in_flight.pop(ack, None)
         count = 0 if newest is None else 1
         if newest is not None and newest.earlier:
             self._earlier.was_lost(newest)
         if acks:
             # The low bits are the newest packets. Stop at the oldest packet in flight.
-            for behind in range(min(acks.bit_length(), ack - next(iter(under_way), ack))):
+            for behind in range(min(acks.bit_length(), ack - next(iter(in_flight), ack))):
                 if acks >> behind & 1:
-                    sent = under_way.pop(ack - 1 - behind, None)
+                    sent = in_flight.pop(ack - 1 - behind, None)
                     if sent is not None:
                         count += 1
                         newest = newest or sent
@@ -366,14 +366,14 @@ class UdpLink:
             # If the round trip exceeds the timeout, only acks of earlier packets ever confirm these frames.
             for late, at in self._earlier.arrived(ack, acks << 1 | 1):
                 self.round_trip.sample(max(now - at, 0.0))
-                if under_way.pop(late.number, None) is None:
+                if in_flight.pop(late.number, None) is None:
                     self.waiting.remove(late)
                     self.waiting_bytes -= len(late.frame)
                 # The retransmission was spurious, so restore the window.
                 self.window = max(self.window, self._earlier.window)
         if ack > self._highest_acked:
             self._highest_acked = ack
-        if under_way:
+        if in_flight:
             self._find_lost(now)
 
     def _find_lost(self, now: float) -> None:
@@ -381,7 +381,7 @@ class UdpLink:
         self._late_at = None
         lost = []
         # Packet number order is also send time order.
-        for number, sent in self.under_way.items():
+        for number, sent in self.in_flight.items():
             if number > heard - REORDER and (number > heard or sent.at + late_s > now + TIMER_SLACK_S):
                 if number < heard:
                     self._late_at = sent.at + late_s
@@ -399,7 +399,7 @@ class UdpLink:
         self.lost_packets += len(numbers)
         self.sent_again += len(numbers)
         for number in reversed(numbers):
-            sent = self.under_way.pop(number)
+            sent = self.in_flight.pop(number)
             self._earlier.add(sent)
             self.waiting.appendleft(sent)
             self.waiting_bytes += len(sent.frame)
@@ -409,8 +409,8 @@ class UdpLink:
     def next_timer(self) -> float | None:
         """Return when ``timer`` is next due, or None if no timer is needed."""
         at: float | None = None
-        if self.under_way:
-            at = next(iter(self.under_way.values())).at + self.round_trip.rto_s
+        if self.in_flight:
+            at = next(iter(self.in_flight.values())).at + self.round_trip.rto_s
             if self._late_at is not None and self._late_at < at:
                 at = self._late_at
         if self._owed and (at is None or self._owed_at < at):
@@ -419,13 +419,13 @@ class UdpLink:
 
     def timer(self, now: float) -> None:
         """Detect lost packets and handle timeouts. Call ``transmit`` afterwards."""
-        under_way = self.under_way
-        if under_way and self._late_at is not None and now >= self._late_at - TIMER_SLACK_S:
+        in_flight = self.in_flight
+        if in_flight and self._late_at is not None and now >= self._late_at - TIMER_SLACK_S:
             self._find_lost(now)
-        if under_way and now >= next(iter(under_way.values())).at + self.round_trip.rto_s - TIMER_SLACK_S:
+        if in_flight and now >= next(iter(in_flight.values())).at + self.round_trip.rto_s - TIMER_SLACK_S:
             # Resend only the packets that have timed out; newer ones may still be acknowledged.
             limit = now - self.round_trip.rto_s + TIMER_SLACK_S
-            self._retransmit([number for number, sent in under_way.items() if sent.at <= limit])
+            self._retransmit([number for number, sent in in_flight.items() if sent.at <= limit])
             self.window = float(WINDOW_MIN)
             self.round_trip.backed_off()
 
@@ -452,7 +452,7 @@ def _oldest(link: UdpLink) -> InflightFrame | None:
     """Return the unacknowledged frame that was sent first."""
     # Frames awaiting retransmission are at the front of the queue.
     again = link.waiting[0] if link.waiting and link.waiting[0].tries else None
-    sent = min(link.under_way.values(), key=_first_at, default=None)
+    sent = min(link.in_flight.values(), key=_first_at, default=None)
     return min(again, sent, key=_first_at) if again is not None and sent is not None else again or sent
 
 

@@ -81,16 +81,16 @@ class FanoutCoordinator:
         if operation.nodes == PROCESS:
             return not self._first and not getattr(request, "node", "")
         if operation.nodes == LEADER:
-            elsewhere = self._hub.elsewhere
-            return elsewhere is None or self._leader() in (0, elsewhere.node)
+            remote_nodes = self._hub.remote_nodes
+            return remote_nodes is None or self._leader() in (0, remote_nodes.node)
         return operation.nodes == HERE and (operation.permission == "publish" or not self._is_secondary_worker())
 
     def _is_secondary_worker(self) -> bool:
         """Return True if this process is a worker and another worker represents the node."""
-        elsewhere = self._hub.elsewhere
-        return self._first > 0 and elsewhere is not None and elsewhere.node != self._first
+        remote_nodes = self._hub.remote_nodes
+        return self._first > 0 and remote_nodes is not None and remote_nodes.node != self._first
 
-    async def carry_out(
+    async def execute(
         self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller, handler: Handler
     ) -> ReplyT:
         """Run the operation on every target node and return the merged reply, or raise ``RelayError``.
@@ -126,24 +126,24 @@ class FanoutCoordinator:
             NotFound: If the request names an unknown node.
             BadBody: If it asks for all nodes but the operation applies to only one.
         """
-        named, elsewhere = getattr(request, "node", ""), self._hub.elsewhere
-        own = 0 if elsewhere is None else elsewhere.node
-        if elsewhere is not None and operation.nodes == LEADER:
+        named, remote_nodes = getattr(request, "node", ""), self._hub.remote_nodes
+        own = 0 if remote_nodes is None else remote_nodes.node
+        if remote_nodes is not None and operation.nodes == LEADER:
             leader = self._leader()
             return own, {
-                leader: next((each for each in elsewhere.others() if each.node == leader), NodeInfo(leader, 0, ()))
+                leader: next((each for each in remote_nodes.others() if each.node == leader), NodeInfo(leader, 0, ()))
             }
         together = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
         if self._first and not named and together and operation.nodes in ("one", PROCESS):
             named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all workers
         known: dict[int, NodeInfo | None] = {}
-        if elsewhere is not None and not named and operation.nodes in (HERE, "one") and self._is_secondary_worker():
-            found = next((each for each in elsewhere.others() if each.node == self._first), None)
+        if remote_nodes is not None and not named and operation.nodes in (HERE, "one") and self._is_secondary_worker():
+            found = next((each for each in remote_nodes.others() if each.node == self._first), None)
             return own, {self._first: found or NodeInfo(self._first, 0, ())}
-        if elsewhere is not None and (named or operation.nodes in (ALL, PROCESS)):
+        if remote_nodes is not None and (named or operation.nodes in (ALL, PROCESS)):
             known |= {each: NodeInfo(each, 0, ()) for each in self._members()}
             # Skip dead workers: either they are being restarted, or their whole node is reported missing.
-            known |= {each.node: each for each in elsewhere.others() if each.bit or not worker_of(each.node)}
+            known |= {each.node: each for each in remote_nodes.others() if each.bit or not worker_of(each.node)}
         known[own] = None
         if named == ALL and not issubclass(operation.reply, FromNodes):
             raise errors.BadBody(f"node: {operation.name} applies to one node at a time")

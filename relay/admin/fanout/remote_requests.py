@@ -87,8 +87,8 @@ def ask(hub: Hub, node: int, message: Message, timeout_s: float, run_to_completi
     Returns:
         A Deferred that fires with the encoded reply or fails with a ``RelayError``.
     """
-    elsewhere = hub.elsewhere
-    assert elsewhere is not None
+    remote_nodes = hub.remote_nodes
+    assert remote_nodes is not None
     chunks: list[bytes] = []
 
     def on_reply(answer: Message | None) -> None:
@@ -120,7 +120,7 @@ def ask(hub: Hub, node: int, message: Message, timeout_s: float, run_to_completi
 
     found: Deferred[bytes] = Deferred(cancelled)
     timeout = hub.wheel.after(timeout_s, timed_out)
-    stop = elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
+    stop = remote_nodes.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
     return found
 
 
@@ -147,8 +147,8 @@ def follow(
         else:
             each(answer.body)
 
-    assert hub.elsewhere is not None
-    return hub.elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
+    assert hub.remote_nodes is not None
+    return hub.remote_nodes.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
 
 
 def error_in(answer: Message) -> errors.RelayError:
@@ -194,7 +194,7 @@ class RemoteRequestHandler:
                     async for each in replies:
                         reply(Message(kinds.REPLY, "", _encode(each), kinds.MSGPACK, kinds.MORE))
                 return
-            body = _encode(await self._dispatcher.carry_out(operation, request, caller))
+            body = _encode(await self._dispatcher.execute(operation, request, caller))
         except errors.RelayError as error:
             reply(error_message(error, 0))
         except CancelledError:
@@ -216,7 +216,7 @@ class RemoteRequestHandler:
             if operation is None or operation.reply is not SessionsChanged:
                 raise errors.Unsupported(f"this node's version does not support {name!r} from other nodes")
             request = msgspec.json.decode(text, type=operation.request)
-            reply: SessionsChanged = await self._dispatcher.carry_out(
+            reply: SessionsChanged = await self._dispatcher.execute(
                 operation, request, Caller(who="another node", realm=realm, relayed=True)
             )
             return reply.sessions
@@ -236,7 +236,7 @@ def ask_legacy_node(
             )
         text, changed = msgspec.json.encode(request).decode(), 0
         for each in [realm] if realm else {"default", *hub.realms}:
-            changed += await _send_legacy(hub, each, Target(internode.OPERATE, operation.name, text=text, node=node))
+            changed += await _send_legacy(hub, each, Target.for_operation(operation.name, text, node))
         return SessionsChanged(sessions=changed)
 
     return Deferred.fromCoroutine(change())
@@ -253,9 +253,9 @@ def _send_legacy(hub: Hub, realm: str, target: Target) -> Deferred[int]:
         else:
             found.callback(tally.reached)
 
-    assert hub.elsewhere is not None
+    assert hub.remote_nodes is not None
     # Sent as a push, because an overloaded node rejects pushes but silently drops other kinds.
-    if not hub.elsewhere.tell(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
+    if not hub.remote_nodes.tell(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
         found.errback(errors.Unavailable("it cannot be reached"))
     return found
 

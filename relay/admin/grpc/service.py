@@ -114,7 +114,7 @@ class GrpcAdminService:
 
     async def _admit(self, request: Request) -> None:
         """Raise ``HttpError`` unless the request has credentials that one of the APIs accepts."""
-        found = self._keys.of_back_end(request)
+        found = self._keys.backend_caller(request)
         if not isinstance(found, Caller):
             await found
 
@@ -128,7 +128,7 @@ class GrpcAdminService:
             parsed = read(message)
             if isinstance(parsed, CallRequest) and not parsed.deadline_ms:
                 parsed = _with_deadline(parsed, request)
-            return write(await self._dispatcher.carry_out(operation, parsed, caller))
+            return write(await self._dispatcher.execute(operation, parsed, caller))
         except msgspec.ValidationError as error:
             raise ended(problems.validation_problem(error, operation.request)) from None
         except errors.RelayError as error:

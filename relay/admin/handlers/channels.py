@@ -59,14 +59,14 @@ class ChannelOperations:
         self._router = router
         self._memberships = memberships
         self._requester = requester
-        dispatcher.take(table.LIST_CHANNELS, self._list)
-        dispatcher.take(table.SHOW_CHANNEL, self._show)
-        dispatcher.take(table.PRESENCE, self._presence)
-        dispatcher.take(table.HISTORY, self._history)
-        dispatcher.take(table.PURGE, self._purge)
-        dispatcher.take(table.SUBSCRIBE, self._subscribe)
-        dispatcher.take(table.UNSUBSCRIBE, self._unsubscribe)
-        dispatcher.take(table.REMOVE, self._remove)
+        dispatcher.register(table.LIST_CHANNELS, self._list)
+        dispatcher.register(table.SHOW_CHANNEL, self._show)
+        dispatcher.register(table.PRESENCE, self._presence)
+        dispatcher.register(table.HISTORY, self._history)
+        dispatcher.register(table.PURGE, self._purge)
+        dispatcher.register(table.SUBSCRIBE, self._subscribe)
+        dispatcher.register(table.UNSUBSCRIBE, self._unsubscribe)
+        dispatcher.register(table.REMOVE, self._remove)
 
     async def _list(self, request: ListChannels, caller: Caller) -> ChannelPage:
         realm = self._hub.realms.get(caller.realm or "default")

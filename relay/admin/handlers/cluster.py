@@ -42,15 +42,15 @@ class ClusterOperations:
 
     def __init__(self, dispatcher: AdminDispatcher, member: ClusterBackend | None) -> None:
         self._member = member
-        dispatcher.take(table.SHOW_CLUSTER, self._show)
-        dispatcher.take(STATUS, self._status)
-        dispatcher.take(table.TRANSFER, self._transfer)
-        dispatcher.take(table.ADD_MEMBER, partial(self._change, "add"))
-        dispatcher.take(table.PROMOTE_MEMBER, partial(self._change, "promote"))
-        dispatcher.take(table.REMOVE_MEMBER, partial(self._change, "remove"))
+        dispatcher.register(table.SHOW_CLUSTER, self._show)
+        dispatcher.register(STATUS, self._status)
+        dispatcher.register(table.TRANSFER, self._transfer)
+        dispatcher.register(table.ADD_MEMBER, partial(self._change, "add"))
+        dispatcher.register(table.PROMOTE_MEMBER, partial(self._change, "promote"))
+        dispatcher.register(table.REMOVE_MEMBER, partial(self._change, "remove"))
 
     def _show(self, request: ShowCluster, caller: Caller) -> ClusterShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         return ClusterShown(by="alone") if self._member is None else self._member.seen()
 
     def _status(self, request: AskStatus, caller: Caller) -> ClusterStatus:
@@ -63,7 +63,7 @@ class ClusterOperations:
         return await self._in_cluster(caller).change(change, request.node)
 
     def _in_cluster(self, caller: Caller) -> ClusterBackend:
-        caller.check_of_node()
+        caller.require_node_wide()
         if self._member is None:
             raise Unsupported("this node is not in a cluster (cluster is not configured)")
         return self._member

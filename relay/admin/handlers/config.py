@@ -38,12 +38,12 @@ class ConfigOperations:
     ) -> None:
         self._settings = settings
         self._file = file
-        dispatcher.take(table.CONFIG, self._show)
-        dispatcher.take(table.CHECK, self._check)
-        dispatcher.take(table.RELOAD, self._reload)
+        dispatcher.register(table.CONFIG, self._show)
+        dispatcher.register(table.CHECK, self._check)
+        dispatcher.register(table.RELOAD, self._reload)
 
     def _show(self, request: ShowConfig, caller: Caller) -> ConfigShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         path = None if self._file is None else self._file.path
         return ConfigShown(file=path or "", settings=tuple(self._settings()))
 
@@ -56,7 +56,7 @@ class ConfigOperations:
         return self._ask(caller, lambda file: file.reload())
 
     def _ask(self, caller: Caller, what: Callable[[ConfigFile], Changes], sent: bool = False) -> ConfigChanges:
-        caller.check_of_node()
+        caller.require_node_wide()
         if self._file is None or (self._file.path is None and not sent):
             raise Unsupported("this node was started without a configuration file: relay run --config=FILE")
         try:

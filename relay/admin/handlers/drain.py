@@ -26,29 +26,29 @@ class DrainOperations:
         self._sessions = admission.sessions
         self._drain = admission.draining
         self._dispatcher = dispatcher
-        dispatcher.take(table.START_DRAIN, self._start)
-        dispatcher.take(table.SHOW_DRAIN, self._show)
-        dispatcher.take(table.CANCEL_DRAIN, self._cancel)
-        dispatcher.take_stream(table.FOLLOW_DRAIN, self._follow)
+        dispatcher.register(table.START_DRAIN, self._start)
+        dispatcher.register(table.SHOW_DRAIN, self._show)
+        dispatcher.register(table.CANCEL_DRAIN, self._cancel)
+        dispatcher.register_stream(table.FOLLOW_DRAIN, self._follow)
 
     def _start(self, request: StartDrain, caller: Caller) -> DrainShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         self._drain.start(request.over_s, request.to)
         return self._shown()
 
     def _cancel(self, request: CancelDrain, caller: Caller) -> DrainShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         self._drain.cancel()
         return self._shown()
 
     def _show(self, request: ShowDrain, caller: Caller) -> DrainShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         return self._shown()
 
     async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
-        caller.check_of_node()
+        caller.require_node_wide()
         while True:
-            shown = await self._dispatcher.carry_out(table.SHOW_DRAIN, request, caller)
+            shown = await self._dispatcher.execute(table.SHOW_DRAIN, request, caller)
             yield shown
             if shown.state != "draining":
                 return

@@ -29,18 +29,18 @@ class ListenerOperations:
 
     def __init__(self, dispatcher: AdminDispatcher, listeners: ListenerBackend) -> None:
         self._listeners = listeners
-        dispatcher.take(table.LIST_LISTENERS, self._list)
-        dispatcher.take(table.START_LISTENER, self._start)
-        dispatcher.take(table.STOP_LISTENER, self._stop)
+        dispatcher.register(table.LIST_LISTENERS, self._list)
+        dispatcher.register(table.START_LISTENER, self._start)
+        dispatcher.register(table.STOP_LISTENER, self._stop)
 
     def _list(self, request: ListListeners, caller: Caller) -> ListenersShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         return ListenersShown(listeners=tuple(self._listeners.states()))
 
     def _start(self, request: StartListener, caller: Caller) -> ListenerState:
-        caller.check_of_node()
+        caller.require_node_wide()
         return self._listeners.start(request.listener, whole(request.settings))
 
     async def _stop(self, request: StopListener, caller: Caller) -> ListenerState:
-        caller.check_of_node()
+        caller.require_node_wide()
         return await self._listeners.stop(request.listener, request.over_s)

@@ -56,16 +56,16 @@ class LoggerOperations:
         self._levels = levels
         self._clock = clock
         self._wall = wall
-        dispatcher.take(table.LIST_LOGGERS, self._list)
-        dispatcher.take(table.SET_LOGGER, self._set)
-        dispatcher.take(table.RESET_LOGGER, self._reset)
+        dispatcher.register(table.LIST_LOGGERS, self._list)
+        dispatcher.register(table.SET_LOGGER, self._set)
+        dispatcher.register(table.RESET_LOGGER, self._reset)
 
     def _list(self, request: ListLoggers, caller: Caller) -> LoggersShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         return self._shown()
 
     def _set(self, request: SetLogger, caller: Caller) -> LoggersShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         changed = self._levels.changed
         if len(changed) >= CHANGED_MAX and request.logger not in changed:
             raise LimitExceeded(f"the limit of {CHANGED_MAX} log level overrides is reached; reset some first")
@@ -75,7 +75,7 @@ class LoggerOperations:
         return self._shown()
 
     def _reset(self, request: ResetLogger, caller: Caller) -> LoggersShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         self._levels.change(request.logger, "")
         return self._shown()
 

@@ -79,11 +79,11 @@ class MessageOperations:
         self._hub = hub
         self._router = router
         self._requester = requester
-        dispatcher.take(table.PUBLISH, self._publish)
-        dispatcher.take(table.PUSH, self._push)
-        dispatcher.take(table.CALL, self._call)
-        dispatcher.take(table.BROADCAST, self._broadcast)
-        dispatcher.take(table.BATCH, self._batch)
+        dispatcher.register(table.PUBLISH, self._publish)
+        dispatcher.register(table.PUSH, self._push)
+        dispatcher.register(table.CALL, self._call)
+        dispatcher.register(table.BROADCAST, self._broadcast)
+        dispatcher.register(table.BATCH, self._batch)
 
     def _publish(self, request: Publish, caller: Caller) -> Published | Awaitable[Published]:
         """Publish a message to a channel."""

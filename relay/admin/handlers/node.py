@@ -54,10 +54,10 @@ class NodeOperations:
         self.figures = TimeSeries(self._sample)
         self._refusals = refusals
         self._lines = lines
-        dispatcher.take(table.SHOW_NODE, self._show)
-        dispatcher.take(table.FIGURES, self._figures)
-        dispatcher.take(table.REFUSALS, self._refused)
-        dispatcher.take(table.LOG, self._log)
+        dispatcher.register(table.SHOW_NODE, self._show)
+        dispatcher.register(table.FIGURES, self._figures)
+        dispatcher.register(table.REFUSALS, self._refused)
+        dispatcher.register(table.LOG, self._log)
 
     def _sample(self) -> Sample:
         hub = self._hub
@@ -83,7 +83,8 @@ class NodeOperations:
             node=self._node, version=release(), started_at_ms=int(self._started_at * 1000), draining=self._draining(),
             sessions=len(hub.sessions), detached=admission.sessions.detached, connections=len(admission.connections),
             users=sum(len(each.users) for each in realms), channels=sum(len(each.channels) for each in realms),
-            procedures=sum(len(each.procedures) for each in realms), queues=len(admission.router.queues.desk.queues),
+            procedures=sum(len(each.procedures) for each in realms),
+            queues=len(admission.router.queues.registry.queues),
             resident_bytes=resident_bytes(), listeners=listeners,
         )  # fmt: skip
 
@@ -101,12 +102,12 @@ class NodeOperations:
             each
             for each in self._refusals
             if request.what in ("", each.what)
-            and (caller.of_node if not each.realm else caller.realm in ("", each.realm))
+            and (caller.node_wide if not each.realm else caller.realm in ("", each.realm))
             and part in f"{each.text}\n{each.error}\n{each.name}\n{each.user}\n{each.address}".casefold()
         )
         return RefusalsShown(refusals=tuple(found))
 
     def _log(self, request: AskLog, caller: Caller) -> LogShown:
-        caller.check_of_node()
+        caller.require_node_wide()
         lines = self._lines.find(request.level, request.search, request.after, request.limit)
         return LogShown(lines=lines, next=self._lines.count)

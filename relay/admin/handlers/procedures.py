@@ -35,8 +35,8 @@ class ProcedureOperations:
 
     def __init__(self, dispatcher: AdminDispatcher, hub: Hub) -> None:
         self._hub = hub
-        dispatcher.take(table.LIST_PROCEDURES, self._list)
-        dispatcher.take(table.SHOW_PROCEDURE, self._show)
+        dispatcher.register(table.LIST_PROCEDURES, self._list)
+        dispatcher.register(table.SHOW_PROCEDURE, self._show)
 
     def _known(self, caller: Caller) -> dict[str, Procedure]:
         realm = self._hub.realms.get(caller.realm or "default")

@@ -42,16 +42,16 @@ class QueueOperations:
         self._hub = hub
         self._queues = queues
         self._requester = requester
-        dispatcher.take(table.LIST_QUEUES, self._list)
-        dispatcher.take(table.PEEK, self._peek)
-        dispatcher.take(table.REQUEUE, self._requeue)
-        dispatcher.take(table.REMOVE, self._remove)
-        dispatcher.take(table.PURGE, self._purge)
-        dispatcher.take(table.PAUSE, self._pause)
-        dispatcher.take(table.RESUME, self._resume)
+        dispatcher.register(table.LIST_QUEUES, self._list)
+        dispatcher.register(table.PEEK, self._peek)
+        dispatcher.register(table.REQUEUE, self._requeue)
+        dispatcher.register(table.REMOVE, self._remove)
+        dispatcher.register(table.PURGE, self._purge)
+        dispatcher.register(table.PAUSE, self._pause)
+        dispatcher.register(table.RESUME, self._resume)
 
     async def _list(self, request: ListQueues, caller: Caller) -> QueuePage:
-        realm, known = caller.realm or "default", self._queues.desk.queues
+        realm, known = caller.realm or "default", self._queues.registry.queues
         fits = chosen(request.pattern, request.search)
 
         def names_of(keys: Sequence[tuple[str, str]]) -> list[str]:

@@ -58,11 +58,11 @@ class SessionOperations:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
-        dispatcher.take(table.LIST_SESSIONS, self._list)
-        dispatcher.take(table.SHOW_SESSION, self._show)
-        dispatcher.take(table.END_SESSIONS, self._end)
-        dispatcher.take(table.REFRESH_SESSIONS, self._refresh)
-        dispatcher.take(table.REVOKE_TOKEN, self._revoke)
+        dispatcher.register(table.LIST_SESSIONS, self._list)
+        dispatcher.register(table.SHOW_SESSION, self._show)
+        dispatcher.register(table.END_SESSIONS, self._end)
+        dispatcher.register(table.REFRESH_SESSIONS, self._refresh)
+        dispatcher.register(table.REVOKE_TOKEN, self._revoke)
 
     async def _list(self, request: ListSessions, caller: Caller) -> SessionPage:
         """Return a page of sessions, newest first. The cursor stays valid even if its session has ended."""

@@ -34,8 +34,8 @@ class TokenOperations:
         self._issuers = issuers
         self._identify = identify
         self._wall = wall
-        dispatcher.take(table.ISSUE_TOKEN, self._issue)
-        dispatcher.take(table.CHECK_TOKEN, self._check)
+        dispatcher.register(table.ISSUE_TOKEN, self._issue)
+        dispatcher.register(table.CHECK_TOKEN, self._check)
 
     def _issue(self, request: IssueToken, caller: Caller) -> TokenIssued:
         try:

@@ -41,7 +41,7 @@ class TraceOperations:
         self._coordinator = coordinator
         self._tracer = MessageTracer(hub, config, now)
         self._number = 0
-        dispatcher.take_stream(table.FOLLOW, self.follow)
+        dispatcher.register_stream(table.FOLLOW, self.follow)
 
     def configure(self, config: Api) -> None:
         """Apply new limits."""
@@ -61,7 +61,7 @@ class TraceOperations:
         """Yield traces assembled from the fragments of all nodes."""
         hub, coordinator = self._hub, self._coordinator
         subscriber = TraceSubscriber(request, caller, hub)
-        if hub.elsewhere is None or coordinator is None:
+        if hub.remote_nodes is None or coordinator is None:
             async with aclosing(self._fragments(subscriber)) as fragments:
                 async for fragment in fragments:
                     yield self._numbered(fragment.shown)

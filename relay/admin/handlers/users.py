@@ -26,10 +26,10 @@ class UserOperations:
     def __init__(self, dispatcher: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships) -> None:
         self._hub = hub
         self._users = router.presence.users
-        self._queues = router.queues.desk
+        self._queues = router.queues.registry
         self._memberships = memberships
-        dispatcher.take(table.LIST_USERS, self._list)
-        dispatcher.take(table.SHOW_USER, self._show)
+        dispatcher.register(table.LIST_USERS, self._list)
+        dispatcher.register(table.SHOW_USER, self._show)
 
     async def _list(self, request: ListUsers, caller: Caller) -> UserPage:
         realm = self._hub.realms.get(caller.realm or "default")

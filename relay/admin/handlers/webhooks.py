@@ -18,7 +18,7 @@ class WebhookBackend(Protocol):
     def shown(self) -> Sequence[WebhookShown]:
         """Return the current state of every webhook."""
 
-    def hurry(self, realm: str, name: str) -> None:
+    def retry_now(self, realm: str, name: str) -> None:
         """Send a webhook's pending events now, without waiting for the next retry."""
 
 
@@ -27,8 +27,8 @@ class WebhookOperations:
 
     def __init__(self, dispatcher: AdminDispatcher, calls: WebhookBackend) -> None:
         self._calls = calls
-        dispatcher.take(table.LIST_WEBHOOKS, self._list)
-        dispatcher.take(table.RETRY_WEBHOOK, self._retry)
+        dispatcher.register(table.LIST_WEBHOOKS, self._list)
+        dispatcher.register(table.RETRY_WEBHOOK, self._retry)
 
     def _list(self, request: ListWebhooks, caller: Caller) -> WebhooksShown:
         return WebhooksShown(webhooks=tuple(self._seen(caller)))
@@ -38,7 +38,7 @@ class WebhookOperations:
         if not found:
             raise NotFound(f"there is no webhook {request.webhook!r} in the configuration (webhooks)")
         for each in found:
-            self._calls.hurry(each.realm, each.webhook)
+            self._calls.retry_now(each.realm, each.webhook)
         return WebhookAsked(waiting=sum(each.waiting for each in found))
 
     def _seen(self, caller: Caller) -> list[WebhookShown]:

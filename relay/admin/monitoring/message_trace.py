@@ -233,7 +233,7 @@ class MessageTracer(MessageObserver):
             return
         self._budget = self.config.traced_per_s_max
         self._timer = self._hub.wheel.after(TICK_S, self._tick)
-        self._hub.witnesses.add(self)
+        self._hub.realm_observers.add(self)
 
     def remove_subscriber(self, subscriber: TraceSubscriber) -> None:
         """Remove a subscriber, and stop observing if it was the last."""
@@ -242,7 +242,7 @@ class MessageTracer(MessageObserver):
         self._subscribers.remove(subscriber)
         if self._subscribers:
             return
-        self._hub.witnesses.remove(self)
+        self._hub.realm_observers.remove(self)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -276,10 +276,10 @@ class MessageTracer(MessageObserver):
         if trace is None:
             return
         trace.first = True
-        elsewhere = self._hub.elsewhere
-        if elsewhere is not None:
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is not None:
             self._marked += 1
-            trace.mark = f"{elsewhere.node} {trace.at_ms} {self._marked}"
+            trace.mark = f"{remote_nodes.node} {trace.at_ms} {self._marked}"
         trace.step(trace.last, "accepted")
         if message.seq:
             self._open[session, message.seq] = trace

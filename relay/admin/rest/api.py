@@ -133,7 +133,7 @@ class RestApi:
             if operation.follows:
                 replies = self._dispatcher.follow(operation, read(data), caller)
                 return events(_events(self.keys.while_valid(caller, replies)))
-            reply = await self._dispatcher.carry_out(operation, read(data), caller)
+            reply = await self._dispatcher.execute(operation, read(data), caller)
         except msgspec.ValidationError as error:
             return problems.of_validation_error(error, operation.request)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -9,16 +9,16 @@ from relay.http import origin
 from relay.http.message import Request
 
 
-def from_other_page(request: Request) -> bool:
+def is_cross_origin(request: Request) -> bool:
     """Return True if the headers show that a page from another origin made the request.
 
     Requests that the browser labels "same-site" count too, because they may come from another port on localhost.
     """
-    return origin.from_other_page(request.get(b"sec-fetch-site"), request.all(b"referer"), request.all(b"host"))
+    return origin.is_cross_origin(request.get(b"sec-fetch-site"), request.all(b"referer"), request.all(b"host"))
 
 
-def browser_would_tell(request: Request) -> bool:
-    """Return True if a browser would send the headers that ``from_other_page`` relies on to this host.
+def has_fetch_metadata(request: Request) -> bool:
+    """Return True if a browser would send the headers that ``is_cross_origin`` relies on to this host.
 
     If it would not, a request from a local address may still have been made by a foreign web page.
     """

@@ -58,7 +58,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def answer(refused: HttpError) -> Response:
     """Return the response for an HTTP-level error."""
-    problem = Problem(title=_title(refused.status), status=int(refused.status), detail=refused.sentence)
+    problem = Problem(title=_title(refused.status), status=int(refused.status), detail=refused.message)
     return _response(problem, refused.headers)
 
 

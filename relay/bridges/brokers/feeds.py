@@ -153,6 +153,6 @@ class QueueFeed:
     def _present(self) -> LocalConsumer | None:
         """Return the consumer, or None if there is none or the queue's leader has changed."""
         consumer, config = self._consumer, self._config
-        if consumer is not None and self._queues.desk.find(config.realm, config.queue) is not consumer.queue:
+        if consumer is not None and self._queues.registry.find(config.realm, config.queue) is not consumer.queue:
             self._consumer, self._received = None, []
         return self._consumer

@@ -23,9 +23,9 @@ class _FirstFailure(OutageLog):
 
     def failed(self, connection: RedisConnection, why: str) -> None:
         self.error = self.error or why
-        self.go_on()
+        self.proceed()
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         if not self.ready.called:
             self.ready.callback(None)
 
@@ -67,7 +67,7 @@ class Bus:
 
     def _subscribe(self, protocol: Any) -> None:
         channels = [f"{self._params.shared_name}:{each}" for each in (self._number, ALL)]
-        protocol.subscribe(channels).addCallbacks(lambda _: self._once.go_on(), self._failed)
+        protocol.subscribe(channels).addCallbacks(lambda _: self._once.proceed(), self._failed)
 
     def _failed(self, failure: Failure) -> None:
         self._once.failed(self._connections[0], failure.getErrorMessage())

@@ -59,7 +59,7 @@ class RedisHistory:
     ) -> None:
         self.run = ""
         """The start of the server's run ID, or "" while disconnected."""
-        self.told_at = f"{names}:history"
+        self.broadcast_channel = f"{names}:history"
         self._connection = connection
         self._names = f"{names}:h:"
         self._forgotten = f"{names}:forgotten"
@@ -119,7 +119,8 @@ class RedisHistory:
             done(batch)
 
         self._connection.ask(
-            "EVAL", APPEND, 0, packed, self._names, self.run, self._idle_ms, self.told_at, self._forgotten, fresh,
+            "EVAL", APPEND, 0, packed, self._names, self.run, self._idle_ms, self.broadcast_channel, self._forgotten,
+            fresh,
             *[each.frame for each in batch],
         ).addCallbacks(stored, failed)
 

@@ -119,7 +119,7 @@ class ConnectRace:
             self._effects.append(Hangup(attempt, True))
             self.out(attempt, reason)
 
-    def go_on(self, now: float) -> str:
+    def proceed(self, now: float) -> str:
         """Start the next attempt after a failure. Return "" if the race continues, or else why it failed."""
         if self._waiting:
             self.begin(now)

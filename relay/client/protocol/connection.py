@@ -366,7 +366,7 @@ class ClientConnection:
         if self.state in ("connecting", "greeting") and goodbye is None:
             if self.state == "greeting":
                 self._race.out(self.attempt, reason)
-            reason = self._race.go_on(now)
+            reason = self._race.proceed(now)
             self.attempt = self._race.attempt
             if not reason:
                 self.state = "connecting"

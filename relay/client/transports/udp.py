@@ -232,7 +232,7 @@ class UdpConnection:
             return
         now = self._runtime.now()
         self._send(self._sealed(link.transmit(now), now))
-        if self._closing and not link.waiting and not link.under_way:
+        if self._closing and not link.waiting and not link.in_flight:
             self._end("closed")
         else:
             if self._full and link.waiting_bytes * 2 <= QUEUE_BYTES_MAX:

@@ -20,7 +20,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.interfaces import ICandidacy
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 log = Logger(namespace="relay.cluster.candidacy")
 
@@ -59,5 +59,5 @@ class Candidacy:
         self.state, self.duty, self.token = state, duty, token
         try:
             self._changed(self)
-        except MISTAKES:  # a bug in one callback must not keep the other candidates from being notified
+        except APPLICATION_EXCEPTIONS:  # a bug in one callback must not keep the other candidates from being notified
             log.failure("a callback of {election!r} failed in state {state}", election=self.election, state=state)

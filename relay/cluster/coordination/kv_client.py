@@ -27,7 +27,7 @@ from relay.cluster.kv.state import KeyValueState
 from relay.cluster.kv.watch_history import WHOLE_BYTES
 from relay.interfaces import IRaftGroup, IStateMachine
 from relay.util.backoff import Backoff
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 classImplements(KeyValueMachine, IStateMachine)  # declared here because ``kv`` must not import the interfaces
 
@@ -271,7 +271,8 @@ class KeyValueClient:
                 continue
             try:
                 listener(found)
-            except MISTAKES:  # the entries are already applied, and the other listeners must still be called
+            except APPLICATION_EXCEPTIONS:
+                # The entries are already applied, and the other listeners must still be called.
                 log.failure("a listener for keys under {prefix!r} failed", prefix=prefix)
 
 

@@ -84,7 +84,7 @@ class CoordinationService:
 
     def _set_access(self, closed: str) -> None:
         """Allow calls to the procedures, or reject them with the reason ``closed`` if it is not empty."""
-        self._hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
+        self._hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:
         """Build the response to ``$raft.status``."""

@@ -228,7 +228,7 @@ class TcpTransport:
         elif hello.address:
             owner.add(hello.node, hello.address)
         if hello.node in owner.dialers:
-            owner.dialers[hello.node].hurry()
+            owner.dialers[hello.node].retry_now()
 
     def _receive(self, node: int, frame: bytes) -> None:
         if node in self.dropped and frame != NOTHING:
@@ -350,7 +350,7 @@ class Dialer:
         self._attempts = 0  # failures since a link last lasted LIVED_S
         self._short = 0  # consecutive short-lived links, with no failed connection in between
         self._since = 0.0  # when the last link was established
-        self._keep_backoff = False  # the delay is not caused by an absent node, so ``hurry`` must not skip it
+        self._keep_backoff = False  # the delay is not caused by an absent node, so ``retry_now`` must not skip it
         self._quick = False  # this attempt decides whether the node is unreachable
         self._stopped = False
         self._version = VERSION  # the protocol version for the next attempt
@@ -372,7 +372,7 @@ class Dialer:
         self._connecting = connecting
         connecting.addCallbacks(self._connected, self._failed)
 
-    def hurry(self) -> None:
+    def retry_now(self) -> None:
         """Skip the remaining backoff, because the node is known to be up."""
         if self._call is not None and self._call.active() and not self._keep_backoff:
             self._call.cancel()

@@ -20,7 +20,7 @@ class ApplyThrottle:
 
     Args:
         apply: Applies a MsgStorageApply and responds to the core.
-        mark: Schedules a call to ``go_on``.
+        mark: Schedules a call to ``proceed``.
     """
 
     __slots__ = ("_apply", "_machine", "_mark", "waiting")
@@ -36,9 +36,9 @@ class ApplyThrottle:
     def take(self, message: Message) -> None:
         """Apply a batch of entries now, or queue it until the state machine has capacity."""
         self.waiting.append(message)
-        self.go_on()
+        self.proceed()
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         """Apply as many queued batches as the state machine accepts."""
         while self.waiting and self._machine.takes(self._mark):
             self._apply(self.waiting.popleft())

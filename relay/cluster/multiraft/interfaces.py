@@ -26,7 +26,7 @@ class RaftLogStore(Protocol):
     """A node's open write-ahead log, implemented by ``relay.store.wal.log.WriteAheadLog``."""
 
     @property
-    def no_room(self) -> str | None:
+    def disk_full(self) -> str | None:
         """The reason for rejecting entries while the disk is full, or None."""
 
     def group(self, group: int) -> GroupStorage:

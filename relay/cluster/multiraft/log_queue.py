@@ -40,7 +40,7 @@ class _Submission:
 class LogQueue:
     """Queues writes for the log, and calls ``appended`` in order as they become durable."""
 
-    __slots__ = ("_appended", "_log", "_under_way", "_waiting", "written")
+    __slots__ = ("_appended", "_in_flight", "_log", "_waiting", "written")
 
     def __init__(self, log: RaftLogStore, appended: Callable[[Replica, Message], object]) -> None:
         self._log = log
@@ -48,7 +48,7 @@ class LogQueue:
         # Oldest first; only the last one grows. It is empty between iterations unless the log is full.
         self._waiting: deque[_Submission] = deque()
         # The responses waiting on submissions that the log has accepted, oldest first.
-        self._under_way: deque[Answers] = deque()
+        self._in_flight: deque[Answers] = deque()
         self.written = 0  # submissions that are durable
 
     @property
@@ -87,7 +87,7 @@ class LogQueue:
             try:
                 if submission.must_sync:
                     self._log.submit(submission.writes, partial(self._done, answers))
-                    self._under_way.append(answers)
+                    self._in_flight.append(answers)
                 elif submission.writes:
                     self._log.submit(submission.writes, must_sync=False)
             except Full:
@@ -95,14 +95,14 @@ class LogQueue:
             waiting.popleft()
             if submission.must_sync:
                 continue
-            if self._under_way:
-                self._under_way[-1].extend(answers)
+            if self._in_flight:
+                self._in_flight[-1].extend(answers)
             else:
                 self._answer(answers)
         return True
 
     def _done(self, answers: Answers) -> None:
-        taken = self._under_way.popleft()
+        taken = self._in_flight.popleft()
         assert taken is answers, "the log must complete submissions in order"
         self.written += 1
         self._answer(answers)

@@ -140,7 +140,7 @@ class MultiRaft:
                     snapshots.tick()
             if turn.queue.blocked:
                 turn.blocked = not turn.queue.flush()
-            if turn.ticks % self.options.election_ticks == 0 and turn.stores.log.no_room is not None:
+            if turn.ticks % self.options.election_ticks == 0 and turn.stores.log.disk_full is not None:
                 self._free_log_space()
                 if turn.blocked:
                     self.spread.relieve()

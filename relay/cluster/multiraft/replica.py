@@ -236,7 +236,7 @@ class Replica:
         if self.reads.count:
             self._ask_reads()
         if self._paced is not None and self._paced.waiting:
-            self._paced.go_on()
+            self._paced.proceed()
         send = self.host.out.send
         number = self.number
         while raw.has_ready():

@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.routing.codec import BATCH_BYTES_MAX, HEARD, LANE, counts_record, frame_of, have_record, plain_record
+from relay.cluster.routing.codec import (
+    BATCH_BYTES_MAX,
+    INTEREST_ACK,
+    LANE,
+    counts_record,
+    frame_of,
+    have_record,
+    plain_record,
+)
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
 from relay.interfaces import IRaftTransport
 
@@ -77,7 +85,7 @@ class RecordBatcher:
         congested = has_changes and self._transport.waiting_bytes(peer.node, LANE) * 2 > self._queue_bytes_max
         if peer.owes and not congested:  # the peer takes an ack to mean that our interest is current
             peer.owes = False
-            records.insert(0, plain_record(HEARD, peer.known_so_far))
+            records.insert(0, plain_record(INTEREST_ACK, peer.known_so_far))
         if counts:
             records.append(counts_record(counts))
         if has_changes and telling is not None:
@@ -104,4 +112,4 @@ class RecordBatcher:
     def _write_frame(self, peer: PeerNode, records: list[bytes]) -> None:
         if not self._transport.send(peer.node, LANE, frame_of(records)) and peer.telling is not None:
             # The link is overfull or lost. The frame may have contained interest changes, so resend them.
-            peer.telling = InterestCursor(self._interest, self._interest.boot, peer.heard)
+            peer.telling = InterestCursor(self._interest, self._interest.boot, peer.acked_version)

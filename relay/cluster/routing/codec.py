@@ -7,19 +7,21 @@
 
     1   EVENT       A publication for a channel's subscribers: ``number u32 · origin u16 · target u16``, that many
                     bytes of each, and a binary client frame. ``target`` is empty or a trace ID.
-    2   TELL        Like EVENT, but addressed to a ``target`` (``relay.wire.internode.Target``).
-    3   COUNTS      Repeated ``number u32 · addressed u32 · reached u32``: responses to numbered EVENTs and TELLs.
+    2   TARGETED    Like EVENT, but addressed to a ``target`` (``relay.wire.internode.Target``).
+    3   COUNTS      Repeated ``number u32 · addressed u32 · reached u32``: responses to numbered EVENT and TARGETED
+                    records.
     4   ASK         ``number u32`` and a MessagePack ``relay.wire.internode.PresenceQuery``.
     5   ANSWER      ``number u32`` and MessagePack ``[what, JSON]``, or with flag 1 the error
                     ``[code, text, temporary, outcome]``.
     6   HAVE        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
                     interest (see ``interest``). Flag 1 resets it first. Version 0 means that more follows.
-    7   HEARD       MessagePack ``[boot, version, link]``: acknowledges interest. Flag 1 asks to start sending it.
+    7   INTEREST_ACK
+                    MessagePack ``[boot, version, link]``: acknowledges interest. Flag 1 asks to start sending it.
     8   ABOUT       MessagePack ``PeerInfo``: the first record on a link.
-    9   PULL        Like TELL, always with a ``number``: a call to a procedure, user or session.
+    9   PULL        Like TARGETED, always with a ``number``: a call to a procedure, user or session.
     10  REPLY       Like EVENT: a reply to the call ``number``. More follow if its frame has the flag ``more``.
     11  FURTHER     Like EVENT: the next part of a call, or its cancellation.
-    12  QUEUE_ASK   Like TELL: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
+    12  QUEUE_ASK   Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
     13  QUEUE_TELL  Like EVENT: a response or message from a queue's leader. ``target`` is the session.
     32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
     33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
@@ -51,12 +53,12 @@ BATCH_BYTES_MAX: Final = 262_144
 """The size at which a batch is split into frames. A larger record gets a frame of its own."""
 
 EVENT: Final = 1
-TELL: Final = 2
+TARGETED: Final = 2
 COUNTS: Final = 3
 ASK: Final = 4
 ANSWER: Final = 5
 HAVE: Final = 6
-HEARD: Final = 7
+INTEREST_ACK: Final = 7
 ABOUT: Final = 8
 PULL: Final = 9
 REPLY: Final = 10
@@ -76,14 +78,14 @@ ERROR: Final = 1
 RESET: Final = 1
 """Marks a HAVE record that replaces all earlier interest."""
 BEGIN: Final = 1
-"""Marks a HEARD record that asks the peer to start sending its interest on a new link."""
+"""Marks a INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
 
 ORIGINS_KNOWN_MAX: Final = 20_000
 """The size of the sender cache, which is cleared when it is full."""
 
 _HEAD: Final = Struct("<IBB")
 _MESSAGE: Final = Struct("<IBBIHH")
-_TELL: Final = Struct("<IBBIHHB")  # with the length of the realm
+_TARGETED: Final = Struct("<IBBIHHB")  # with the length of the realm
 _MESSAGE_HEADER: Final = Struct("<IHH")
 _NUMBERED: Final = Struct("<IBBI")
 _NUMBER: Final = Struct("<I")
@@ -123,8 +125,8 @@ def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
 # --- messages -----------------------------------------------------------------------------------------------------
 
 
-def told_record(realm: bytes, message: Message, target: bytes = b"", number: int = 0, op: int = 0) -> bytes:
-    """Encode a record that carries a client message. ``op`` defaults to TELL with a ``target``, and EVENT without.
+def message_record(realm: bytes, message: Message, target: bytes = b"", number: int = 0, op: int = 0) -> bytes:
+    """Encode a record that carries a client message. ``op`` defaults to TARGETED with a ``target``, and EVENT without.
 
     Raises ``BadName`` or ``BadBody`` if the message cannot be encoded.
     """
@@ -138,14 +140,14 @@ def told_record(realm: bytes, message: Message, target: bytes = b"", number: int
             Message(message.kind, message.name, message.body, message.codec, message.flags, message.seq, message.fields)
         )
     length = _MESSAGE_FIXED_BYTES + len(origin) + len(target) + len(frame)
-    head = _MESSAGE.pack(length, op or (TELL if target else EVENT), 0, number, len(origin), len(target))
+    head = _MESSAGE.pack(length, op or (TARGETED if target else EVENT), 0, number, len(origin), len(target))
     return b"".join((head, origin, target, frame))
 
 
-def tell_record(realm: bytes, stamp: bytes, target: bytes, frame: bytes) -> bytes:
-    """Build an unnumbered TELL record from parts that are already encoded. ``stamp`` is the sender's fields."""
+def targeted_record(realm: bytes, stamp: bytes, target: bytes, frame: bytes) -> bytes:
+    """Build an unnumbered TARGETED record from parts that are already encoded. ``stamp`` is the sender's fields."""
     origin, size = 1 + len(realm) + len(stamp), len(target)
-    head = _TELL.pack(_MESSAGE_FIXED_BYTES + origin + size + len(frame), TELL, 0, 0, origin, size, len(realm))
+    head = _TARGETED.pack(_MESSAGE_FIXED_BYTES + origin + size + len(frame), TARGETED, 0, 0, origin, size, len(realm))
     return b"".join((head, realm, stamp, target, frame))
 
 
@@ -301,8 +303,8 @@ def plain_record(op: int, content: object, flags: int = 0) -> bytes:
 
 
 def read_heard(frame: bytes, at: int, end: int) -> InterestAck:
-    """Decode a HEARD record. Raises ``RemoteProtocolError``."""
-    return _read(_HEARD, frame, at, end)
+    """Decode a INTEREST_ACK record. Raises ``RemoteProtocolError``."""
+    return _read(_INTEREST_ACK, frame, at, end)
 
 
 def read_about(frame: bytes, at: int, end: int) -> PeerInfo:
@@ -310,7 +312,7 @@ def read_about(frame: bytes, at: int, end: int) -> PeerInfo:
     return _read(_ABOUT, frame, at, end)
 
 
-_HEARD: Final = msgspec.msgpack.Decoder(InterestAck)
+_INTEREST_ACK: Final = msgspec.msgpack.Decoder(InterestAck)
 _ABOUT: Final = msgspec.msgpack.Decoder(PeerInfo)
 
 

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 
 from relay import errors
 from relay.util.timer_wheel import TimerCall, TimerWheel
-from relay.wire import internode
 from relay.wire.internode import DeliveryTally, Target
 
 Device = tuple[str, str, str]
@@ -45,19 +44,19 @@ class DeviceClaims:
     """Tracks this node's pending device claims.
 
     Args:
-        tell: Sends a claim to the other nodes, and returns how many there are.
+        send_claim: Sends a claim to the other nodes, and returns how many there are.
         wait_s: The longest time to wait for their responses.
     """
 
     def __init__(
         self,
         node: int,
-        tell: Callable[[str, Target, Callable[[DeliveryTally], object]], int],
+        send_claim: Callable[[str, Target, Callable[[DeliveryTally], object]], int],
         wheel: TimerWheel,
         wait_s: float,
     ) -> None:
         self._node = node
-        self._send_claim = tell
+        self._send_claim = send_claim
         self._wheel = wheel
         self._wait_s = wait_s
         self._open: dict[Device, dict[DeviceClaim, None]] = {}
@@ -88,7 +87,7 @@ class DeviceClaims:
         claim = DeviceClaim(lambda: done(over))
         self._open.setdefault(device, {})[claim] = None
         realm, user, name = device
-        target = Target(internode.DEVICE, user, name, text="refuse" if refuse else "")
+        target = Target.for_device_claim(user, name, check_only=refuse)
 
         def answered(tally: DeliveryTally) -> None:
             claim.end(tally.error is not None or (refuse and tally.reached > 0))

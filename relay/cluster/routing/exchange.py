@@ -7,7 +7,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.routing.codec import PeerInfo, encode, told_record
+from relay.cluster.routing.codec import PeerInfo, encode, message_record
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.fastpath import FastPathPushes
 from relay.cluster.routing.inbound import InboundDispatcher
@@ -49,7 +49,7 @@ class MessageExchange:
         arrivals: Handles the records that other nodes send.
         interest, directory: The channels, users and procedures of this node, and those of its peers.
         mirror: The remote members of channels that are watched locally.
-        neighbours: The peer nodes and their links.
+        peers: The peer nodes and their links.
     """
 
     def __init__(
@@ -77,16 +77,16 @@ class MessageExchange:
         self.interest = LocalInterest(boot)
         self.directory = InterestDirectory(self._occupancy_changed)
         self.mirror = RemotePresence(options.members_max, self._notify_watchers)
-        self.neighbours = PeerNodes(
+        self.peers = PeerNodes(
             transport, self.interest, self.directory, clock, at_turn_end, options, self._about, self
         )
-        self.announcements = InterestAnnouncer(self.neighbours, self.interest, wheel)
+        self.announcements = InterestAnnouncer(self.peers, self.interest, wheel)
         self.delivery = RemoteNodes(
-            node, here, self.neighbours, self.announcements, self.directory, self.mirror, wheel, random
+            node, here, self.peers, self.announcements, self.directory, self.mirror, wheel, random
         )
         delivery = self.delivery
         self.arrivals = InboundDispatcher(
-            node, here, self.neighbours, delivery.queries, delivery.calls, delivery.claims, self.mirror
+            node, here, self.peers, delivery.queries, delivery.calls, delivery.claims, self.mirror
         )
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
@@ -97,11 +97,11 @@ class MessageExchange:
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
         lane = self.here.lane
-        self.neighbours.start(self.arrivals.take if lane is None else FastPathPushes(lane, self.arrivals).take)
+        self.peers.start(self.arrivals.take if lane is None else FastPathPushes(lane, self.arrivals).take)
 
     def stop(self) -> None:
         """Stop all timers."""
-        self.neighbours.stop()
+        self.peers.stop()
         self.delivery.meeting.stop()
 
     def _about(self, link: int) -> PeerInfo:
@@ -118,8 +118,8 @@ class MessageExchange:
     def _resolve_devices(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str]]) -> None:
         for number, (realm, user, device, age) in enumerate(devices):
             if self.directory.users(realm, user) & peer.known.bit:
-                target = encode(Target(internode.OLDER, user, device, text=age))
-                self.neighbours.post.send(peer, told_record(realm.encode(), NOTHING, target))
+                target = encode(Target.for_older_session(user, device, age))
+                self.peers.post.send(peer, message_record(realm.encode(), NOTHING, target))
             if number >= STEP:
                 self._clock.callLater(0, self._resolve_devices, peer, devices)
                 return
@@ -149,7 +149,7 @@ class MessageExchange:
         """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
-            self.neighbours.post.send(peer, told_record(realm.encode(), NOTHING, claim))
+            self.peers.post.send(peer, message_record(realm.encode(), NOTHING, claim))
         self._resolve_devices(peer, self.here.devices())
         for back in self._on_back:
             back(peer.node)

@@ -30,7 +30,7 @@ class HistoryFanout:
         self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, here: Callable[..., object]
     ) -> None:
         self._directory = exchange.directory
-        self._peers = exchange.neighbours
+        self._peers = exchange.peers
         self._work = work
         self._wheel = wheel
         self._here = here
@@ -44,25 +44,25 @@ class HistoryFanout:
         """
         rows: dict[int, list[Told]] = defaultdict(list)
         sizes: dict[int, int] = defaultdict(int)
-        neighbours = self._peers
+        peers = self._peers
         for each in batch:
             publication = Publication(each.offset, each.at_ms, each.expires_ms, each.frame, each.retained)
             row = (each.realm, each.channel, each.epoch, publication)
-            nodes = neighbours.usable
+            nodes = peers.usable
             if not each.retained:
                 nodes &= self._directory.members(each.realm, each.channel)
-            for peer in neighbours.of(nodes) if nodes else ():
+            for peer in peers.of(nodes) if nodes else ():
                 who = self._work.who_is(peer.node)
                 if who < 0:
                     continue  # it is on another node, which has its own copy of the history
                 rows[who].append(row)
                 sizes[who] += len(each.frame)
                 if sizes[who] > PIECE_BYTES:
-                    self._work.tell(who, "stored", rows.pop(who))
+                    self._work.notify(who, "stored", rows.pop(who))
                     sizes[who] = 0
             self._here(*row)
         for who, found in rows.items():
-            self._work.tell(who, "stored", found)
+            self._work.notify(who, "stored", found)
         if self._waiting or self._congested():
             if not self._waiting:
                 self._wheel.after(POLL_INTERVAL_S, self._poll)
@@ -72,17 +72,17 @@ class HistoryFanout:
 
     def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Forward a publication stored by the cluster. There is no backpressure, so a lagging worker misses it."""
-        neighbours = self._peers
-        nodes = neighbours.usable if publication.retained else self._directory.members(realm, channel)
-        for peer in neighbours.of(nodes & neighbours.usable):
+        peers = self._peers
+        nodes = peers.usable if publication.retained else self._directory.members(realm, channel)
+        for peer in peers.of(nodes & peers.usable):
             who = self._work.who_is(peer.node)
             if who < 0 or who in self._away:
                 continue
-            if neighbours.post.waiting_bytes(peer) > BEHIND_BYTES:
+            if peers.post.waiting_bytes(peer) > BEHIND_BYTES:
                 self._away.add(who)
                 self._await_drain(who)
             else:
-                self._work.tell(who, "stored", [(realm, channel, epoch, publication)])
+                self._work.notify(who, "stored", [(realm, channel, epoch, publication)])
 
     def _await_drain(self, who: int) -> None:
         peer = self._peers.by_node.get(self._work.node_of(who))
@@ -92,9 +92,9 @@ class HistoryFanout:
             self.back(who)
 
     def _congested(self) -> bool:
-        neighbours = self._peers
-        peer = (each for each in neighbours.of(neighbours.usable) if each.busy and self._work.who_is(each.node) >= 0)
-        return any(neighbours.post.waiting_bytes(each) > CROWDED_BYTES for each in peer)
+        peers = self._peers
+        peer = (each for each in peers.of(peers.usable) if each.busy and self._work.who_is(each.node) >= 0)
+        return any(peers.post.waiting_bytes(each) > CROWDED_BYTES for each in peer)
 
     def _poll(self) -> None:
         if self._congested():
@@ -126,4 +126,4 @@ class HistoryFanout:
         """Notify a returning worker if it has missed publications."""
         if worker in self._away:
             self._away.discard(worker)
-            self._work.tell(worker, "missed", None)
+            self._work.notify(worker, "missed", None)

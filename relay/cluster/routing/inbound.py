@@ -22,9 +22,9 @@ from relay.cluster.routing.codec import (
     RESET,
     OriginCache,
     encode,
+    message_record,
     numbered_record,
     records_of,
-    told_record,
 )
 from relay.cluster.routing.device_claims import DeviceClaims
 from relay.cluster.routing.peers import PeerNode, PeerNodes
@@ -59,7 +59,7 @@ class InboundDispatcher:
         self,
         node: int,
         here: ILocalNode,
-        neighbours: PeerNodes,
+        peers: PeerNodes,
         queries: PendingQueries,
         calls: RemoteCalls,
         claims: DeviceClaims,
@@ -71,7 +71,7 @@ class InboundDispatcher:
         self.failed = 0  # messages whose handling failed
         self._here = here
         self._source = here.source
-        self._peers = neighbours
+        self._peers = peers
         self._queries = queries
         self._calls = calls
         self._presence = mirror
@@ -79,12 +79,12 @@ class InboundDispatcher:
         self._targets: dict[bytes, Target] = {}
         self._table: dict[int, Callable[[PeerNode, bytes, int, int, int], object]] = {
             codec.EVENT: self._event,
-            codec.TELL: self._tell,
+            codec.TARGETED: self._tell,
             codec.COUNTS: self._counts,
             codec.ASK: self._ask,
             codec.ANSWER: self._answer,
             codec.HAVE: self._have,
-            codec.HEARD: self._heard,
+            codec.INTEREST_ACK: self._heard,
             codec.ABOUT: self._about,
             codec.PULL: self._pull,
             codec.REPLY: self._reply,
@@ -130,7 +130,7 @@ class InboundDispatcher:
             _follow(message, target.way)
         self._source.node = peer.known.bit
         if target.what == internode.WATCHERS:
-            if not self._presence.changed(peer.known.bit, realm, message, bool(target.text)):
+            if not self._presence.changed(peer.known.bit, realm, message, target.migrated):
                 return
         elif target.what == internode.DEVICE:
             if self._claims.meets((realm, target.name, target.device or ""), peer.node):
@@ -294,7 +294,7 @@ class InboundDispatcher:
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:
     """Build a record that repeats this node's claim on a device."""
-    return told_record(realm.encode(), message, encode(Target(internode.DEVICE, device.name, device.device)))
+    return message_record(realm.encode(), message, encode(Target(internode.DEVICE, device.name, device.device)))
 
 
 def _follow(message: Message, mark: str) -> None:

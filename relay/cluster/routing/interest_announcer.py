@@ -38,8 +38,8 @@ class VersionWaiter(TimerEntry):
 class InterestAnnouncer:
     """Implements ``IDirectory`` by recording changes in ``LocalInterest`` and scheduling them to be sent."""
 
-    def __init__(self, neighbours: PeerNodes, interest: LocalInterest, wheel: TimerWheel) -> None:
-        self._neighbours = neighbours
+    def __init__(self, peers: PeerNodes, interest: LocalInterest, wheel: TimerWheel) -> None:
+        self._peers = peers
         self._interest = interest
         self._wheel = wheel
         self._waiting: deque[VersionWaiter] = deque()
@@ -61,7 +61,7 @@ class InterestAnnouncer:
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:
         """Record the number and policy of a procedure's local providers."""
         if self._interest.put((PROCEDURE, realm, procedure), value_of(providers, policy)):
-            self._neighbours.post.flush_later()
+            self._peers.post.flush_later()
 
     # --- acknowledgements -------------------------------------------------------------------------------------------
 
@@ -73,17 +73,17 @@ class InterestAnnouncer:
     def set(self, key: Key, bit: int, wanted: bool) -> None:
         """Set or clear a bit, and send any change at the end of this reactor iteration."""
         if self._interest.set(key, bit, wanted):
-            self._neighbours.post.flush_later()
+            self._peers.post.flush_later()
 
     def when_told(self, function: Callable[[], object]) -> None:
         """Call ``function`` once all peers have acknowledged the current interest, or after ``told_s``."""
         version = self._interest.version
-        if self._neighbours.least_heard() >= version:
+        if self._peers.min_acked_version() >= version:
             function()
             return
         waiting = VersionWaiter(version, function)
         self._waiting.append(waiting)
-        self._wheel.add(waiting, self._neighbours.options.told_s)
+        self._wheel.add(waiting, self._peers.options.told_s)
 
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers before a new session of that user starts, and then call ``function(over)``.
@@ -110,7 +110,7 @@ class InterestAnnouncer:
         waiting = self._waiting
         if not waiting:
             return
-        version = self._neighbours.least_heard()
+        version = self._peers.min_acked_version()
         while waiting and (waiting[0].version <= version or waiting[0].function is None):
             each = waiting.popleft()
             each.cancel()

@@ -2,8 +2,8 @@
 
 ::
 
-    ask(who, what, content) ─▶ the handler that ``take`` registered there ─▶ answer ─▶ done(result, error)
-    tell(who, what, content) ─▶ the same, without an answer
+    request(who, what, content) ─▶ the handler registered there ─▶ answer ─▶ done(result, error)
+    notify(who, what, content) ─▶ the same, without an answer
 
 They use the same links as clients' messages, so the two stay in order. A request that was never sent fails with the
 outcome ``not_done``. If the link is lost or the caller stops waiting, the outcome is ``unknown``.
@@ -45,7 +45,7 @@ _RESPONSE: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Error | None])
 
 
 class _RpcRequest(TrackedRequest, msgspec.Struct, eq=False):
-    """A request that awaits its response. ``node`` is the ``who`` that was passed to ``ask``."""
+    """A request that awaits its response. ``node`` is the ``who`` that was passed to ``request``."""
 
     node: int
     result_type: Any
@@ -69,7 +69,7 @@ class InternalRpc:
     ) -> None:  # fmt: skip
         self.node_of = node_of
         self.who_is = who_is
-        self._peers = exchange.neighbours
+        self._peers = exchange.peers
         self._own = who_is(exchange.delivery.node)
         self._request_op, self._response_op = ops
         self._buffers_early = early
@@ -80,11 +80,11 @@ class InternalRpc:
         exchange.arrivals.share_work(self._request_op, self._request_received)
         exchange.arrivals.share_work(self._response_op, self._response_received)
 
-    def take(self, what: str, content_type: Any, handler: Handler) -> None:
+    def register(self, what: str, content_type: Any, handler: Handler) -> None:
         """Register ``handler(who, content, answer)`` for requests named ``what``."""
         self._handlers[what] = _decoder(content_type), handler
 
-    def ask(self, who: int, what: str, content: object, result_type: Any, done: Done) -> int:
+    def request(self, who: int, what: str, content: object, result_type: Any, done: Done) -> int:
         """Send a request, possibly to this process, and return its number. ``done`` gets the result or an error."""
         number = self._pending.next_number()
         if who == self._own:
@@ -96,15 +96,15 @@ class InternalRpc:
             done(None, self._unavailable("not_done"))
         return number
 
-    def tell(self, who: int, what: str, content: object) -> None:
+    def notify(self, who: int, what: str, content: object) -> None:
         """Send a request to another process without waiting for a response."""
         self._send(who, numbered_record(self._request_op, 0, (what, content)))
 
-    def tell_all(self, count: int, what: str, content: object) -> None:
+    def notify_all(self, count: int, what: str, content: object) -> None:
         """Send a request without a response to each of ``count`` workers, except this one."""
         for worker in range(count):
             if worker != self._own:
-                self.tell(worker, what, content)
+                self.notify(worker, what, content)
 
     def give_up(self, number: int) -> None:
         """Stop waiting for a response, and fail the request if it is still pending."""

@@ -18,7 +18,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.cluster.routing.backpressure import PeerBackpressure
-from relay.cluster.routing.codec import ASK, EVENT, TELL, encode, numbered_record, tell_record, told_record
+from relay.cluster.routing.codec import ASK, EVENT, TARGETED, encode, message_record, numbered_record, targeted_record
 from relay.cluster.routing.device_claims import DeviceClaims, Over
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
@@ -51,7 +51,7 @@ class RemoteNodes:
         self,
         node: int,
         here: ILocalNode,
-        neighbours: PeerNodes,
+        peers: PeerNodes,
         announcements: InterestAnnouncer,
         directory: InterestDirectory,
         mirror: RemotePresence,
@@ -62,24 +62,24 @@ class RemoteNodes:
         self.members = mirror.members
         self.when_told = announcements.when_told
         self.meeting = StartupSync(
-            neighbours, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)
+            peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)
         )
-        self.providers = ProviderSelector(node, directory, neighbours, random)
+        self.providers = ProviderSelector(node, directory, peers, random)
         self.choose = self.providers.choose
         self.policy = self.providers.policy
         self.prevails = self.providers.prevails
         self.claims = DeviceClaims(
             node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
-            neighbours.options.told_s,
+            peers.options.told_s,
         )  # fmt: skip
-        self.calls = RemoteCalls(here, neighbours.post, self._call_ended)
-        self.queries = PendingQueries(wheel, neighbours.options.answer_s)
-        self.comparisons = PresenceResync(neighbours, self.queries, mirror)
-        self.others = partial(_others, neighbours, self.comparisons)
-        self.push = partial(_push, neighbours, directory)
-        self.crowding = PeerBackpressure(neighbours.post, neighbours.options.queue_bytes_max, wheel)
-        self._peers = neighbours
-        self._batcher = neighbours.post
+        self.calls = RemoteCalls(here, peers.post, self._call_ended)
+        self.queries = PendingQueries(wheel, peers.options.answer_s)
+        self.comparisons = PresenceResync(peers, self.queries, mirror)
+        self.others = partial(_others, peers, self.comparisons)
+        self.push = partial(_push, peers, directory)
+        self.backpressure = PeerBackpressure(peers.post, peers.options.queue_bytes_max, wheel)
+        self._peers = peers
+        self._batcher = peers.post
         self._announcements = announcements
         self._directory = directory
         self._presence = mirror
@@ -138,18 +138,19 @@ class RemoteNodes:
         return nodes
 
     def _send(
-        self, nodes: int, realm: str, message: Message, target: bytes, sender: Any, done: Done | None, op: int = TELL
+        self, nodes: int, realm: str, message: Message, target: bytes, sender: Any, done: Done | None,
+        op: int = TARGETED
     ) -> int:
         name = self._realm(realm)
         number = 0 if done is None else self.queries.next_number()
-        record = told_record(name, message, target, number, op)
+        record = message_record(name, message, target, number, op)
         if done is not None:
             self.queries.begin(number, nodes, lambda found: done(_tally(found)))
         recipients = self._peers.of(nodes)
         for each in recipients:
             # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < each.frame_bytes_max and (
-                not each.busy or self.crowding.has_room(each, message, record, sender)
+                not each.busy or self.backpressure.has_room(each, message, record, sender)
             ):
                 self._batcher.send(each, record)
             else:
@@ -180,31 +181,31 @@ class RemoteNodes:
     # --- calls ----------------------------------------------------------------------------------------------------
 
     def pull(
-        self, node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[..., object]
+        self, node: int, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
     ) -> Callable[..., None]:
-        """Send a call to the node with the bit ``node``. ``heard`` gets each reply, or None if the node is lost."""
+        """Send a call to the node with the bit ``node``. ``on_reply`` gets each reply, or None if the node is lost."""
         (peer,) = self._peers.of(node & -node)
         if peer.busy:
-            self.crowding.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
+            self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
         key = self.providers.key_of(realm, target.name)
-        self.providers.under_way[peer.known.bit, key] += 1
-        send_further = self.calls.call(peer, self._realm(realm), key, encode(target), message, heard)
+        self.providers.in_flight[peer.known.bit, key] += 1
+        send_further = self.calls.call(peer, self._realm(realm), key, encode(target), message, on_reply)
         if not message.flags & MORE:
             return send_further
 
         def slowly(part: Message | None = None) -> None:
             if part is not None and peer.busy:
-                self.crowding.has_room(peer, part, b"", sender)
+                self.backpressure.has_room(peer, part, b"", sender)
             send_further(part)
 
         return slowly
 
     def _call_ended(self, node: int, name: str) -> None:
         """Decrement the number of calls in flight to a node."""
-        under_way = self.providers.under_way
-        under_way[node, name] -= 1
-        if not under_way[node, name]:
-            del under_way[node, name]
+        in_flight = self.providers.in_flight
+        in_flight[node, name] -= 1
+        if not in_flight[node, name]:
+            del in_flight[node, name]
 
     # --- presence queries -----------------------------------------------------------------------------------------
 
@@ -327,29 +328,29 @@ class RemoteNodes:
 
 
 def _push(
-    neighbours: PeerNodes, directory: InterestDirectory, realm: str, user: str, stamp: bytes, frame: bytes
+    peers: PeerNodes, directory: InterestDirectory, realm: str, user: str, stamp: bytes, frame: bytes
 ) -> bool:
     """Send a push from the C fast path. Return False, having sent nothing, if it needs the general path."""
-    recipients = neighbours.of(directory.users(realm, user) & neighbours.usable)
+    recipients = peers.of(directory.users(realm, user) & peers.usable)
     if not recipients:
         return False
-    record = tell_record(realm.encode(), stamp, encode(Target(internode.USER, user)), frame)
+    record = targeted_record(realm.encode(), stamp, encode(Target(internode.USER, user)), frame)
     for each in recipients:
         if each.busy or len(record) >= each.frame_bytes_max:
             return False
     for each in recipients:
-        neighbours.post.send(each, record)
+        peers.post.send(each, record)
     return True
 
 
-def _others(neighbours: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
+def _others(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
     """Describe the peers that are connected or were recently lost."""
     return [
         NodeInfo(
-            each.node, each.known.bit & neighbours.usable, () if each.about is None else each.about.knows,
+            each.node, each.known.bit & peers.usable, () if each.about is None else each.about.knows,
             comparisons.waits_for(each.known.bit),
         )
-        for each in neighbours.all
+        for each in peers.all
         if not each.forgotten
     ]  # fmt: skip
 

@@ -2,7 +2,7 @@
 
 ::
 
-    link up ─▶ ABOUT ─▶ the peer sends HEARD with BEGIN ─▶ usable ─▶ HAVE, events, counts …: one frame per iteration
+    link up ─▶ ABOUT ─▶ the peer's INTEREST_ACK with BEGIN ─▶ usable ─▶ HAVE, events …: one frame per iteration
                                                              │ link lost, or nothing received for ``silent_s``
                                                              ▼
                                        not usable; its interest is kept for ``forget_s``, so a short outage is cheap
@@ -28,7 +28,7 @@ from relay.cluster.routing.codec import (
     BATCH,
     BATCH_BYTES_MAX,
     BEGIN,
-    HEARD,
+    INTEREST_ACK,
     LANE,
     InterestAck,
     PeerInfo,
@@ -87,7 +87,7 @@ class PeerNode:
     """The state of one peer node."""
 
     __slots__ = (
-        "about", "away", "busy", "counts", "dropped", "frame_bytes_max", "fresh", "heard", "heard_at", "known",
+        "about", "acked_version", "away", "busy", "counts", "dropped", "frame_bytes_max", "fresh", "heard_at", "known",
         "latest", "link", "lost_at", "node", "owes", "records", "sent", "size", "telling", "up",
     )  # fmt: skip
 
@@ -98,7 +98,7 @@ class PeerNode:
         self.link = 0  # The number of links to it so far, including the current one.
         self.about: PeerInfo | None = None  # Its introduction.
         self.telling: InterestCursor | None = None  # Our interest as sent to it; None until it asks on this link.
-        self.heard = 0  # The version of our interest that it has acknowledged.
+        self.acked_version = 0  # The version of our interest that it has acknowledged.
         self.heard_at = 0.0  # When its last frame arrived.
         self.lost_at: float | None = None
         self.records: list[bytes] = []  # To be sent at the end of this reactor iteration.
@@ -205,9 +205,9 @@ class PeerNodes:
                 return each.known.bit & self.usable
         return 0
 
-    def least_heard(self) -> int:
+    def min_acked_version(self) -> int:
         """Return the version of this node's interest that every usable peer has acknowledged."""
-        return min((each.heard for each in self.of(self.usable)), default=self._interest.version)
+        return min((each.acked_version for each in self.of(self.usable)), default=self._interest.version)
 
     # --- IRaftReceiver --------------------------------------------------------------------------------------------
 
@@ -228,7 +228,7 @@ class PeerNodes:
         peer = self._get(node)
         peer.up = False
         peer.telling = None
-        peer.heard = 0
+        peer.acked_version = 0
         self._lose(peer)
 
     def unreachable(self, node: int) -> None:
@@ -253,7 +253,8 @@ class PeerNodes:
         """Handle a peer's introduction, and reply with the version from which to resume sending its interest."""
         if peer.about is None or (about.boot, about.link) != (peer.about.boot, peer.about.link):
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
-            # requests, and whatever it sent while it had no link. Its HEARD follows at once and makes it usable again.
+            # requests, and whatever it sent while it had no link. Its INTEREST_ACK follows at once and makes it usable
+            # again.
             if self.usable & peer.known.bit:
                 self._lose(peer)
             peer.fresh = False
@@ -265,7 +266,7 @@ class PeerNodes:
                 self._observer.forgotten(peer)
             known.boot, known.version, known.filling = about.boot, 0, False
         if peer.up:
-            self.post.send(peer, plain_record(HEARD, peer.known_so_far, BEGIN))
+            self.post.send(peer, plain_record(INTEREST_ACK, peer.known_so_far, BEGIN))
 
     def ack_received(self, peer: PeerNode, ack: InterestAck, begin: bool) -> None:
         """Handle a peer's acknowledgement of our interest. With ``begin``, start sending from that version."""
@@ -273,7 +274,7 @@ class PeerNodes:
             return  # It refers to an earlier link.
         if begin:
             peer.telling = InterestCursor(self._interest, ack.boot, ack.version)
-            peer.heard = peer.telling.told
+            peer.acked_version = peer.telling.told
             peer.lost_at = None
             self.usable |= peer.known.bit
             self.post.flush_later()
@@ -281,7 +282,7 @@ class PeerNodes:
                 self.info_received(peer, peer.about)  # It was forgotten meanwhile, so ask for all of its interest.
             self._report_if_back(peer)
         elif ack.boot == self._interest.boot:
-            peer.heard = ack.version
+            peer.acked_version = ack.version
         self._observer.told()
 
     def interest_received(self, peer: PeerNode, version: int, changes: list[Any], reset: bool) -> None:

@@ -22,8 +22,8 @@ from relay.wire import internode
 class PresenceResync:
     """Tracks the resynchronization queries in flight. Nodes are identified by their bits."""
 
-    def __init__(self, neighbours: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
-        self._peers = neighbours
+    def __init__(self, peers: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
+        self._peers = peers
         self._queries = queries
         self._presence = mirror
         self._open: dict[int, dict[Name, bool]] = {}
@@ -35,20 +35,20 @@ class PresenceResync:
 
     def begin(self, nodes: int, realm: str, name: str) -> None:
         """Query the usable nodes in ``nodes`` for a channel's members, if it is watched here."""
-        neighbours = self._peers
-        for each in neighbours.of(nodes & neighbours.usable) if self._presence.watches(realm, name) else ():
+        peers = self._peers
+        for each in peers.of(nodes & peers.usable) if self._presence.watches(realm, name) else ():
             bit = each.known.bit
             names = self._open.setdefault(bit, {})
             again = names[realm, name] = (realm, name) in names
             if not again:
                 number = self._queries.next_number()
                 self._queries.begin(number, bit, partial(self._answered, bit, realm, name), expires=False)
-                asked = internode.PresenceQuery(internode.MEMBERS, realm, name, neighbours.options.members_max)
-                neighbours.post.send(each, numbered_record(ASK, number, asked))
+                asked = internode.PresenceQuery(internode.MEMBERS, realm, name, peers.options.members_max)
+                peers.post.send(each, numbered_record(ASK, number, asked))
 
     def unheard(self, version: int, realm: str, name: str) -> None:
         """Query the nodes that have not acknowledged ``version``, because they may not have reported joins."""
-        self.begin(sum(each.known.bit for each in self._peers.all if each.heard < version), realm, name)
+        self.begin(sum(each.known.bit for each in self._peers.all if each.acked_version < version), realm, name)
 
     def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:
         again = self._open[bit].pop((realm, name))

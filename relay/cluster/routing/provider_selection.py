@@ -48,13 +48,13 @@ class ProviderSelector:
     """Chooses among the nodes that provide a procedure. ``node`` is this node's number."""
 
     def __init__(
-        self, node: int, directory: InterestDirectory, neighbours: PeerNodes, random: Callable[[], float]
+        self, node: int, directory: InterestDirectory, peers: PeerNodes, random: Callable[[], float]
     ) -> None:
-        self.under_way: Counter[tuple[int, str]] = Counter()
+        self.in_flight: Counter[tuple[int, str]] = Counter()
         """The number of outgoing calls in flight, by node bit and procedure key."""
         self._node = node
         self._directory = directory
-        self._peers = neighbours
+        self._peers = peers
         self._random = random
         self._turns: dict[tuple[str, str], dict[int, int]] = {}
 
@@ -71,7 +71,7 @@ class ProviderSelector:
         return any(each.node > self._node for each in self._peers.of(there))
 
     def key_of(self, realm: str, name: str) -> str:
-        """Return the procedure key under which ``under_way`` counts a call to ``name``."""
+        """Return the procedure key under which ``in_flight`` counts a call to ``name``."""
         table = self._directory.places.get(realm)
         if table is None or not len(table.provider_patterns):
             return name
@@ -159,7 +159,7 @@ class ProviderSelector:
         second = self._draw({bit: share for bit, share in shares.items() if bit != first})
 
         def load(bit: int) -> float:
-            return (self.under_way[bit, name] if bit else own) / max(shares[bit], 1)
+            return (self.in_flight[bit, name] if bit else own) / max(shares[bit], 1)
 
         return first if load(first) <= load(second) else second
 

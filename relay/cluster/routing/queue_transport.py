@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.cluster.routing.codec import QUEUE_ASK, QUEUE_TELL, encode, told_record
+from relay.cluster.routing.codec import QUEUE_ASK, QUEUE_TELL, encode, message_record
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import PeerNode
 from relay.errors import RemoteProtocolError
@@ -37,7 +37,7 @@ BACKLOG_QUEUES: Final = 16
 With the default settings, this comes to twice ``queue_limits.pending_bytes_max``.
 """
 NO_SESSION: Final = "-"
-RESET: Final = told_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)
+RESET: Final = message_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)
 """Says that the sender has dropped the receiver's requests and consumers. Earlier versions ignore it."""
 
 _REQUEST: Final = msgspec.msgpack.Decoder(QueueRequest)
@@ -65,7 +65,7 @@ class QueueTransport:
     def __init__(self, node: int, exchange: MessageExchange) -> None:
         self._node = node
         self._exchange = exchange
-        self._peers = exchange.neighbours
+        self._peers = exchange.peers
         self._backlogs: dict[int, _Backlog] = {}
 
     def use(self, host: QueueLeader, clients: QueueProxy, wheel: TimerWheel) -> None:
@@ -79,14 +79,14 @@ class QueueTransport:
         if node == self._node:
             self._host.asked(node, realm, ask, message)
             return True
-        return self._send(node, told_record(realm.encode(), message, encode(ask), 0, QUEUE_ASK))
+        return self._send(node, message_record(realm.encode(), message, encode(ask), 0, QUEUE_ASK))
 
     def tell(self, node: int, session: str, message: Message) -> None:
         """Send an answer or a queue message to a session on ``node``."""
         if node == self._node:
             self._clients.told(node, session, message)
         else:
-            self._send(node, told_record(b"-", message, (session or NO_SESSION).encode(), 0, QUEUE_TELL))
+            self._send(node, message_record(b"-", message, (session or NO_SESSION).encode(), 0, QUEUE_TELL))
 
     # --- sending --------------------------------------------------------------------------------------------------
 

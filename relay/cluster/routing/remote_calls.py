@@ -19,7 +19,7 @@ from functools import partial
 import msgspec
 
 from relay.cluster.routing.batcher import RecordBatcher
-from relay.cluster.routing.codec import FURTHER, PULL, REPLY, told_record
+from relay.cluster.routing.codec import FURTHER, PULL, REPLY, message_record
 from relay.cluster.routing.peers import PeerNode
 from relay.core.hub import error_message
 from relay.errors import RelayError
@@ -80,7 +80,7 @@ class RemoteCalls:
             A function that sends the call's next part, or cancels the call if given none.
         """
         number = self._outgoing.next_number()
-        record = told_record(realm, message, target, number, PULL)
+        record = message_record(realm, message, target, number, PULL)
         self._outgoing[number] = _OutgoingCall(peer.known.bit, procedure, on_reply)
         self._batcher.send(peer, record)
         return partial(self._send_further, peer, number)
@@ -92,7 +92,7 @@ class RemoteCalls:
             call = self._outgoing.pop(number)
             self._on_end(call.node, call.procedure)
             part = Message(kinds.CANCEL)
-        self._batcher.send(peer, told_record(b"-", part, b"", number, FURTHER))
+        self._batcher.send(peer, message_record(b"-", part, b"", number, FURTHER))
 
     def reply_received(self, peer: PeerNode, number: int, reply: Message) -> None:
         """Pass a reply to its caller, unless the call has ended or went to a different node."""
@@ -114,7 +114,7 @@ class RemoteCalls:
         def reply(answer: Message) -> None:
             if answer.kind != kinds.REPLY or not answer.flags & kinds.MORE:
                 self._incoming.pop(key, None)
-            self._batcher.send(peer, told_record(b"-", answer, b"", number, REPLY))
+            self._batcher.send(peer, message_record(b"-", answer, b"", number, REPLY))
 
         try:
             further = self._local.pull(realm, target, message, reply)

@@ -76,16 +76,16 @@ class RemoteHistory:
                 done(batch)
 
         for piece in pieces:
-            self._work.ask(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
+            self._work.request(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
         asked = self._version(), wanted
-        self._work.ask(0, f"{self._kind} read", asked, PageRow, lambda row, error: done(page_of(row, error)))
+        self._work.request(0, f"{self._kind} read", asked, PageRow, lambda row, error: done(page_of(row, error)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
-        self._work.ask(0, f"{self._kind} purge", (realm, channel), None, lambda _, error: done(error))
+        self._work.request(0, f"{self._kind} purge", (realm, channel), None, lambda _, error: done(error))
 
 
 def pieces_of(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppend]]:
@@ -130,18 +130,18 @@ class HistoryServer:
     """Serves a local history store to other processes.
 
     Args:
-        tell: Delivers a stored batch to all subscribers. The publisher gets its response afterwards.
+        fan_out: Delivers a stored batch to all subscribers. The publisher gets its response afterwards.
         when_known: Calls a function once a process's interest is known up to the given version.
     """
 
     def __init__(
         self,
         store: HistoryStore,
-        tell: Callable[[Sequence[HistoryAppend], Callable[[], None]], object],
+        fan_out: Callable[[Sequence[HistoryAppend], Callable[[], None]], object],
         when_known: Callable[[int, int, Callable[[], None]], object],
     ) -> None:
         self._store = store
-        self._fan_out = tell
+        self._fan_out = fan_out
         self._when_known = when_known
         self.read = store.read
         self.purge = store.purge
@@ -156,9 +156,9 @@ class HistoryServer:
 
     def serve(self, kind: str, work: InternalRpc) -> None:
         """Register the RPC handlers through which other workers use this history."""
-        work.take(f"{kind} append", list[Row], self.far_append)
-        work.take(f"{kind} read", tuple[int, HistoryQuery], self.far_read)
-        work.take(f"{kind} purge", tuple[str, str], self.far_purge)
+        work.register(f"{kind} append", list[Row], self.far_append)
+        work.register(f"{kind} read", tuple[int, HistoryQuery], self.far_read)
+        work.register(f"{kind} purge", tuple[str, str], self.far_purge)
 
     def far_append(self, who: int, rows: list[Row], answer: Answer) -> None:
         """Handle an append request from another process."""

@@ -51,11 +51,11 @@ class RemoteMembers:
 
 
 class RemotePresence:
-    """Caches remote members. ``tell(realm, message)`` receives the ``joined`` and ``left`` events generated here."""
+    """Caches remote members. ``deliver(realm, message)`` receives the ``joined`` and ``left`` events generated here."""
 
-    def __init__(self, members_max: int, tell: Callable[[str, Message], object]) -> None:
+    def __init__(self, members_max: int, deliver: Callable[[str, Message], object]) -> None:
         self._members_max = members_max
-        self._tell = tell
+        self._deliver = deliver
         self._count = 0
         self._names: set[Name] = set()
         self._patterns: dict[str, PatternTable[str]] = {}
@@ -189,4 +189,4 @@ class RemotePresence:
         message = write(kind, member, 0, name)
         bare = Sender(realm, member.user, member.session, member.device)
         message.sender = Sender(realm, member.user, member.session, member.device, stamp(bare), stamp_json(bare))
-        self._tell(realm, message)
+        self._deliver(realm, message)

@@ -43,9 +43,9 @@ class StartupSync:
         over: Whether clients may be served. It is True until ``begin`` is called.
     """
 
-    def __init__(self, neighbours: PeerNodes, clock: IReactorTime, ask: Callable[[Done], int]) -> None:
+    def __init__(self, peers: PeerNodes, clock: IReactorTime, ask: Callable[[Done], int]) -> None:
         self.over = True
-        self._neighbours = neighbours
+        self._peers = peers
         self._clock = clock
         self._ask = ask
         self._asked = False
@@ -69,7 +69,7 @@ class StartupSync:
             self._next.cancel()
 
     def _look(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
-        known, now_s = self._neighbours.by_node, self._clock.seconds()
+        known, now_s = self._peers.by_node, self._clock.seconds()
         missing = [node for node in expected() if node not in known or known[node].away]
         heard = any(node in known and known[node].heard_at >= self._looked_s for node in missing)
         step_s, self._looked_s = min(now_s - self._looked_s, LATE_S), now_s

@@ -352,7 +352,7 @@ class SlotManager:
     def _look_after(self, groups: MultiRaft) -> None:
         """Run periodic maintenance: disk space, membership, idempotency keys and idle channels."""
         assert self._stores is not None
-        self._disk.look(list(self), self._stores.log.no_room if groups.turn.blocked else None)
+        self._disk.look(list(self), self._stores.log.disk_full if groups.turn.blocked else None)
         follow(groups, [slot.number for slot in self])
         for slot in self:
             forgotten = slot.ages.look(self._clock.seconds())

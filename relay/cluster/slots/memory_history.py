@@ -123,7 +123,9 @@ class GroupRequests:
             self._in_flight[request] = None
             request.since_s = now_s
             content = (self._group, to[1], request.content())
-            request.number = self._work.ask(to[0], request.what, content, request.reply, partial(self._ended, request))
+            request.number = self._work.request(
+                to[0], request.what, content, request.reply, partial(self._ended, request)
+            )
             return True
         if self._alone_s is None or now_s - self._tried_s > FIRST_WAIT_S:
             self._alone_s = now_s
@@ -228,9 +230,9 @@ class LeaderHostedHistory:
     def _reaches(self, node: int) -> bool:
         if node == self._exchange.delivery.node:
             return True
-        neighbours = self._exchange.neighbours
-        peer = neighbours.by_node.get(node)
-        return bool(peer and peer.known.bit & neighbours.usable and peer.about and LED in peer.about.knows)
+        peers = self._exchange.peers
+        peer = peers.by_node.get(node)
+        return bool(peer and peer.known.bit & peers.usable and peer.about and LED in peer.about.knows)
 
     def _when_begun(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
         """Call ``proceed`` once the slot map is known, because a node accepts clients before then."""

@@ -128,12 +128,12 @@ class MemoryLeader:
         self._settle = settle
         self._stops = False
         slots.on_leader.append(lambda group: clock.callLater(0, self._changed, group))
-        work.take("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.far_append))
-        work.take("read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.far_read))
-        work.take("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.far_purge))
-        work.take("elected", tuple[int, int], self._elected)
-        work.take("give", tuple[int, int], self._give)
-        work.take("serves", tuple[int, int], self._serves)
+        work.register("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.far_append))
+        work.register("read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.far_read))
+        work.register("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.far_purge))
+        work.register("elected", tuple[int, int], self._elected)
+        work.register("give", tuple[int, int], self._give)
+        work.register("serves", tuple[int, int], self._serves)
 
     def sweep(self) -> None:
         """Run one step of trimming on each history being served."""
@@ -145,7 +145,7 @@ class MemoryLeader:
         """Send the served terms to a returning node, whose copies may be obsolete."""
         for group, each in self.held.items():
             if each.served:
-                self._work.tell(node, "serves", (group, each.served))
+                self._work.notify(node, "serves", (group, each.served))
 
     async def hand_over(self) -> None:
         """Before shutdown, transfer leadership and wait until the new leaders have fetched the histories."""
@@ -195,7 +195,7 @@ class MemoryLeader:
             self._find(slot, held, held.elected)
 
     def _ask(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:
-        number = self._work.ask(node, what, content, reply, done)
+        number = self._work.request(node, what, content, reply, done)
         self._clock.callLater(STEP_S, self._work.give_up, number)
 
     def _find(self, slot: SlotGroup, held: GroupHistoryState, term: int) -> None:
@@ -262,7 +262,7 @@ class MemoryLeader:
 
         for node in self._others():
             if node != giver:
-                self._work.tell(node, "serves", (slot.number, term))
+                self._work.notify(node, "serves", (slot.number, term))
         if giver:
             self._ask(giver, "serves", (slot.number, term), None, serve)
         else:

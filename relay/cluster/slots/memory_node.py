@@ -62,9 +62,9 @@ class MemoryNode:
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
         """For each lost node, its process lifetime and the time since which it may have missed publications."""
-        work.take("stored", list[Told], self._stored)
-        work.take("missed", list[int], self._missed)
-        work.take("settle", None, lambda node, _, answer: answer(None, None))
+        work.register("stored", list[Told], self._stored)
+        work.register("missed", list[int], self._missed)
+        work.register("settle", None, lambda node, _, answer: answer(None, None))
         exchange.follow(self._gone, self._back)
 
     def lead(self, slots: SlotManager, new: Callable[[], TransferableStore]) -> MemoryLeader:
@@ -84,12 +84,14 @@ class MemoryNode:
                 then()
 
         for node in nodes:
-            self._clock.callLater(SETTLE_S, self._work.give_up, self._work.ask(node, "settle", None, None, answered))
+            self._clock.callLater(
+                SETTLE_S, self._work.give_up, self._work.request(node, "settle", None, None, answered)
+            )
         answered()
 
     def _members(self) -> Sequence[int]:
-        neighbours = self._exchange.neighbours
-        return [each.node for each in neighbours.of(neighbours.usable) if each.about and LED in each.about.knows]
+        peers = self._exchange.peers
+        return [each.node for each in peers.of(peers.usable) if each.about and LED in each.about.knows]
 
     def _stored(self, node: int, rows: list[Told], answer: Answer) -> None:
         for row in rows:
@@ -100,23 +102,23 @@ class MemoryNode:
 
     def _gone(self, node: int) -> None:
         self._work.lost(node)
-        neighbours = self._exchange.neighbours
-        peer = neighbours.by_node[node]
+        peers = self._exchange.peers
+        peer = peers.by_node[node]
         # Drop the entries of nodes that never returned.
-        self._lost = {each: since for each, since in self._lost.items() if each in neighbours.by_node}
+        self._lost = {each: since for each, since in self._lost.items() if each in peers.by_node}
         if peer.about is not None and self._lost.get(node, (0,))[0] != peer.about.boot:
-            self._lost[node] = peer.about.boot, self._clock.seconds() - neighbours.options.silent_s
+            self._lost[node] = peer.about.boot, self._clock.seconds() - peers.options.silent_s
 
     def _back(self, node: int) -> None:
         """Notify a returning node if it missed publications, so that its clients reconnect and recover."""
-        about = self._exchange.neighbours.by_node[node].about
+        about = self._exchange.peers.by_node[node].about
         boot, since_s = self._lost.pop(node, (0, 0.0))
         if self.leader is None or about is None:
             return
         self.leader.greet(node)
         groups = [group for group, each in self.leader.held.items() if each.stored_s >= since_s]
         if groups and boot == about.boot:
-            self._work.tell(node, "missed", groups)
+            self._work.notify(node, "missed", groups)
 
 
 def _among(leaders: LeaderLookup, groups: list[int], realm: str, name: str) -> bool:

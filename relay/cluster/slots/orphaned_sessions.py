@@ -60,7 +60,7 @@ class OrphanAdopter:
         self.any_held = False
         """Whether a session has ever been seen in any group."""
         self._slots = slots
-        self._peers = exchange.neighbours
+        self._peers = exchange.peers
         self._clock = clock
         self._holder = holder
         self._adopted = adopted

@@ -40,15 +40,15 @@ Done = Callable[[AppliedEntry | None, RelayError | None], object]
 
 
 class _Sent:
-    """A pending command. ``under_way`` counts its proposals that have neither failed nor been skipped."""
+    """A pending command. ``in_flight`` counts its proposals that have neither failed nor been skipped."""
 
-    __slots__ = ("data", "done", "since_s", "under_way", "unknown")
+    __slots__ = ("data", "done", "in_flight", "since_s", "unknown")
 
     def __init__(self, data: bytes, done: Done, since_s: float) -> None:
         self.data = data
         self.done = done
         self.since_s = since_s
-        self.under_way = 0
+        self.in_flight = 0
         self.unknown = False  # a failed proposal may still be executed
 
 
@@ -124,7 +124,7 @@ class OrderedProposer:
 
     def _propose(self, number: int) -> None:
         sent = self._sent[number]
-        sent.under_way += 1
+        sent.in_flight += 1
         self._group.propose(sent.data, partial(self._ended, self._life, number))
 
     def _ended(self, life: int, number: int, result: object, error: RelayError | None) -> None:
@@ -135,8 +135,8 @@ class OrderedProposer:
             self._lost(sent)
 
     def _lost(self, sent: _Sent) -> None:
-        sent.under_way = max(0, sent.under_way - 1)  # one with an unknown outcome may also be skipped later
-        if not sent.under_way and self._again is None:
+        sent.in_flight = max(0, sent.in_flight - 1)  # one with an unknown outcome may also be skipped later
+        if not sent.in_flight and self._again is None:
             self._again = self._clock.callLater(AGAIN_S, self._propose_again)
 
     def _propose_again(self) -> None:
@@ -146,8 +146,8 @@ class OrderedProposer:
         if self._clock.seconds() - next(iter(self._sent.values())).since_s >= self._timeout_s:
             self._give_up("the cluster has no majority, or is too slow")
             return
-        for number, sent in list(dropwhile(lambda each: each[1].under_way, self._sent.items())):
-            if sent.under_way < COPIES_MAX:
+        for number, sent in list(dropwhile(lambda each: each[1].in_flight, self._sent.items())):
+            if sent.in_flight < COPIES_MAX:
                 self._propose(number)
 
     def _give_up(self, why: str, *, unknown: bool = False) -> None:
@@ -158,5 +158,5 @@ class OrderedProposer:
         sent, self._sent = self._sent, {}
         self._life, self._last = self._new_life(), 0
         for each in sent.values():
-            unsure = unknown or each.unknown or each.under_way
+            unsure = unknown or each.unknown or each.in_flight
             each.done(None, Unavailable(why, outcome="unknown" if unsure else "not_done"))

@@ -196,7 +196,7 @@ class SlotSessions:
             raise refused
 
     def _met(self, node: int) -> None:
-        about = self._exchange.neighbours.by_node[node].about
+        about = self._exchange.peers.by_node[node].about
         if about is not None and SESSIONS in about.knows and node not in MEMBERS:
             self._readers.add(node)
 

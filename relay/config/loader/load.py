@@ -206,7 +206,7 @@ def central_copy(data: str, key: str) -> str:
     return os.path.join(data, "registry", "config" + os.path.splitext(key)[1].lower())
 
 
-def centre_of(path: str | None, environ: Mapping[str, str]) -> tuple[Registry, str] | None:
+def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[Registry, str] | None:
     """Return the registry that holds remote configuration and the data directory, or None if there is none.
 
     Raises ``ConfigError`` if these settings are invalid.

@@ -43,7 +43,7 @@ from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
 
@@ -79,7 +79,7 @@ def asks_anonymous(config: Auth, alone: bool = True) -> bool:
     """
     if not config.anonymous.enabled:
         return False
-    if_alone = IF_ALONE in config.order and (config.allow_anonymous or (alone and not proofs(config)))
+    if_alone = IF_ALONE in config.order and (config.allow_anonymous or (alone and not credential_settings(config)))
     return ANONYMOUS in config.order or if_alone
 
 
@@ -88,16 +88,16 @@ def anonymous_on(config: Config, listener: Listener) -> Anonymous:
     node = config.auth.anonymous
     if listener.anonymous is not None:
         return listener.anonymous.applied_to(node)
-    return structs.replace(node, enabled=asks_anonymous(config.auth, not elsewhere(config)))
+    return structs.replace(node, enabled=asks_anonymous(config.auth, not external_credential_setting(config)))
 
 
-def proofs(config: Auth) -> tuple[str, ...]:
+def credential_settings(config: Auth) -> tuple[str, ...]:
     """Return the names of the ``auth`` settings that configure credentials."""
     asks = config.procedures is not None and config.procedures.authenticator
     return tuple(name for name in PROOFS if (asks if name == "procedures" else getattr(config, name)))
 
 
-def elsewhere(config: Config) -> str:
+def external_credential_setting(config: Config) -> str:
     """Return the name of the setting outside ``auth`` that configures credentials, or "" if there is none."""
     users = None if config.redis is None else config.redis.users
     return "redis.users.auth_prefix" if users is not None and users.auth_prefix else ""
@@ -138,7 +138,7 @@ class AuthenticatorChain:
         self.pending = 0
         self.failures = 0
         self._chain: list[IAuthenticator] = [each for each in plugins if getattr(each, "authenticate", None)]
-        has_credentials = bool(self._chain or proofs(config)) or not alone
+        has_credentials = bool(self._chain or credential_settings(config)) or not alone
         procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
         wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
         if config.wamp:
@@ -166,7 +166,7 @@ class AuthenticatorChain:
         if not node_wide and any(each.anonymous is not None and each.anonymous.access != "off" for each in listeners):
             self._chain.append(anonymous)
         self._sources = CredentialSources(config, self._chain)
-        checks = " or ".join(PROOFS[each] for each in proofs(config))
+        checks = " or ".join(PROOFS[each] for each in credential_settings(config))
         self._no_credentials = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
 
     @property
@@ -242,7 +242,7 @@ class AuthenticatorChain:
                 continue
             except RelayError:
                 raise
-            except MISTAKES as error:
+            except APPLICATION_EXCEPTIONS as error:
                 raise self._failed(index) from error
             if isinstance(found, Identity):
                 return self._finalize(self._chain[index], found, hello, peer, realm)
@@ -272,7 +272,7 @@ class AuthenticatorChain:
             why = why or error
         except (RelayError, CancelledError):
             raise
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             raise self._failed(index) from error
         finally:
             self.pending -= 1

@@ -60,7 +60,7 @@ Any timestamp in milliseconds from after 1978 is larger than this, which tells t
 """
 
 EXPIRE_AT: Final = "expire_at"
-"""The claim that overrides the session's expiry, for protocols that set ``ends_apart``."""
+"""The claim that overrides the session's expiry, for protocols that set ``uses_expire_at``."""
 
 log = Logger(namespace="relay.core.auth.tokens")
 
@@ -98,7 +98,7 @@ class JwtAuthenticator:
 
     def authenticate(self, hello: Hello, peer: IPeer) -> _Found:
         """Authenticate the hello's token, if it has one. The result is an awaitable only if keys must be fetched."""
-        return self.identify(hello, peer.machine is not None and peer.machine.ends_apart)
+        return self.identify(hello, peer.machine is not None and peer.machine.uses_expire_at)
 
     def identify(self, hello: Hello, apart: bool = False) -> _Found:
         """Authenticate the hello's token without needing a peer.

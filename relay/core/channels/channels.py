@@ -83,7 +83,7 @@ class Channels:
         reached = deliver(event, wanted, skip, rule.slow)
         if self._hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
-        if self._hub.elsewhere is not None and publish_elsewhere(
+        if self._hub.remote_nodes is not None and publish_elsewhere(
             self._hub, realm.name, event, message, kept is not None, session,
             answer_with(session, message, None, reached, kept) if message.seq else None,
         ):  # fmt: skip
@@ -107,7 +107,7 @@ class Channels:
         answer: Done | None = answer_with(session, message, None, reached) if message.seq else None
         if answer is not None and self._last_values.store is not None:
             answer = self._last_values.when_stored(session, message, answer)
-        told = hub.elsewhere is not None and publish_elsewhere(
+        told = hub.remote_nodes is not None and publish_elsewhere(
             hub, realm.name, event, message, True, session, answer
         )  # fmt: skip
         if answer is not None and not told:
@@ -128,7 +128,7 @@ class Channels:
             rule = _without_history(rule)
         if last:
             self._last_values.publish(realm, event, arrived)
-        if self._hub.elsewhere is not None and not arrived:
+        if self._hub.remote_nodes is not None and not arrived:
             publish_elsewhere(self._hub, realm, event, message, last or rule.history is not None, None, None)
         local = self._hub.realms.get(realm)
         reached = 0
@@ -214,8 +214,8 @@ class Channels:
         if options != SubscribeOptions():
             raise errors.Unsupported("a subscription with a group takes no other options")
         self.groups.join(session, name)
-        if self._hub.elsewhere is not None:
-            self._hub.elsewhere.when_told(partial(self._hub.answer, session, seq))
+        if self._hub.remote_nodes is not None:
+            self._hub.remote_nodes.when_told(partial(self._hub.answer, session, seq))
         else:
             self._hub.answer(session, seq)
 
@@ -266,11 +266,11 @@ class Channels:
             if last_values is not None:
                 last_values.begin()
 
-        if self._hub.elsewhere is not None:
+        if self._hub.remote_nodes is not None:
             self.answering[session] = self.answering.get(session, 0) + 1
             # Once the client has the reply, publications from every node must reach it. That also applies to a second
             # subscriber immediately after the first. Channels with history reach all nodes anyway.
-            self._hub.elsewhere.when_told(partial(with_others, reply))
+            self._hub.remote_nodes.when_told(partial(with_others, reply))
         else:
             with_others(reply)
 

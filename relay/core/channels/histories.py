@@ -292,7 +292,7 @@ class HistoryManager:
             if append.repeated:
                 place[kinds.REPEATED] = True
             answer = answer_with(publisher, message, None, reached, place)
-        told = not arrived and self._hub.elsewhere is not None and publish_elsewhere(
+        told = not arrived and self._hub.remote_nodes is not None and publish_elsewhere(
             self._hub, append.realm, event, message, True, publisher, answer
         )  # fmt: skip
         if answer is not None and not told:

@@ -82,10 +82,10 @@ class Presence:
             done: Called with the result and the number of nodes that did not respond.
             watch: Whether the query is for a watcher, which also receives later changes.
         """
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
         limit = self._hub.config.limits.presence_list_max if listed else 0
         query = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
-        if elsewhere is None or not elsewhere.ask(query, done):
+        if remote_nodes is None or not remote_nodes.ask(query, done):
             done(tuple, 0)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
@@ -116,19 +116,19 @@ class Presence:
 
     def watch(self, channel: Channel, session: Session, wanted: bool) -> None:
         """Start or stop sending the channel's presence events to ``session``."""
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
         if wanted:
             if channel.watchers is None:
                 channel.watchers = {}
-                if elsewhere is not None:
-                    elsewhere.watched(session.realm.name, channel.name, True)
+                if remote_nodes is not None:
+                    remote_nodes.watched(session.realm.name, channel.name, True)
             channel.watchers[session] = None
         elif channel.watchers is not None:
             channel.watchers.pop(session, None)
             if not channel.watchers:
                 channel.watchers = None
-                if elsewhere is not None:
-                    elsewhere.watched(session.realm.name, channel.name, False)
+                if remote_nodes is not None:
+                    remote_nodes.watched(session.realm.name, channel.name, False)
 
     # --- joins and leaves -----------------------------------------------------------------------------------------
 
@@ -220,12 +220,12 @@ class Presence:
 
     def occupied(self, realm: str, name: str) -> None:
         """Handle a channel gaining its first member on this node."""
-        if self._hub.elsewhere is None or self._hub.elsewhere.occupied(realm, name, True):
+        if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, True):
             self.tell_occupancy(realm, name, True)
 
     def vacated(self, realm: str, name: str) -> None:
         """Handle a channel losing its last member on this node."""
-        if self._hub.elsewhere is None or self._hub.elsewhere.occupied(realm, name, False):
+        if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, False):
             self.tell_occupancy(realm, name, False)
 
     # --- notifications --------------------------------------------------------------------------------------------
@@ -233,7 +233,12 @@ class Presence:
     def _unwatched(self, channel: Channel, realm: Realm) -> bool:
         """Return True if there is certainly no watcher, webhook or other node to notify."""
         hub = self._hub
-        return not channel.watchers and not len(realm.patterns) and hub.on_occurrence is None and hub.elsewhere is None
+        return (
+            not channel.watchers
+            and not len(realm.patterns)
+            and hub.on_lifecycle_event is None
+            and hub.remote_nodes is None
+        )
 
     def _rule(self, name: str) -> ChannelRule:
         return SILENT if name.startswith("$") else self._hub.rule(name)
@@ -264,10 +269,10 @@ class Presence:
         realm = hub.realms.get(session.realm.name)
         if realm is not None and here:
             self.tell_watchers(realm, told, session)
-        if hub.elsewhere is not None:
-            hub.elsewhere.tell(session.realm.name, Target(WATCHERS), told, None, None)
-        if hub.on_occurrence is not None:
-            hub.on_occurrence(
+        if hub.remote_nodes is not None:
+            hub.remote_nodes.tell(session.realm.name, Target(WATCHERS), told, None, None)
+        if hub.on_lifecycle_event is not None:
+            hub.on_lifecycle_event(
                 LifecycleEvent(
                     kinds.KINDS[kind], session.realm.name, int(hub.wall() * 1000), name, member.user, member.session,
                     member.device, member.id, member.role, member.info, member.since,
@@ -295,8 +300,8 @@ class Presence:
             _add_watchers(watchers, realm, name)
             if watchers:
                 hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watchers)
-        if hub.on_occurrence is not None and (hub.elsewhere is None or hub.elsewhere.reports):
-            hub.on_occurrence(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))
+        if hub.on_lifecycle_event is not None and (hub.remote_nodes is None or hub.remote_nodes.reports):
+            hub.on_lifecycle_event(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))
 
 
 def unsure_of(nodes: int, reply: Message) -> Message:

@@ -176,12 +176,12 @@ class SharedSubscriptions:
         """
         for take in self._taps:
             take(realm, event)
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
         patterns = self._patterns.get(realm)
         here = patterns.match(event.name) if patterns is not None else ()
         remote: dict[str, tuple[int, ...]] = {}
-        if elsewhere is not None and elsewhere.grouped and event.get(kinds.AUDIENCE) is None:
-            remote = elsewhere.groups(realm, event.name)
+        if remote_nodes is not None and remote_nodes.grouped and event.get(kinds.AUDIENCE) is None:
+            remote = remote_nodes.groups(realm, event.name)
         reached = 0
         chosen: list[tuple[str, int]] = []
         for group in here:
@@ -193,8 +193,8 @@ class SharedSubscriptions:
                 reached += self._deliver(group, event, skip)
         chosen += [(name, nodes[self._next_index(name, len(nodes))]) for name, nodes in remote.items()]
         for name, node in chosen:
-            assert elsewhere is not None
-            reached += elsewhere.tell(realm, Target(internode.GROUP, name, node=node), event, None, None)
+            assert remote_nodes is not None
+            reached += remote_nodes.tell(realm, Target(internode.GROUP, name, node=node), event, None, None)
         return reached
 
     def arrived(self, realm: str, name: str, event: Message) -> int:

@@ -59,7 +59,7 @@ class UserPresenceTracker:
     def answer(self, session: Session, user: str, message: Message) -> None:
         """Reply with the user's status, session count and last-seen time. Later requests may be answered first."""
         realm = session.realm.name
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
 
         def answered(others: Callable[[], Sequence[UserPresence]], unsure: int) -> None:
             def found(own: UserPresence | errors.RelayError) -> None:
@@ -73,7 +73,7 @@ class UserPresenceTracker:
 
             self.find(realm, user, found)
 
-        if elsewhere is None or not elsewhere.ask(PresenceQuery(PRESENCE, realm, user), answered):
+        if remote_nodes is None or not remote_nodes.ask(PresenceQuery(PRESENCE, realm, user), answered):
             answered(tuple, 0)
 
     def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
@@ -135,8 +135,8 @@ class UserPresenceTracker:
 
     def _set_online(self, realm: str, user: str, online: bool) -> None:
         """Announce a change in the user's status on this node, unless the user is online on another node."""
-        elsewhere = self._hub.elsewhere
-        if elsewhere is None or elsewhere.occupied(realm, PREFIX + user, online):
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None or remote_nodes.occupied(realm, PREFIX + user, online):
             self.tell(realm, user, online)
 
     def tell(self, realm_name: str, user: str, online: bool) -> None:
@@ -149,9 +149,9 @@ class UserPresenceTracker:
         watched = None if realm is None else realm.channels.get(name)
         if watched is not None:
             hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watched.members)
-        if hub.on_occurrence is not None and (hub.elsewhere is None or hub.elsewhere.reports):
+        if hub.on_lifecycle_event is not None and (hub.remote_nodes is None or hub.remote_nodes.reports):
             event = "user_online" if online else "user_offline"
-            hub.on_occurrence(LifecycleEvent(event, realm_name, at_ms, user=user))
+            hub.on_lifecycle_event(LifecycleEvent(event, realm_name, at_ms, user=user))
 
     # --- last seen ------------------------------------------------------------------------------------------------
 

@@ -202,7 +202,7 @@ static enum outcome ask(struct run *run, const struct frame *frame, PyObject *nu
     if (handler != NULL)
         return handler == AT(run->route, CachedRoute, local) ? ask_handler(run, frame, number, deadline_ms) : LEFT;
     PyObject *procedure = PyErr_Occurred() ? NULL : PyDict_GetItemWithError(AT(realm, Realm, procedures), name);
-    if (!IS(procedure, Procedure) || AT(run->hub, Hub, elsewhere) != Py_None)
+    if (!IS(procedure, Procedure) || AT(run->hub, Hub, remote_nodes) != Py_None)
         return PyErr_Occurred() ? FAILED : LEFT;
     PyObject *providers = AT(procedure, Procedure, providers);
     if (!is_exactly(providers, &PyList_Type))

@@ -39,8 +39,8 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/sessions/session.py */
     X(Session, realm) X(Session, sent) X(Session, unacked) X(Session, unacked_bytes) X(Session, received)              \
     X(Session, received_bytes) X(Session, calls) X(Session, pending) X(Session, next_seq) X(Session, asked_bytes)      \
     X(Identity, permissions)                                                                                           \
-    X(Hub, config) X(Hub, hooks) X(Hub, metrics) X(Hub, local) X(Hub, elsewhere) X(Hub, on_accepted) X(Hub, on_sent)   \
-    X(Hub, on_delivered) X(Hub, realms)                                                                                \
+    X(Hub, config) X(Hub, hooks) X(Hub, metrics) X(Hub, local) X(Hub, remote_nodes) X(Hub, on_accepted)                \
+    X(Hub, on_sent) X(Hub, on_delivered) X(Hub, realms)                                                                \
     X(Metrics, frames_in) X(Metrics, bytes_in) X(Metrics, frames_out) X(Metrics, bytes_out) X(Metrics, delivered)      \
     X(Realm, name) X(Realm, users) X(Realm, procedures) X(Procedure, providers)                                        \
     X(Registration, session) X(Registration, pending) X(Registration, pending_max)                                     \

@@ -7,7 +7,7 @@
 
 #include "lane.h"
 
-enum { TELL = 2 };
+enum { TARGETED = 2 };
 enum { RECORD_LENGTH_BYTES = 4, RECORD_HEAD_BYTES = 6, MESSAGE_HEAD_BYTES = 14 };
 
 /* --- to other nodes ---------------------------------------------------------------------------------------------- */
@@ -16,8 +16,8 @@ enum { RECORD_LENGTH_BYTES = 4, RECORD_HEAD_BYTES = 6, MESSAGE_HEAD_BYTES = 14 }
 static enum outcome pass_on(struct run *run, const struct frame *frame, PyObject *user)
 {
     PyObject *realm = AT(run->session, Session, realm), *sender = AT(run->session, Session, sender);
-    PyObject *elsewhere = AT(run->hub, Hub, elsewhere);
-    if (frame->seq || brings_report(run, frame) || elsewhere == NULL || !IS(realm, Realm) ||
+    PyObject *remote_nodes = AT(run->hub, Hub, remote_nodes);
+    if (frame->seq || brings_report(run, frame) || remote_nodes == NULL || !IS(realm, Realm) ||
         AT(realm, Realm, name) == NULL || !IS(sender, Sender) || !IS_BYTES(AT(sender, Sender, binary)))
         return LEFT;
     const size_t size = HEADER_BYTES + frame->name_bytes + frame->body_bytes;
@@ -28,7 +28,7 @@ static enum outcome pass_on(struct run *run, const struct frame *frame, PyObject
     at = write_header(at, PUSH, frame->codec, 0, 0, frame->name_bytes, 0);
     memcpy(at, frame->name, frame->name_bytes);
     memcpy(at + frame->name_bytes, frame->body, frame->body_bytes);
-    PyObject *taken = CALL(push, elsewhere, AT(realm, Realm, name), user, AT(sender, Sender, binary), bare);
+    PyObject *taken = CALL(push, remote_nodes, AT(realm, Realm, name), user, AT(sender, Sender, binary), bare);
     const bool passed = taken == Py_True;
     Py_DECREF(bare);
     if (done(taken) < 0 || (passed && count_arrived(run, frame, 1, frame->body_bytes) < 0))
@@ -74,7 +74,7 @@ static size_t size_of(const unsigned char *at, size_t left)
 /* Parse the record at `at`. Return false unless it is a push without flags or fields that needs no reply. */
 static bool read_push(const unsigned char *at, size_t size, struct record *record)
 {
-    if (size < MESSAGE_HEAD_BYTES || size > INT32_MAX || at[4] != TELL || read_little(at + 6, 4))
+    if (size < MESSAGE_HEAD_BYTES || size > INT32_MAX || at[4] != TARGETED || read_little(at + 6, 4))
         return false;
     record->origin_bytes = read_little(at + 10, 2);
     record->target_bytes = read_little(at + 12, 2);

@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 4 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 5 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 

@@ -30,7 +30,7 @@ static enum outcome find_user(struct run *run, const struct frame *frame, PyObje
         *to = Py_XNewRef(PyDict_GetItemWithError(AT(realm, Realm, users), user));
         if (*to == NULL && PyErr_Occurred())
             outcome = FAILED;
-        else if (AT(run->hub, Hub, elsewhere) != Py_None)
+        else if (AT(run->hub, Hub, remote_nodes) != Py_None)
             outcome = ask_elsewhere(run, frame, user, *to);
     }
     Py_DECREF(user);

@@ -115,7 +115,7 @@ static enum outcome attempt(struct run *run, const struct frame *frame)
     const unsigned kind = frame->kind;
     if (frame->flags || (kind != PULL && kind != REPLY && kind != PUSH && kind != PUBLISH))
         return LEFT;
-    if (kind == PUBLISH && AT(run->hub, Hub, elsewhere) != Py_None)
+    if (kind == PUBLISH && AT(run->hub, Hub, remote_nodes) != Py_None)
         return LEFT; /* it must be forwarded to other nodes */
     if (!run->looked && look(run) < 0)
         return FAILED;
@@ -152,7 +152,7 @@ static PyObject *message_of(struct run *run, const struct frame *frame, const un
 }
 
 /* Handle the frame at `at` on the fast or slow path. Return LEFT if it is malformed or its peer has closed. */
-static enum outcome carry_out(struct run *run, PyObject *peer, const unsigned char *at, size_t size)
+static enum outcome execute_frame(struct run *run, PyObject *peer, const unsigned char *at, size_t size)
 {
     if (size < HEADER_BYTES)
         return LEFT;
@@ -208,7 +208,7 @@ static Py_ssize_t read_frames(struct run *run, PyObject *peer, const unsigned ch
                 break;
             unmask(scratch + at + begin, data + at + begin, size, data + at + begin - MASK_BYTES);
         }
-        const enum outcome outcome = carry_out(run, peer, (scratch == NULL ? data : scratch) + at + begin, size);
+        const enum outcome outcome = execute_frame(run, peer, (scratch == NULL ? data : scratch) + at + begin, size);
         if (outcome == FAILED)
             return -1;
         if (outcome == LEFT)

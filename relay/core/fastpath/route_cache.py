@@ -156,8 +156,8 @@ class FastPath:
 
     def is_elsewhere(self, session: Session, user: str) -> bool:
         """Return whether ``user`` has sessions on other nodes, to which a push must be forwarded."""
-        elsewhere = self.hub.elsewhere
-        return elsewhere is not None and elsewhere.find(session.realm.name, Target(USER, user)) != 0
+        remote_nodes = self.hub.remote_nodes
+        return remote_nodes is not None and remote_nodes.find(session.realm.name, Target(USER, user)) != 0
 
     def choose(self, procedure: Procedure) -> Registration | None:
         """Choose one of a procedure's providers according to its policy."""

@@ -49,7 +49,7 @@ class LocalNode:
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
         self.source = MessageOrigin()
-        self.moves = MigrationManager(hub, router, sessions, self.source, prefix)
+        self.migrations = MigrationManager(hub, router, sessions, self.source, prefix)
         lane = lane_of(hub, router)
         self.lane = None if lane is None else partial(extension.arrive, lane)
         self._hub = hub
@@ -96,7 +96,7 @@ class LocalNode:
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
         if self._router.channels.groups.arrived(realm, target.name, message):
             return 1, 1
-        nodes = self.moves.elsewhere.groups(realm, message.name).get(target.name, (0,))
+        nodes = self.migrations.remote_nodes.groups(realm, message.name).get(target.name, (0,))
         return self._forward(realm, target, message, nodes[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -119,21 +119,21 @@ class LocalNode:
 
     def _operate(self, realm: str, target: Target, message: Message) -> Outcome:
         operators = self._hub.operators
-        return (0, 0) if operators is None else operators.tell(realm, target.name, target.text)
+        return (0, 0) if operators is None else operators.tell(realm, target.name, target.request)
 
     def _run_commands(self, realm: str, target: Target, message: Message) -> Outcome:
         taken = int(take_commands(self._hub, realm, target, message.body))
         return taken, taken
 
     def _migration_step(self, realm: str, target: Target, message: Message) -> Outcome:
-        done = self.moves.told(target, message)
+        done = self.migrations.told(target, message)
         return done, done
 
     def _await_departures(self, realm: str, target: Target, message: Message) -> Outcome:
-        return self.moves.departures.over()
+        return self.migrations.departures.over()
 
     def _await_arrivals(self, realm: str, target: Target, message: Message) -> Outcome:
-        return self.moves.arrivals.over()
+        return self.migrations.arrivals.over()
 
     def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
         """Close a device's session here, if it has started a newer one on another node."""
@@ -143,13 +143,13 @@ class LocalNode:
         session = local.devices.get((target.name, target.device or ""))
         if session is None:
             return 0, 0
-        if target.what == internode.OLDER and age_of(session) >= target.text:
-            if age_of(session) > target.text and self._hub.elsewhere is not None:
+        if target.what == internode.OLDER and age_of(session) >= target.age:
+            if age_of(session) > target.age and self._hub.remote_nodes is not None:
                 # The remote session is older and must close. Its node may not know that there was a partition.
                 younger = msgspec.structs.replace(target, text=age_of(session))
-                self._hub.elsewhere.tell(local.name, younger, Message(0), None, None)
+                self._hub.remote_nodes.tell(local.name, younger, Message(0), None, None)
             return 0, 0
-        if target.what == internode.DEVICE and target.text:
+        if target.what == internode.DEVICE and target.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
         return 1, 1
@@ -159,7 +159,7 @@ class LocalNode:
         registration = None if local is None else self._router.procedures.find(local, target.name, message)[1]
         if registration is not None:
             return 1, self._hub.deliver(message, (registration.session,))
-        node = self.moves.elsewhere.choose(realm, target.name, None, message, 0)
+        node = self.migrations.remote_nodes.choose(realm, target.name, None, message, 0)
         passed = self._forward(realm, target, message, node)
         if passed is None:
             raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
@@ -184,7 +184,7 @@ class LocalNode:
                 reached.callback(tally.reached)
 
         further = msgspec.structs.replace(target, node=node, text=PASSED[target.text])
-        return reached if self.moves.elsewhere.tell(realm, further, message, None, counted) else None
+        return reached if self.migrations.remote_nodes.tell(realm, further, message, None, counted) else None
 
     def _is_here(self, message: Message) -> bool:
         """Return whether the member in another node's presence event is subscribed on this node.
@@ -210,7 +210,7 @@ class LocalNode:
         """
         node, self.source.node = self.source.node, 0  # any resulting messages originate from this node
         if target.what == internode.TAKE:
-            return self.moves.asked(node, message, reply)
+            return self.migrations.asked(node, message, reply)
         if target.what == internode.OPERATE:
             if self._hub.operators is None:
                 raise errors.Unavailable("the node is starting")
@@ -221,11 +221,11 @@ class LocalNode:
             self._hub.rooms.asked(realm, message, reply)
             return lambda *part: None
         if target.what == internode.DIRECT and self._hub.calls is not None:
-            return self._hub.calls.pull(realm, target.text, message, reply)
+            return self._hub.calls.pull(realm, target.session_id, message, reply)
         local = self._hub.realms.get(realm)
         if local is None:
             raise errors.NoProvider(f"this node has no sessions in realm {realm}")
-        return self._router.procedures.far.serve(local, target, message, reply).go_on
+        return self._router.procedures.far.serve(local, target, message, reply).proceed
 
     # --- presence -------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Helpers for addressing sessions, sending messages to other nodes and merging their delivery counts.
 
-    router, channels, presence ── ``Hub.elsewhere`` (``IRemoteNodes``) ──▶ other nodes
+    router, channels, presence ── ``Hub.remote_nodes`` (``IRemoteNodes``) ──▶ other nodes
     other nodes ── ``relay.core.internode.inbound`` (``ILocalNode``) ──▶ this node's sessions, channels and users
 
 A message from another node is forwarded again only if its single receiver has just migrated.
@@ -145,7 +145,7 @@ def publish_elsewhere(
     ``kept`` means that every node stores the channel's history. The original request ``message`` is then sent to all
     nodes, and each stores it under an offset of its own. Otherwise only ``event`` is sent.
     """
-    assert hub.elsewhere is not None
+    assert hub.remote_nodes is not None
     audience = None
     if event.fields is not None and kinds.AUDIENCE in event.fields:
         audience = event.fields[kinds.AUDIENCE]
@@ -153,8 +153,8 @@ def publish_elsewhere(
             return 0  # the audience is a local function that other nodes cannot apply, so do not forward
     if not kept:
         if audience is None:
-            return hub.elsewhere.publish(realm, event, publisher, done)
-        return hub.elsewhere.tell(
+            return hub.remote_nodes.publish(realm, event, publisher, done)
+        return hub.remote_nodes.tell(
             realm, Target(internode.CHOSEN, event.name, audience=audience), event, publisher, done
         )
     fields = None
@@ -165,7 +165,7 @@ def publish_elsewhere(
         event.sender,
     )  # fmt: skip
     target = TO_HISTORIES if audience is None else Target(internode.KEPT, audience=audience)
-    return hub.elsewhere.tell(realm, target, copy, publisher, done)
+    return hub.remote_nodes.tell(realm, target, copy, publisher, done)
 
 
 def take_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
@@ -176,4 +176,4 @@ def take_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
     session = hub.sessions.get(target.name)
     if session is None or session.realm.name != realm or session.peer is None or session.peer.machine is None:
         return False
-    return session.peer.machine.commanded(target.text, data)
+    return session.peer.machine.commanded(target.credential, data)

@@ -56,9 +56,9 @@ class QueueCommand(msgspec.Struct, frozen=True):
 class QueueAdmin:
     """Runs the operations that inspect, pause and purge queues and manage dead letters."""
 
-    def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
+    def __init__(self, hub: Hub, registry: QueueRegistry) -> None:
         self._hub = hub
-        self._registry = desk
+        self._registry = registry
         self._ops: dict[str, Callable[[Session, Message, str, QueueCommand], None]] = {
             "info": self._info,
             "peek": self._peek,
@@ -70,7 +70,7 @@ class QueueAdmin:
             "resume": self._pause,
         }
 
-    def carry_out(self, session: Session, message: Message, name: str) -> None:
+    def execute(self, session: Session, message: Message, name: str) -> None:
         """Run the command in ``message`` on the queue whose stored name is ``name``."""
         command = read(message, QueueCommand)
         op = self._ops.get(command.op)
@@ -126,19 +126,19 @@ class QueueAdmin:
         self._registry.store.load(session.realm.name, name, command.after, limit + 1, command.op == "dead", loaded)
 
     def _purge(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
-        desk = self._registry
-        desk.flush()  # so that messages enqueued before the purge are purged too
+        registry = self._registry
+        registry.flush()  # so that messages enqueued before the purge are purged too
 
         def purged(count: int | errors.RelayError) -> None:
             if isinstance(count, errors.RelayError):
                 self._hub.refuse(session, message, count)
                 return
-            queue = desk.find(session.realm.name, name)
+            queue = registry.find(session.realm.name, name)
             if queue is not None:
                 queue.emptied()
             self._reply(session, message, {"removed": count})
 
-        desk.store.purge(session.realm.name, name, False, purged)
+        registry.store.purge(session.realm.name, name, False, purged)
 
     def _pause(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         paused = command.op == "pause"
@@ -181,8 +181,8 @@ class QueueAdmin:
 class _DeadLetterBatch:
     """Requeues or removes dead letters in chunks, and counts them in ``changed``."""
 
-    def __init__(self, desk: QueueRegistry, queue: Queue, action: int) -> None:
-        self._registry = desk
+    def __init__(self, registry: QueueRegistry, queue: Queue, action: int) -> None:
+        self._registry = registry
         self._queue = queue
         self._action = action
         self.changed = 0
@@ -220,9 +220,9 @@ class _DeadLetterBatch:
                 finished(None)
             else:
                 before = self.changed
-                self.change([each.number for each in items], lambda error: go_on(before, error))
+                self.change([each.number for each in items], lambda error: proceed(before, error))
 
-        def go_on(before: int, error: errors.RelayError | None) -> None:
+        def proceed(before: int, error: errors.RelayError | None) -> None:
             if error is not None or self.changed == before:
                 finished(error)
             else:

@@ -159,7 +159,7 @@ class LocalConsumer(Consumer):
 
     def ack(self, number: int, done: Callable[[errors.RelayError | None], None] | None = None) -> None:
         """Acknowledge a message. ``done`` is called once that is stored. Raises ``NotFound`` if it is not held."""
-        self.queue.desk.outcomes.ack(self, number, done)
+        self.queue.registry.outcomes.ack(self, number, done)
         self.queue.run()
 
     def nack(self, number: int, delay_s: float | None = None, *, dead: bool = False, reason: str = "") -> None:
@@ -167,12 +167,12 @@ class LocalConsumer(Consumer):
 
         Raises ``NotFound`` if it is not held.
         """
-        self.queue.desk.outcomes.nack(self, number, delay_s, dead, reason or "refused")
+        self.queue.registry.outcomes.nack(self, number, delay_s, dead, reason or "refused")
         self.queue.run()
 
     def release(self, number: int, delay_s: float = 0.0) -> None:
         """Requeue a message after ``delay_s`` without counting the delivery. Raises ``NotFound`` if it is not held."""
-        self.queue.desk.outcomes.release(self, number, delay_s)
+        self.queue.registry.outcomes.release(self, number, delay_s)
         self.queue.run()
 
     def credit(self, more: int) -> None:

@@ -50,9 +50,9 @@ def inbox_of(user: str) -> str:
 class EnqueueHandler:
     """Stores pushes in queues, and reports pending writes to the frame sequencer (``behind``)."""
 
-    def __init__(self, hub: Hub, desk: QueueRegistry, behind: FrameSequencer) -> None:
+    def __init__(self, hub: Hub, registry: QueueRegistry, behind: FrameSequencer) -> None:
         self._hub = hub
-        self._registry = desk
+        self._registry = registry
         self._config: Config | None = None
         self._policies: dict[str, str] = {}
         self._behind = behind
@@ -108,8 +108,8 @@ class EnqueueHandler:
         if policy == "away":
             if any(each.peer is not None for each in session.realm.users.get(user, ())):
                 return False
-            elsewhere = self._hub.elsewhere
-            return elsewhere is None or not elsewhere.find(session.realm.name, Target(USER, user))
+            remote_nodes = self._hub.remote_nodes
+            return remote_nodes is None or not remote_nodes.find(session.realm.name, Target(USER, user))
         return policy == "always"
 
     def put(self, session: Session, message: Message, name: str) -> None:
@@ -147,11 +147,11 @@ class EnqueueHandler:
             kinds.PUSH, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0,
             hub.forwarded(message.fields, by=by), sender,
         )  # fmt: skip
-        desk = self._registry
-        queue = desk.find(realm, name)
-        rule = desk.rule(name) if queue is None else queue.rule
+        registry = self._registry
+        queue = registry.find(realm, name)
+        rule = registry.rule(name) if queue is None else queue.rule
         put = self._put(realm, name, rule, message, encode_frame(told), key, key_s)
-        desk.put(desk.get(realm, name) if queue is None else queue, put, done)
+        registry.put(registry.get(realm, name) if queue is None else queue, put, done)
 
     def _put(
         self, realm: str, name: str, rule: QueueRule, message: Message, frame: bytes, key: str, key_s: float

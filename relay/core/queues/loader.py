@@ -38,8 +38,8 @@ class QueueLoader:
 
     __slots__ = ("_registry",)
 
-    def __init__(self, desk: QueueRegistry) -> None:
-        self._registry = desk
+    def __init__(self, registry: QueueRegistry) -> None:
+        self._registry = registry
 
     def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int) -> None:
         """Offer a message to its queue's window, then apply any claim on it and set its timer."""

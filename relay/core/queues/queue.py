@@ -20,7 +20,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
 from relay.interfaces.records import ACKED
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 if TYPE_CHECKING:
     from relay.config.queues import QueueRule
@@ -36,22 +36,22 @@ class Queue:
     """Delivers one queue's messages to its consumers in round-robin order.
 
     Attributes:
-        desk: The ``QueueRegistry``, which provides the store, clock, counters and rules.
+        registry: The ``QueueRegistry``, which provides the store, clock, counters and rules.
         waiting: The number of stored messages that are neither settled nor dead.
         bytes: The size of the stored messages.
     """
 
     __slots__ = (
-        "_ring", "_running", "alarm", "alarm_due", "bytes", "claims", "consumers", "counts", "dead", "desk", "name",
-        "paused", "putting", "putting_bytes", "reading", "realm", "rule", "settling", "waiting", "waits", "window",
+        "_ring", "_running", "alarm", "alarm_due", "bytes", "claims", "consumers", "counts", "dead", "name", "paused",
+        "putting", "putting_bytes", "reading", "realm", "registry", "rule", "settling", "waiting", "waits", "window",
     )  # fmt: skip
 
-    def __init__(self, desk: QueueRegistry, realm: str, name: str, rule: QueueRule) -> None:
-        self.desk = desk
+    def __init__(self, registry: QueueRegistry, realm: str, name: str, rule: QueueRule) -> None:
+        self.registry = registry
         self.realm = realm
         self.name = name
         self.rule = rule
-        self.counts = desk.counts.of(realm, name)
+        self.counts = registry.counts.of(realm, name)
         self.waiting = 0
         self.dead = 0
         self.bytes = 0
@@ -100,16 +100,20 @@ class Queue:
         window = self.window
         if window is None or put.number <= window.seen or put.number in window.entries:
             return  # a read may return the message before the store confirms the put
-        now_ms = self.desk.now_ms()
+        now_ms = self.registry.now_ms()
         # A top-priority message without an ordering key need not wait for earlier messages to be loaded.
         urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms
-        if (window.caught_up or urgent) and window.takes(urgent) and not (window.entries and self.desk.crowded(self)):
+        if (
+            (window.caught_up or urgent)
+            and window.takes(urgent)
+            and not (window.entries and self.registry.crowded(self))
+        ):
             if window.caught_up:
                 window.cursor = put.number
             entry = WindowEntry(
                 self, put.number, put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame
             )
-            self.desk.reading.offer(window, entry, now_ms)
+            self.registry.reading.offer(window, entry, now_ms)
         else:
             window.caught_up = False
             window.missed = True
@@ -133,7 +137,7 @@ class Queue:
             self._ring = deque()
         self.consumers[consumer] = None
         if self.window is None:
-            self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.desk.memory)
+            self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
         if not consumer.ringed and consumer.wants():
             assert self._ring is not None
             consumer.ringed = True
@@ -145,7 +149,7 @@ class Queue:
         held, consumer.held, consumer.held_bytes = consumer.held, {}, 0
         for entry in reversed(held.values()):
             if entry is not None and entry.state == LEASED and entry.consumer is consumer:
-                self.desk.outcomes.give_back(entry, 0.0, why)
+                self.registry.outcomes.give_back(entry, 0.0, why)
         self.stop(consumer)
 
     def stop(self, consumer: Consumer) -> None:
@@ -165,7 +169,7 @@ class Queue:
         try:
             while True:
                 self._deliver_all()
-                if not self.desk.reading.read(self):
+                if not self.registry.reading.read(self):
                     break
         finally:
             self._running = False
@@ -173,11 +177,11 @@ class Queue:
             self._release_if_idle()
 
     def _deliver_all(self) -> None:
-        window, ring, desk = self.window, self._ring, self.desk
+        window, ring, registry = self.window, self._ring, self.registry
         if window is None or not ring or self.paused or self.waits:
             return
         counts, retries_max = window.counts, self.rule.retries_max
-        now_ms = desk.now_ms()
+        now_ms = registry.now_ms()
         while ring and counts[RETRYING] < retries_max:
             consumer = ring[0]
             if not consumer.wants():
@@ -188,13 +192,13 @@ class Queue:
             if entry is None:
                 return
             if 0 < entry.expires_ms <= now_ms:
-                desk.metrics.queue_expired += 1
+                registry.metrics.queue_expired += 1
                 self.counts.expired += 1
-                desk.outcomes.settle(entry, ACKED)
+                registry.outcomes.settle(entry, ACKED)
                 continue
-            if desk.busy(self):
+            if registry.busy(self):
                 return
-            if consumer.held and desk.crowded(self):
+            if consumer.held and registry.crowded(self):
                 if all(each.held for each in ring):
                     return
                 ring.rotate(-1)
@@ -211,18 +215,18 @@ class Queue:
         entry.deliveries += 1
         entry.consumer = consumer
         consumer.hold(entry)
-        self.desk.wheel.add(entry, consumer.lease_s)
-        self.desk.metrics.queue_delivered += 1
+        self.registry.wheel.add(entry, consumer.lease_s)
+        self.registry.metrics.queue_delivered += 1
         self.counts.delivered += 1
         try:
             consumer.deliver(entry)
         except errors.RelayError as error:
             consumer.drop(entry.number)
-            self.desk.outcomes.bury(entry, f"it cannot be delivered: {error}")
-        except MISTAKES:  # a bug in one delivery must not block the other messages
+            self.registry.outcomes.bury(entry, f"it cannot be delivered: {error}")
+        except APPLICATION_EXCEPTIONS:  # a bug in one delivery must not block the other messages
             log.failure("delivering from queue {queue}", queue=self.name)
             if consumer.drop(entry.number) and entry.state == LEASED:
-                self.desk.outcomes.give_back(entry, None, "delivering failed")
+                self.registry.outcomes.give_back(entry, None, "delivering failed")
 
     def renew(self, consumer: Consumer) -> None:
         """Resume delivery to a consumer that has reconnected, and restart its leases.
@@ -232,9 +236,9 @@ class Queue:
         consumer.cut = False
         for number, entry in consumer.held.items():
             if entry is None:
-                self.desk.outcomes.extend(consumer, number)
+                self.registry.outcomes.extend(consumer, number)
             elif entry.state == LEASED:
-                self.desk.wheel.add(entry, consumer.lease_s)
+                self.registry.wheel.add(entry, consumer.lease_s)
         if not consumer.stopped:
             self.join(consumer)
         self.run()
@@ -244,7 +248,7 @@ class Queue:
         consumer.cut = True
         for entry in consumer.held.values():
             if entry is not None and entry.state == LEASED:
-                self.desk.wheel.add(entry, self.rule.absence_s)
+                self.registry.wheel.add(entry, self.rule.absence_s)
 
     def emptied(self) -> None:
         """Reset the window and counts after all waiting messages were purged."""
@@ -257,7 +261,7 @@ class Queue:
                     entry.consumer.lose(entry)
             self.drop_alarm()
             window.memory.bytes -= window.total
-            fresh = self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.desk.memory)
+            fresh = self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
             fresh.caught_up = True
         self.bytes = self.bytes * self.dead // max(1, self.dead + self.waiting)
         self.waiting = 0
@@ -287,7 +291,7 @@ class Queue:
             window.memory.bytes -= window.total
             self.window = self.consumers = self._ring = None
         if self.window is None and not (self.waiting or self.dead or self.paused or self.putting or self.settling):
-            self.desk.forget(self)
+            self.registry.forget(self)
 
     def numbers(self) -> tuple[int, int, int]:
         """Return the numbers of leased, retrying and ready messages in the window."""

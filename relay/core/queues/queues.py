@@ -51,10 +51,10 @@ class Queues:
 
     def __init__(self, hub: Hub, publish: Publish, behind: FrameSequencer) -> None:
         self._hub = hub
-        self.desk = QueueRegistry(hub, publish)
-        self.puts = EnqueueHandler(hub, self.desk, behind)
-        self.admin = QueueAdmin(hub, self.desk)
-        hosted = self.hosted = QueueSessions(hub, self.desk)
+        self.registry = QueueRegistry(hub, publish)
+        self.puts = EnqueueHandler(hub, self.registry, behind)
+        self.admin = QueueAdmin(hub, self.registry)
+        hosted = self.hosted = QueueSessions(hub, self.registry)
         """The consumers of the queues that this node leads. On a standalone node, that is all queues."""
         self.sessions: QueueSessions | QueueProxy = hosted
         """The object to notify of session lifecycle events."""
@@ -90,7 +90,7 @@ class Queues:
                 log.error("the queues cannot be read: {error}", error=str(states))
                 self._hub.wheel.after(OPEN_AGAIN_S, lambda: self.open(store, opened))
                 return
-            self.desk.open(store, states)
+            self.registry.open(store, states)
             early, self._early, self._early_bytes = self._early, None, 0
             for session, message in early or ():
                 self._handle_buffered(session, message)
@@ -192,11 +192,11 @@ class Queues:
             credits: Maximum number of unsettled messages.
             lease_s: The acknowledgement timeout, or None for the queue's default.
         """
-        queue = self.desk.get(realm, name)
+        queue = self.registry.get(realm, name)
         consumer = LocalConsumer(queue, take, credits, queue.rule.lease_s if lease_s is None else lease_s)
         queue.join(consumer)
         queue.run()
         return consumer
 
     def _manage(self, session: Session, message: Message) -> None:
-        self.admin.carry_out(session, message, self.hosted.stored_name(session, message.name, "manage"))
+        self.admin.execute(session, message, self.hosted.stored_name(session, message.name, "manage"))

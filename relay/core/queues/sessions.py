@@ -55,9 +55,9 @@ _NONE: Final[dict[str, SessionConsumer]] = {}
 class QueueSessions:
     """Tracks which queues each session consumes, and handles its queue frames."""
 
-    def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
+    def __init__(self, hub: Hub, registry: QueueRegistry) -> None:
         self._hub = hub
-        self._registry = desk
+        self._registry = registry
         self.sessions: dict[Session, dict[str, SessionConsumer]] = {}
         """Each session's consumers, by the queue name that the session uses."""
 

@@ -32,8 +32,8 @@ class SettlementHandler:
 
     __slots__ = ("_extra_callbacks", "_registry")
 
-    def __init__(self, desk: QueueRegistry) -> None:
-        self._registry = desk
+    def __init__(self, registry: QueueRegistry) -> None:
+        self._registry = registry
         self._extra_callbacks: dict[WindowEntry, list[Done]] = {}
         """Callbacks for duplicate acks, which arrive while a claimed message is already being settled."""
 
@@ -123,7 +123,7 @@ class SettlementHandler:
 
     def due(self, entry: WindowEntry) -> None:
         """Handle a message's timer: its lease has expired, or its delay has ended."""
-        queue, desk = entry.queue, self._registry
+        queue, registry = entry.queue, self._registry
         window = queue.window
         if window is None:
             return
@@ -135,15 +135,15 @@ class SettlementHandler:
                 self.give_back(entry, 0.0, "its consumer's connection was lost")
             elif not consumer.here():
                 # Keep the lease while the session may still resume. The message is requeued if the session ends.
-                desk.wheel.add(entry, consumer.lease_s)
+                registry.wheel.add(entry, consumer.lease_s)
                 return
             else:
                 consumer.lose(entry)
                 self.give_back(entry, None, "its lease expired")
         elif entry.state in (DELAYED, RETRYING):
-            now_ms = desk.now_ms()
+            now_ms = registry.now_ms()
             if entry.due_ms > now_ms + 1:
-                desk.reading.set_timer(entry, now_ms)
+                registry.reading.set_timer(entry, now_ms)
                 return
             window.come_due(entry)
         queue.run()
@@ -157,16 +157,16 @@ class SettlementHandler:
             return
         if delay_s is None:
             delay_s = backoff_s(rule.backoff_s_min, rule.backoff_s_max, entry.deliveries - 1)
-        desk = self._registry
-        desk.metrics.queue_returned += 1
+        registry = self._registry
+        registry.metrics.queue_returned += 1
         queue.counts.returned += 1
-        now_ms = desk.now_ms()
+        now_ms = registry.now_ms()
         entry.cancel()
         entry.due_ms = now_ms + int(delay_s * 1000) if delay_s > 0 else 0
         assert queue.window is not None
         if entry.due_ms:
             queue.window.move(entry, RETRYING)
-            desk.reading.set_timer(entry, now_ms)
+            registry.reading.set_timer(entry, now_ms)
         else:
             queue.window.make_ready(entry, first=True)
         self._send(
@@ -195,7 +195,7 @@ class SettlementHandler:
 
     def settled(self, settle: QueueSettlement, entry: WindowEntry) -> None:
         """Update the queue after the store has completed or failed a settlement."""
-        queue, desk, error = entry.queue, self._registry, settle.error
+        queue, registry, error = entry.queue, self._registry, settle.error
         queue.settling -= 1
         window = queue.window  # None if another node now leads the queue
         if settle.action != RETRY and entry.state == SETTLING and window is not None:
@@ -205,15 +205,15 @@ class SettlementHandler:
                     queue.waiting -= 1
                 if settle.action == DEAD and error is None:
                     queue.dead += 1
-                    desk.letters.tell(queue, entry, settle.reason)
+                    registry.letters.tell(queue, entry, settle.reason)
                 else:
                     queue.bytes = max(0, queue.bytes - entry.size)
             else:
                 # The message is still in the store, so redeliver it as after a restart.
                 window.settled(entry, False)
-                now_ms = desk.now_ms()
+                now_ms = registry.now_ms()
                 entry.due_ms = now_ms + int(queue.rule.backoff_s_min * 1000) + 1
-                desk.reading.offer(window, entry, now_ms)
+                registry.reading.offer(window, entry, now_ms)
         if self._extra_callbacks and settle.action != RETRY:
             for done in self._extra_callbacks.pop(entry, ()):
                 done(None if isinstance(error, errors.NotFound) else error)

@@ -90,7 +90,7 @@ class WindowEntry(TimerEntry):
 
     def expire(self) -> None:
         """Handle the timer: the lease has expired or the message is due."""
-        self.queue.desk.outcomes.due(self)
+        self.queue.registry.outcomes.due(self)
 
 
 class OrderingKeyQueue:

@@ -60,7 +60,7 @@ class RoomHost:
     """
 
     def __init__(self, environment: RoomEnvironment, classes: RoomTypes, draining: Callable[[], bool]) -> None:
-        self.stages: dict[Key, RoomRunner] = {}
+        self.runners: dict[Key, RoomRunner] = {}
         self.moved = 0
         self._environment = environment
         self._room_types = classes
@@ -74,8 +74,8 @@ class RoomHost:
 
         While the room is migrating, the message is dropped. The same information is sent again later.
         """
-        runner = self.stages.get((realm, room))
-        occupant = None if runner is None else runner.sitters.get(session)
+        runner = self.runners.get((realm, room))
+        occupant = None if runner is None else runner.occupants.get(session)
         if runner is None or occupant is None or (self._leaving and (realm, room) in self._leaving):
             return
         if message.name == rooms.INPUT:
@@ -92,13 +92,13 @@ class RoomHost:
         if wish.room.rpartition(".")[0] + ".*" not in self._room_types.by_pattern:
             return FindResponse([], None)
         if wish.room in self._room_types.by_pattern:
-            stages = [each for each in self.stages.values() if each.realm == realm and _fits(each, find)]
-            found = sorted(map(_listed, stages), key=lambda each: -each.players)[: limits.listed_max]
-        elif (realm, wish.room) in self.stages:
-            found = [_listed(self.stages[realm, wish.room])]
+            runners = [each for each in self.runners.values() if each.realm == realm and _fits(each, find)]
+            found = sorted(map(_listed, runners), key=lambda each: -each.players)[: limits.listed_max]
+        elif (realm, wish.room) in self.runners:
+            found = [_listed(self.runners[realm, wish.room])]
         else:
             found = [self._gone[realm, wish.room][1]] if (realm, wish.room) in self._gone else []
-        return FindResponse(found, len(self.stages) if self._has_capacity() else None)
+        return FindResponse(found, len(self.runners) if self._has_capacity() else None)
 
     async def answer(self, realm: str, question: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
@@ -106,7 +106,7 @@ class RoomHost:
         while key in self._leaving:
             self._leaving[key].append(Deferred())
             await self._leaving[key][-1]
-        runner = self.stages.get(key)
+        runner = self.runners.get(key)
         if runner is not None and runner.closing and isinstance(question, JoinRequest):
             runner.step()  # run its final step now, to free the name
         if isinstance(question, JoinRequest) and question.new:
@@ -117,7 +117,7 @@ class RoomHost:
             raise errors.NotFound(f"there is no room {question.room}")
         if isinstance(question, JoinRequest):
             return runner.enter(question.match)
-        occupant = runner.sitters.get(question.session)
+        occupant = runner.occupants.get(question.session)
         if isinstance(question, LeaveRequest):
             if occupant is not None and occupant.member.id == question.member:
                 runner.remove(occupant, "left")
@@ -133,14 +133,14 @@ class RoomHost:
 
     def beat(self, all_of_them: bool) -> None:
         """Send heartbeats to the gateways of disconnected members or, with ``all_of_them``, of all members."""
-        for key, runner in list(self.stages.items()):
-            for occupant in list(runner.sitters.values()):
+        for key, runner in list(self.runners.items()):
+            for occupant in list(runner.occupants.values()):
                 if (occupant.member.away or all_of_them) and not runner.beat(occupant) and key not in self._leaving:
                     runner.present(occupant, False)
 
     def end(self) -> None:
         """Close all rooms."""
-        for runner in list(self.stages.values()):
+        for runner in list(self.runners.values()):
             runner.end()
 
     # --- migration --------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class RoomHost:
         Node loads are queried once per room class, so that an unresponsive node does not delay every room.
         """
         loads: dict[str, dict[int, int]] = {}
-        for key, runner in list(self.stages.items()):
+        for key, runner in list(self.runners.items()):
             if not self._draining():
                 return
             others = loads.get(runner.kind.pattern)
@@ -160,7 +160,7 @@ class RoomHost:
                 found = await survey(self._environment.nodes, key[0], find, require_all=False)
                 others = {node: each.load for node, each in found.items() if node != HERE and each.load is not None}
                 loads[runner.kind.pattern] = others
-            if others and self.stages.get(key) is runner and not runner.closing:
+            if others and self.runners.get(key) is runner and not runner.closing:
                 await self._move(key, runner, others)
 
     def arrive(self, realm: str, arrive: PrepareMigration) -> None:
@@ -174,10 +174,10 @@ class RoomHost:
     def go(self, realm: str, go: CommitMigration) -> None:
         """Start a room that was restored by ``arrive``. Raises ``RelayError``."""
         runner = self._arrived.pop((realm, go.room), None)
-        if runner is None or (realm, go.room) in self.stages:
+        if runner is None or (realm, go.room) in self.runners:
             raise errors.Gone(f"no migration of {go.room} is pending on this node")
         self._run(runner)
-        for occupant in list(runner.sitters.values()):
+        for occupant in list(runner.occupants.values()):
             runner.beat(occupant)
 
     async def _move(self, key: Key, runner: RoomRunner, others: dict[int, int]) -> None:
@@ -191,7 +191,7 @@ class RoomHost:
                 runner.stays = str(error)
                 log.warn("room {room} cannot move to another node: {error}", room=runner.name, error=runner.stays)
         finally:
-            if self.stages.get(key) is runner:
+            if self.runners.get(key) is runner:
                 runner.start()
             for waiting in self._leaving.pop(key):
                 waiting.callback(None)
@@ -219,7 +219,7 @@ class RoomHost:
         return node
 
     async def _hand_over(self, key: Key, runner: RoomRunner, node: int) -> None:
-        if self.stages.pop(key, None) is None:
+        if self.runners.pop(key, None) is None:
             return  # this node was stopped in the meantime
         self._gone[key] = node, _listed(runner)
         self._expire_later(self._gone, key)
@@ -230,26 +230,26 @@ class RoomHost:
 
     def _has_capacity(self) -> bool:
         most = self._environment.hub.config.rooms.rooms_max
-        return not self._draining() and len(self.stages) + len(self._arrived) < most
+        return not self._draining() and len(self.runners) + len(self._arrived) < most
 
     def _new_runner(self, realm: str, name: str) -> RoomRunner:
-        if (realm, name) in self.stages:
+        if (realm, name) in self.runners:
             raise errors.Conflict(f"the room {name} exists already")
         if not self._has_capacity():
             raise errors.Unavailable("the node is draining or has reached its room limit (rooms.rooms_max)")
         return RoomRunner(
-            self._environment, self._room_types.of(name), realm, name, lambda: self.stages.pop((realm, name), None)
+            self._environment, self._room_types.of(name), realm, name, lambda: self.runners.pop((realm, name), None)
         )
 
     def _run(self, runner: RoomRunner) -> None:
         self._gone.pop((runner.realm, runner.name), None)
-        self.stages[runner.realm, runner.name] = runner
+        self.runners[runner.realm, runner.name] = runner
         runner.start()
 
     def _create(self, realm: str, enter: JoinRequest) -> Seat:
         creator = enter.match.user or enter.match.session
         most = self._environment.hub.config.rooms.rooms_per_creator_max
-        if sum(each.creator == creator and each.realm == realm for each in self.stages.values()) >= most:
+        if sum(each.creator == creator and each.realm == realm for each in self.runners.values()) >= most:
             raise errors.LimitExceeded(f"a user may create at most {most} rooms per node (rooms.rooms_per_creator_max)")
         runner, wish = self._new_runner(realm, enter.room), enter.match.wish
         runner.creator = creator
@@ -280,7 +280,7 @@ def _listed(runner: RoomRunner) -> RoomListing:
 
 def _fits(runner: RoomRunner, find: FindRequest) -> bool:
     room, wish = runner.room, find.wish
-    if runner.kind.pattern != wish.room or runner.code or runner.closing or find.session in runner.sitters:
+    if runner.kind.pattern != wish.room or runner.code or runner.closing or find.session in runner.occupants:
         return False
     if any(name not in room.properties or room.properties[name] != value for name, value in wish.properties.items()):
         return False

@@ -73,8 +73,8 @@ class RoomManager:
         self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, word), classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
-        hub.doors[rooms.PREFIX] = _check_access
-        hub.inlets[rooms.INPUT] = self.gateway.input
+        hub.guards[rooms.PREFIX] = _check_access
+        hub.push_handlers[rooms.INPUT] = self.gateway.input
         hub.hooks.add(self.gateway)
 
     def start(self, count: int = 0) -> None:
@@ -84,7 +84,7 @@ class RoomManager:
         self.host.beat(whole)
         if whole:
             self.gateway.look()
-            if self.host.stages and not self._moving.locked and self._draining():
+            if self.host.runners and not self._moving.locked and self._draining():
                 self.move().addErrback(lambda failure: log.failure("moving rooms", failure))
 
     def move(self) -> Deferred[None]:

@@ -18,7 +18,7 @@ def packed(runner: RoomRunner) -> PrepareMigration:
             each.member.id, each.member.user, each.member.spectator, each.member.info, each.session, each.key,
             now - each.since if each.member.away else None, each.taken,
         )
-        for each in runner.sitters.values()
+        for each in runner.occupants.values()
     ]  # fmt: skip
     return PrepareMigration(
         runner.name, runner.code, room.properties, room.locked, runner.tick, now - runner.began, members, saved

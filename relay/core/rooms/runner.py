@@ -22,7 +22,7 @@ from relay.core.rooms.snapshots import MemberState, SnapshotEncoder, plain
 from relay.core.rooms.transport import RoomTransport
 from relay.rooms import Grid, Member, Room
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import MISTAKES
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire import kinds, rooms
 from relay.wire.message import Message
 from relay.wire.rooms import RoomEvent, Seat
@@ -57,7 +57,7 @@ class RoomRunner:
 
     Attributes:
         code: The access code of a private room, or "".
-        sitters: The members, by session ID.
+        occupants: The members, by session ID.
         stays: The reason why the last migration failed.
         creator: The user (or, without one, the session) that created the room on this node.
     """
@@ -73,7 +73,7 @@ class RoomRunner:
         self.code = ""
         self.tick = 0
         self.began = environment.hub.clock.seconds()
-        self.sitters: dict[str, MemberState] = {}
+        self.occupants: dict[str, MemberState] = {}
         self.grids: dict[tuple[int, float], Grid] = {}
         self.closing = False
         self.stays = self.creator = ""
@@ -97,7 +97,7 @@ class RoomRunner:
         began = operations.now()
         try:
             return (function or getattr(self.room, method))(*given)
-        except MISTAKES as error:
+        except APPLICATION_EXCEPTIONS as error:
             if isinstance(error, errors.RelayError) and method in ("created", "admit", "asked"):
                 raise
             operations.failed(label, "the room's")
@@ -117,7 +117,7 @@ class RoomRunner:
     def enter(self, match: messages.MatchRequest) -> Seat:
         """Seat a session as a new member, or in the seat that its key identifies. Raises ``RelayError``."""
         wish, room, made = match.wish, self.room, self.kind.made
-        if match.session in self.sitters:
+        if match.session in self.occupants:
             raise errors.Conflict(f"this session is in {self.name} already")
         if wish.key:
             occupant = self._reclaim_seat(match)
@@ -141,7 +141,7 @@ class RoomRunner:
     def seat(self, member: Member, session: str, key: str) -> MemberState:
         """Add ``member`` to the room's and the runner's tables."""
         (self.room.watchers if member.spectator else self.room.players)[member.id] = member
-        occupant = self.sitters[session] = MemberState(member, session, key)
+        occupant = self.occupants[session] = MemberState(member, session, key)
         return occupant
 
     def present(self, occupant: MemberState, there: bool) -> None:
@@ -154,7 +154,7 @@ class RoomRunner:
 
     def beat(self, occupant: MemberState) -> bool:
         """Send a heartbeat to a member's gateway, unless it has left. Return False if no node has its session."""
-        if self.sitters.get(occupant.session) is not occupant:
+        if self.occupants.get(occupant.session) is not occupant:
             return True
         beat = Message(kinds.PUSH, messages.BEAT_AWAY if occupant.member.away else messages.BEAT)
         return self.environment.nodes.to_session(self.realm, self.name, occupant.session, beat)
@@ -162,7 +162,7 @@ class RoomRunner:
     def remove(self, occupant: MemberState, reason: str) -> None:
         """Free a member's seat, and notify its client and the room."""
         member = occupant.member
-        del self.sitters[occupant.session]
+        del self.occupants[occupant.session]
         (self.room.watchers if member.spectator else self.room.players).pop(member.id, None)
         self._send_event(occupant, rooms.LEFT, reason)
         if not member.spectator and reason != "closed":
@@ -171,13 +171,13 @@ class RoomRunner:
     def send(self, name: str, value: object, to: Member | None) -> None:
         """Send an event to one member, or to all if ``to`` is None."""
         written = msgspec.Raw(msgspec.json.encode(value))
-        for occupant in list(self.sitters.values()):
+        for occupant in list(self.occupants.values()):
             if to is None or occupant.member is to:
                 self._send_event(occupant, rooms.EVENT, name, written)
 
     def kick(self, member: Member) -> None:
         """Remove a member with the reason "kicked"."""
-        for occupant in [each for each in self.sitters.values() if each.member is member]:
+        for occupant in [each for each in self.occupants.values() if each.member is member]:
             self.remove(occupant, "kicked")
 
     def close(self) -> None:
@@ -204,7 +204,7 @@ class RoomRunner:
         self.stop()
         self.closing = True
         self.tell("closed")
-        for occupant in list(self.sitters.values()):
+        for occupant in list(self.occupants.values()):
             self.remove(occupant, "closed")
         self._ended()
 
@@ -213,8 +213,8 @@ class RoomRunner:
         self.stop()
         self.start()
         made, now = self.kind.made, self.environment.hub.clock.seconds()
-        for occupant in list(self.sitters.values()):
-            if occupant.session not in self.sitters:
+        for occupant in list(self.occupants.values()):
+            if occupant.session not in self.occupants:
                 continue  # kicked by an earlier callback in this loop
             if occupant.member.away and now - occupant.since >= made.hold_s:
                 self.remove(occupant, "expired")
@@ -250,13 +250,13 @@ class RoomRunner:
         self.grids.clear()
         again: list[tuple[str, Message]] = []
         failure: Exception | None = None
-        for occupant in list(self.sitters.values()):
+        for occupant in list(self.occupants.values()):
             member = occupant.member
-            if member.away or (member.spectator and not watching) or occupant.session not in self.sitters:
+            if member.away or (member.spectator and not watching) or occupant.session not in self.occupants:
                 continue
             try:
                 message = snapshots.of(occupant, plain(room.view(member)) if common is None else common)
-                if message is not None and occupant.session in self.sitters:
+                if message is not None and occupant.session in self.occupants:
                     if self.closing:
                         message.flags = 0  # the final snapshot must be sent reliably
                     self.environment.nodes.to_session(self.realm, self.name, occupant.session, hub.check_made(message))
@@ -273,9 +273,9 @@ class RoomRunner:
     # --- helpers ----------------------------------------------------------------------------------------------------
 
     def _reclaim_seat(self, match: messages.MatchRequest) -> MemberState:
-        for old in self.sitters.values():
+        for old in self.occupants.values():
             if _same(old.key, match.wish.key) and old.member.user == match.user:
-                del self.sitters[old.session]
+                del self.occupants[old.session]
                 self._send_event(old, rooms.LEFT, "replaced")
                 occupant = self.seat(old.member, match.session, old.key)
                 self.present(occupant, True)
@@ -291,7 +291,7 @@ class RoomRunner:
 def repeat(runner: RoomRunner, snapshots: list[tuple[str, Message]]) -> None:
     """Send the second copy of each snapshot. Gateways forward it only over unreliable transports."""
     for session, message in snapshots:
-        if session in runner.sitters:
+        if session in runner.occupants:
             copy = msgspec.structs.replace(message, name=messages.AGAIN)
             runner.environment.nodes.to_session(runner.realm, runner.name, session, copy)
 

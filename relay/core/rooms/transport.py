@@ -53,11 +53,11 @@ class RoomTransport:
 
     def all(self) -> dict[int, int]:
         """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
-        elsewhere = self._hub.elsewhere
-        if elsewhere is None:
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None:
             return {HERE: 0}
-        others = {each.bit: each.node for each in elsewhere.others() if each.bit and internode.ROOMS in each.knows}
-        return {HERE: elsewhere.node, **others}
+        others = {each.bit: each.node for each in remote_nodes.others() if each.bit and internode.ROOMS in each.knows}
+        return {HERE: remote_nodes.node, **others}
 
     def ranked(self, key: str) -> list[int]:
         """Order the nodes by rendezvous hashing of ``key``. Nodes that see the same cluster get the same order."""
@@ -72,7 +72,9 @@ class RoomTransport:
         """Send a message from a room to the gateway of ``session``. Return False if no node has the session."""
         hub, node = self._hub, HERE
         if session not in hub.sessions:
-            node = HERE if hub.elsewhere is None else hub.elsewhere.find(realm, Target(internode.SESSION, session))
+            node = (
+                HERE if hub.remote_nodes is None else hub.remote_nodes.find(realm, Target(internode.SESSION, session))
+            )
             if node == HERE:
                 return False
         self.tell(node, realm, Target(internode.ROOM, room, text=session, node=node), message)
@@ -82,8 +84,8 @@ class RoomTransport:
         """Send a one-way message to ``node``. It is lost if the link fails."""
         if node == HERE:
             self._parts.told(HERE, realm, target, message)
-        elif self._hub.elsewhere is not None:
-            self._hub.elsewhere.tell(realm, target, message, sender, None)
+        elif self._hub.remote_nodes is not None:
+            self._hub.remote_nodes.tell(realm, target, message, sender, None)
 
     async def ask(self, node: int, realm: str, question: Question, answer: type[T], turns: int = 1) -> T:
         """Send a request to ``node``, and return its response as type ``answer``.
@@ -96,8 +98,8 @@ class RoomTransport:
         if node == HERE:
             found: T = await self._parts.answer(realm, question)  # type: ignore[assignment]  # depends on the request
             return found
-        elsewhere = self._hub.elsewhere
-        if elsewhere is None or node not in self.all():
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None or node not in self.all():
             raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
         asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
         reply: Deferred[Message | None] = Deferred()
@@ -109,7 +111,7 @@ class RoomTransport:
 
         silent = errors.DeadlineExceeded(f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)")
         late = self._hub.wheel.after(timeout_s, lambda: heard(Failure(silent)))
-        forget = elsewhere.pull(node, realm, Target(internode.ROOM, node=node), asked, None, heard)
+        forget = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), asked, None, heard)
         try:
             received = await reply
         finally:

@@ -46,7 +46,7 @@ def _try_next_provider(
     hub: Hub, far: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, asked: Message
 ) -> None:
     """Pass a declined call to another local provider, or failing that to another node."""
-    registration, caller, elsewhere = pending.registration, pending.caller, hub.elsewhere
+    registration, caller, remote_nodes = pending.registration, pending.caller, hub.remote_nodes
     assert registration is not None
     pending.passed += (pending.provider,)
     while True:
@@ -59,7 +59,7 @@ def _try_next_provider(
             pending.passed += (following.session,)
         else:
             return
-    if caller is not None and elsewhere is not None:
+    if caller is not None and remote_nodes is not None:
         message = structs.replace(asked, seq=pending.seq)
         left_s = pending.until - hub.clock.seconds()
         if far.pull(caller, message, asked.name, left_s, pending.nodes, False):
@@ -83,7 +83,7 @@ class ProcedureRouter:
 
     def may_be_registered(self, name: str) -> bool:
         """Return False if it is certain that no session, in any realm, has a registration that matches ``name``."""
-        return name in self._registered or ANY_PATTERN in self._registered or self._hub.elsewhere is not None
+        return name in self._registered or ANY_PATTERN in self._registered or self._hub.remote_nodes is not None
 
     # --- callers --------------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class ProcedureRouter:
         authorize(session, "call", "procedure", wanted)
         if wanted != message.name:
             authorize(session, "call", "procedure", message.name)  # the provider chooses its handler by this name
-        if hub.elsewhere is not None and self.far.pull(session, message, wanted, deadline_s):
+        if hub.remote_nodes is not None and self.far.pull(session, message, wanted, deadline_s):
             return
         local, registration = self.find(session.realm, wanted, message)
         if local is not None:
@@ -160,7 +160,7 @@ class ProcedureRouter:
         hub = self._hub
         name = message.name
         names.check_name(name)
-        guard = hub.doors.get(name.partition(".")[0])
+        guard = hub.guards.get(name.partition(".")[0])
         if guard is None or any(field in TARGETS for field in message.fields or ()):
             raise errors.Denied(names.RESERVED)
         guard(session, name)
@@ -212,7 +212,7 @@ class ProcedureRouter:
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
         """Call the user or session that ``message`` names. Raises ``RelayError``."""
-        if self._hub.elsewhere is not None and self.far.pull_session(session, message, deadline_s):
+        if self._hub.remote_nodes is not None and self.far.pull_session(session, message, deadline_s):
             return
         there = targets(session, message.fields or {}, "call", message.name)
         if not there:
@@ -329,11 +329,11 @@ class ProcedureRouter:
                 f"at most {limits.patterns_max} registered patterns per session (limits.patterns_max)"
             )
         self.provide(session, name, prefix, options)
-        if self._hub.elsewhere is None:
+        if self._hub.remote_nodes is None:
             self._hub.answer(session, message.seq)
         else:
             self.answering[session] += 1
-            self._hub.elsewhere.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
+            self._hub.remote_nodes.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
 
     def revoke(self, session: Session, key: str, why: str) -> bool:
         """Remove a registration and notify its client. Return False if it does not exist or the client cannot be told.
@@ -359,8 +359,8 @@ class ProcedureRouter:
         realm = session.realm
         key = key_of(name, prefix)
         procedure = realm.procedures.get(key)
-        if self._hub.elsewhere is not None and since_ms is None:
-            check_policy(name, self._hub.elsewhere.policy(realm.name, key), options.policy)
+        if self._hub.remote_nodes is not None and since_ms is None:
+            check_policy(name, self._hub.remote_nodes.policy(realm.name, key), options.policy)
         if procedure is None:
             procedure = realm.procedures[key] = Procedure(name, options.policy, prefix)
             if procedure.pattern:
@@ -458,7 +458,7 @@ def _registered(procedures: ProcedureRouter, session: Session, message: Message,
         del procedures.answering[session]
     hub, registration = session.hub, session.registrations.get(key)
     single = registration is not None and registration.procedure.policy == "single"
-    if single and hub.elsewhere is not None and hub.elsewhere.prevails(session.realm.name, key):
+    if single and hub.remote_nodes is not None and hub.remote_nodes.prevails(session.realm.name, key):
         procedures.withdraw(session, key)
         hub.refuse(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
     else:

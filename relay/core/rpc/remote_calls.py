@@ -59,9 +59,9 @@ class OutboundRemoteCall(PendingCall):
 
     def ask(self, node: int) -> None:
         """Send the call to ``node``."""
-        elsewhere = self.hub.elsewhere
-        assert elsewhere is not None
-        self._stop = elsewhere.pull(
+        remote_nodes = self.hub.remote_nodes
+        assert remote_nodes is not None
+        self._stop = remote_nodes.pull(
             node, self.caller.realm.name, self._target, self._asked, self.caller,
             lambda reply: self._on_response(node, reply),
         )
@@ -125,7 +125,7 @@ class InboundRemoteCall(RoutedCall):
         """Send a response to the caller's node."""
         self._reply(message)
 
-    def go_on(self, part: Message | None = None) -> None:
+    def proceed(self, part: Message | None = None) -> None:
         """Forward the next chunk, or cancel the call if ``part`` is None. A chunk that cannot be sent fails the call.
         """
         if part is None:
@@ -153,22 +153,22 @@ class RemoteCallRouter:
             passed: A bitmask of nodes that turned out to have no provider.
             here: Whether to consider this node's providers.
         """
-        elsewhere, realm = self._hub.elsewhere, session.realm
+        remote_nodes, realm = self._hub.remote_nodes, session.realm
         offer = self._procedures.offer if here else _no_offer
-        assert elsewhere is not None
+        assert remote_nodes is not None
         if wanted in self._hub.local:
             return False
         own = offer(realm, wanted, message)
-        if message.flags & kinds.MORE and own is not None and not elsewhere.knows(internode.PARTS):
+        if message.flags & kinds.MORE and own is not None and not remote_nodes.knows(internode.PARTS):
             return False
-        first = elsewhere.choose(realm.name, wanted, own, message, passed)
+        first = remote_nodes.choose(realm.name, wanted, own, message, passed)
         if not first:
             return False
 
         def retry(node: int) -> bool:
             nonlocal passed
             passed |= node
-            node = elsewhere.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
+            node = remote_nodes.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
             if node:
                 pull.ask(node)
             elif offer(realm, wanted, message) is None and not (here and self._hub.local_unknown is not None):
@@ -185,15 +185,15 @@ class RemoteCallRouter:
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> bool:
         """Call a user or session on another node. Return False if the target is local or cannot be found."""
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
         fields = message.fields
-        assert elsewhere is not None and fields is not None
+        assert remote_nodes is not None and fields is not None
         if fields.get(kinds.SESSION, "") in self._hub.sessions:
             return False
         target = target_of(session, message, "call")
         if target.what == internode.USER and targets(session, fields, "call", message.name):
             return False
-        nodes = elsewhere.find(session.realm.name, target)
+        nodes = remote_nodes.find(session.realm.name, target)
         if not nodes:
             return False
         target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
@@ -210,7 +210,7 @@ class RemoteCallRouter:
                 except errors.RelayError as error:
                     self._hub.refuse(session, message, error)
                 return True
-            nodes = elsewhere.find(session.realm.name, target, passed)
+            nodes = remote_nodes.find(session.realm.name, target, passed)
             if nodes:
                 pull.ask(nodes & -nodes)
             return bool(nodes)
@@ -241,8 +241,8 @@ class RemoteCallRouter:
         self, session: Session, message: Message, target: Target, deadline_s: float, retry: Callable[[int], bool]
     ) -> OutboundRemoteCall:
         fields = self._hub.forwarded(message.fields, FORWARDED | {kinds.PROVIDER}, session)
-        elsewhere = self._hub.elsewhere
-        if message.flags & kinds.MORE and elsewhere is not None and not elsewhere.knows(internode.PARTS):
+        remote_nodes = self._hub.remote_nodes
+        if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.knows(internode.PARTS):
             raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
         flags = message.flags & ASKED_FLAGS
         asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)

@@ -42,7 +42,7 @@ class StickyRoutes:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        hub.doors[OWN] = _allow_all
+        hub.guards[OWN] = _allow_all
         hub.local |= {f"{OWN}.bind": self, f"{OWN}.unbind": self}
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
@@ -71,7 +71,7 @@ class StickyRoutes:
         name, realm = variant(BOUND, key, procedure.key), session.realm.name
         taken = errors.Conflict(f"another provider of {procedure.name} has bound the key {key}")
         if key not in registration.keys:
-            if key in procedure.bound or (hub.elsewhere is not None and hub.elsewhere.policy(realm, name)):
+            if key in procedure.bound or (hub.remote_nodes is not None and hub.remote_nodes.policy(realm, name)):
                 raise taken
             limit = hub.config.limits.routes_max
             if sum(len(each.keys) for each in session.registrations.values()) >= limit:
@@ -79,7 +79,7 @@ class StickyRoutes:
             self.bind(registration, key, int(hub.wall() * 1000))
 
         def confirm() -> None:
-            if hub.elsewhere is not None and hub.elsewhere.prevails(realm, name):
+            if hub.remote_nodes is not None and hub.remote_nodes.prevails(realm, name):
                 self.unbind(registration, key)
                 answer.fail(taken)
             else:
@@ -88,10 +88,10 @@ class StickyRoutes:
         self._when_announced(confirm)
 
     def _when_announced(self, function: Callable[[], object]) -> None:
-        if self._hub.elsewhere is None:
+        if self._hub.remote_nodes is None:
             function()
         else:
-            self._hub.elsewhere.when_told(function)
+            self._hub.remote_nodes.when_told(function)
 
     def bind(self, registration: Registration, key: str, since_ms: int) -> None:
         """Route calls with ``key`` to ``registration``.

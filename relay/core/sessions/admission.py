@@ -67,7 +67,7 @@ class ConnectionAdmission:
         self.identify = identify
         self.connections: dict[Connection, None] = {}
         self.addresses = AddressCounter()
-        self.on_turned_away: Callable[[str, str, int], None] | None = None
+        self.on_rejected: Callable[[str, str, int], None] | None = None
         """Called with the address, listener and close reason of each rejected connection."""
         self.on_closed: Callable[[IPeer, Session | None, int, str], None] | None = None
         """Called with the peer, session, close reason and text of each connection that the server closes."""
@@ -86,7 +86,7 @@ class ConnectionAdmission:
         limits = self.hub.config.limits
         if self._stopping:
             return self._refused(kinds.UNAVAILABLE, address, listener)
-        if len(self.connections) + self.addresses.elsewhere >= limits.connections_max:
+        if len(self.connections) + self.addresses.in_other_workers >= limits.connections_max:
             return self._refused(kinds.LIMIT, address, listener)
         networks = self._networks.get(listener)
         if networks is not None and not networks.admits(address):
@@ -104,12 +104,12 @@ class ConnectionAdmission:
         if self._stopping:
             # It was admitted before shutdown began and was still in protocol detection.
             self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
-        elif self.hub.elsewhere is not None and not self.hub.elsewhere.meeting.over:
+        elif self.hub.remote_nodes is not None and not self.hub.remote_nodes.meeting.over:
             connection.asked = True
             peer.pause("meeting")
-            if self.hub.moves is not None:
-                self.hub.moves.resumes.holds(connection, self.hub.config.timing.handshake_timeout_s)
-            self.hub.elsewhere.meeting.after(partial(self._cluster_ready, connection))
+            if self.hub.migrations is not None:
+                self.hub.migrations.resumes.holds(connection, self.hub.config.timing.handshake_timeout_s)
+            self.hub.remote_nodes.meeting.after(partial(self._cluster_ready, connection))
         elif self.hub.hooks.accept is not None:
             self._run_accept_hook(connection, self.hub.hooks.accept)
         return connection
@@ -120,7 +120,7 @@ class ConnectionAdmission:
             return
         connection.peer.resume("meeting")
         if self.hub.hooks.accept is None:
-            connection.go_on()
+            connection.proceed()
         else:
             self._run_accept_hook(connection, self.hub.hooks.accept)
 
@@ -132,7 +132,7 @@ class ConnectionAdmission:
             connection.refuse(error)
             return
         if result is None:
-            connection.go_on()
+            connection.proceed()
             return
         connection.asked = True
         connection.peer.pause("accept")
@@ -140,7 +140,7 @@ class ConnectionAdmission:
         async def wait() -> None:
             await result
             connection.peer.resume("accept")
-            connection.go_on()
+            connection.proceed()
 
         def refuse(failure: Failure) -> None:
             connection.refuse(failure.value)
@@ -169,8 +169,8 @@ class ConnectionAdmission:
 
     def _refused(self, reason: int, address: str, listener: str) -> int:
         self.metrics.refused[kinds.CLOSE_REASONS[reason][0]] += 1
-        if self.on_turned_away is not None:
-            self.on_turned_away(address, listener, reason)
+        if self.on_rejected is not None:
+            self.on_rejected(address, listener, reason)
         return reason
 
     # --- the listeners --------------------------------------------------------------------------------------------
@@ -247,10 +247,10 @@ class ConnectionAdmission:
         expires_at = session.identity.expires_at
         left_ms = None if expires_at is None else max(0, int((expires_at - self.hub.wall()) * 1000))
         reply = write(kinds.REPLY, {"user": session.user, "expires_in_ms": left_ms}, message.seq)
-        if self.hub.elsewhere is None:
+        if self.hub.remote_nodes is None:
             session.send(reply)
         else:
-            self.hub.elsewhere.when_told(lambda: session.send(reply))
+            self.hub.remote_nodes.when_told(lambda: session.send(reply))
 
     # --- shutdown -------------------------------------------------------------------------------------------------
 
@@ -258,7 +258,7 @@ class ConnectionAdmission:
         """Return the connections that have a session or are being authenticated."""
         return [each for each in self.connections if each.state in (CHECKING, OPEN)]
 
-    def send_away(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
+    def disconnect(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
         """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""
         connection.close(kinds.DRAIN, text, int(after_s * 1000), to)
 
@@ -284,7 +284,7 @@ class ConnectionAdmission:
         If sessions migrate, clients reconnect immediately. The disconnects are then paced to the rate at which other
         nodes take over the sessions, so that clients do not time out waiting for them.
         """
-        clock, moves, timing = self.hub.clock, self.hub.moves, self.hub.config.timing
+        clock, moves, timing = self.hub.clock, self.hub.migrations, self.hub.config.timing
         if moves is not None and not (timing.handover_s and moves.has_heirs()):
             moves = None
         over_s = longest_s = timing.drain_s or 0.0
@@ -293,7 +293,7 @@ class ConnectionAdmission:
             over_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
 
         def leave(connection: Connection, left_s: float) -> None:
-            self.send_away(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
+            self.disconnect(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
 
         disconnects = GradualDisconnect(clock, self.connections, over_s, leave)
         if moves is None:

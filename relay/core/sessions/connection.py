@@ -128,7 +128,7 @@ class Connection(TimerEntry):
             else:
                 self._early.append(message)
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         """Process the frames that were buffered during admission or authentication."""
         self.asked = False
         early, self._early = self._early, None
@@ -173,7 +173,7 @@ class Connection(TimerEntry):
         self._gate.metrics.frames_out[kinds.GOODBYE] += 1
         peer = self.peer
         peer.send(peer.encode(write(kinds.GOODBYE, goodbye)), None, CONTROL)
-        awaited = reason == kinds.DRAIN and self._gate.hub.moves is not None
+        awaited = reason == kinds.DRAIN and self._gate.hub.migrations is not None
         self._leave(f"{name}: {text}" if text else name, reconnect, away_for(reason), awaited)
         peer.close(reason, text)
 
@@ -259,8 +259,8 @@ class Connection(TimerEntry):
                 if self._gate.draining.turns_away(self, session.identity):
                     return
                 self._gate.sessions.resume(session, self, hello)
-                if self._gate.hub.moves is not None:
-                    self._gate.hub.moves.resumes.note(session)
+                if self._gate.hub.migrations is not None:
+                    self._gate.hub.migrations.resumes.note(session)
                 self._opened(session, hello)
                 return
             if _fetch_session(self, hello, hello.resume):
@@ -328,14 +328,14 @@ class Connection(TimerEntry):
         """
         if self._gate.draining.turns_away(self, identity):
             return
-        elsewhere = self._gate.hub.elsewhere
-        if elsewhere is not None and not fetched and not expected and _fetch_device_session(self, identity, hello):
+        remote_nodes = self._gate.hub.remote_nodes
+        if remote_nodes is not None and not fetched and not expected and _fetch_device_session(self, identity, hello):
             return
         placed = isinstance(hello, Login) and hello.device  # such a device ID is unique even without a user
-        if elsewhere is not None and (identity.user or placed) and not expected:
+        if remote_nodes is not None and (identity.user or placed) and not expected:
             # The user must be reachable from every node by the time the client gets its welcome.
             self.peer.pause("cluster")
-            elsewhere.expect(
+            remote_nodes.expect(
                 identity.realm, identity.user, identity.device or hello.device,
                 self._gate.hub.config.auth.duplicate_device == "refuse",
                 partial(self._identified, identity, hello, True),
@@ -366,7 +366,7 @@ class Connection(TimerEntry):
             self._gate.hub.wheel.add(self, self._half_s)
         else:
             self.cancel()
-        self.go_on()
+        self.proceed()
 
     # --- open -----------------------------------------------------------------------------------------------------
 
@@ -435,7 +435,7 @@ class LossyConnection(Connection):
 def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool:
     """Request the session to be resumed from another node. Return False if no request was made."""
     gate, peer = connection._gate, connection.peer
-    if gate.hub.moves is None or peer.machine is not None:
+    if gate.hub.migrations is None or peer.machine is not None:
         return False
 
     def done(found: Session | None) -> None:
@@ -449,7 +449,7 @@ def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool
             gate.sessions.resume(session, connection, hello)
             connection._opened(session, hello)
 
-    if not gate.hub.moves.fetch(
+    if not gate.hub.migrations.fetch(
         TakeoverRequest(wanted.session, hash_of(wanted.secret), wanted.received), done, connection
     ):
         return False
@@ -464,7 +464,7 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
     """
     gate, peer = connection._gate, connection.peer
     device = identity.device or hello.device
-    if gate.hub.moves is None or not device:
+    if gate.hub.migrations is None or not device:
         return False
 
     def done(found: Session | errors.RelayError | None) -> None:
@@ -481,7 +481,7 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
     if replicated is not None:
         if not replicated.find(wanted, goes_on, done):
             return False
-    elif not goes_on or not gate.hub.moves.fetch(TakeoverRequest(device=wanted), done, connection):
+    elif not goes_on or not gate.hub.migrations.fetch(TakeoverRequest(device=wanted), done, connection):
         return False
     peer.pause("cluster")
     return True

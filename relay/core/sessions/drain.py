@@ -126,7 +126,7 @@ class Drain:
         if self._disconnects is not None:
             self._disconnects.cancel()
         self._disconnects = GradualDisconnect(
-            gate.hub.clock, remaining, over_s, lambda each, _: gate.send_away(each, ELSEWHERE, to)
+            gate.hub.clock, remaining, over_s, lambda each, _: gate.disconnect(each, ELSEWHERE, to)
         )
 
     def cancel(self) -> None:
@@ -154,7 +154,7 @@ class Drain:
         """Verify an authenticated client's claim to be an operator. Return True if the client was rejected."""
         if connection not in self.spared:
             return False
-        guards = map(self._admission.hub.doors.get, OPERATOR_NAMESPACES)
+        guards = map(self._admission.hub.guards.get, OPERATOR_NAMESPACES)
         if any(isinstance(each, SystemProcedureGuard) and each.opens_to(identity, connection.peer) for each in guards):
             return False
         self.spared.remove(connection)

@@ -182,8 +182,8 @@ class SessionManager:
                 session.unacked = None
             elif session.unacked is None:
                 session.unacked = deque()
-        if self._hub.moves is not None and session.memory is not None:
-            self._hub.moves.lasts(session, peer.dialect)
+        if self._hub.migrations is not None and session.memory is not None:
+            self._hub.migrations.lasts(session, peer.dialect)
         self.stored.attached(session)
         if self.stored.replicated is not None:
             self.stored.replicated.attached(session)
@@ -398,8 +398,8 @@ class SessionManager:
         _drop_realm(self._hub, session.realm)
         del self._hub.sessions[session.id]
         self.proofs.unwatch(session)
-        if self._hub.moves is not None:
-            self._hub.moves.forgotten(session)
+        if self._hub.migrations is not None:
+            self._hub.migrations.forgotten(session)
 
     # --- identity -------------------------------------------------------------------------------------------------
 
@@ -484,9 +484,9 @@ class SessionManager:
 
 
 def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:
-    if hub.on_occurrence is not None:
+    if hub.on_lifecycle_event is not None:
         at_ms = int(hub.wall() * 1000)
-        hub.on_occurrence(
+        hub.on_lifecycle_event(
             LifecycleEvent(
                 event, session.realm.name, at_ms, user=session.user, session=session.id, device=session.device,
                 reason=reason,

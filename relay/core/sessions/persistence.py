@@ -340,8 +340,8 @@ class SessionPersistence:
             self._hub.flusher.at_turn_end(self.submit)
             if self._store is not None:
                 self._hub.on_sent += (self._sent,)
-                if self._hub.moves is not None:
-                    self._hub.moves.source.when_stored = self._then.append
+                if self._hub.migrations is not None:
+                    self._hub.migrations.source.when_stored = self._then.append
         self._changed[stored] = None
         if stored.session.peer is not None:
             self._hold(stored.session)
@@ -369,8 +369,8 @@ class SessionPersistence:
         changed, self._changed = self._changed, {}
         held, self._held = self._held, {}
         then, self._then = self._then, []
-        if self._hub.moves is not None:
-            self._hub.moves.source.when_stored = None
+        if self._hub.migrations is not None:
+            self._hub.migrations.source.when_stored = None
         number = self._batch
         self._batch += 1
         frames: dict[int, bytes] = {}
@@ -458,8 +458,8 @@ class SessionPersistence:
             self.wills.restore(session, delay_s, due_at, decode_frame(will))
         self._count += 1
         session.stored = PersistentSession(self, session, found.dialect, found.number)
-        if self._hub.moves is not None:
-            self._hub.moves.lasts(session, found.dialect)
+        if self._hub.migrations is not None:
+            self._hub.migrations.lasts(session, found.dialect)
         session.stored.restored(found, state.away_s, int(now_ms + left_s * 1000))
         self._sessions.proofs.watch(session)
         return session if self._sessions.rights.review(session) else None

@@ -87,10 +87,10 @@ class ReplicatedSessions:
         machine = session.peer.machine
         if machine is None:
             return
-        if machine.changes_words:
+        if machine.wills_change:
             line: Any = machine.line
             line.told = partial(self.will_changed, session)
-        if session in self._wills or any(machine.last_words()):
+        if session in self._wills or any(machine.will_messages()):
             self.will_changed(session)
 
     def stored(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
@@ -211,8 +211,8 @@ class ReplicatedSessions:
             else:
                 done(None)
 
-        assert self._hub.moves is not None
-        if not self._hub.moves.fetch(TakeoverRequest(device=device), fetched):
+        assert self._hub.migrations is not None
+        if not self._hub.migrations.fetch(TakeoverRequest(device=device), fetched):
             fetched(self._here(device))
 
     # --- ISessionHolder ---------------------------------------------------------------------------------------------

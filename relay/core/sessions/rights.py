@@ -230,7 +230,7 @@ class SessionRights:
             if not isinstance(call, HandlerCall) or not call.name.startswith("$"):
                 continue
             try:
-                self._hub.doors[call.name.partition(".")[0]](session, call.name)
+                self._hub.guards[call.name.partition(".")[0]](session, call.name)
             except errors.RelayError as error:
                 call.abort(error)
 

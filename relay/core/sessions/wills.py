@@ -10,7 +10,7 @@ through the ``before_message`` and ``before_publish`` hooks, and therefore the e
 
 In relay's protocol, a client sets its will with a ``will`` frame. The will lasts until the session ends, or the client
 says goodbye or clears it. Without ``delay_ms``, it is published when the session ends. For other protocols, the adapter
-supplies the wills through ``last_words``.
+supplies the wills through ``will_messages``.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Wills:
 
     def check(self, identity: Identity, peer: IPeer) -> None:
         """Raise ``Denied`` if a will in a third-party protocol's login targets a channel that it may not publish to."""
-        for _, message in peer.machine.last_words() if peer.machine is not None else ():
+        for _, message in peer.machine.will_messages() if peer.machine is not None else ():
             require(identity.permissions, "publish", "channel", message.name)
 
     def lost(self, session: Session, peer: IPeer) -> None:
@@ -119,7 +119,7 @@ class Wills:
 
     def _wills_of(self, session: Session, peer: IPeer) -> Iterable[tuple[float, Message]]:
         if peer.machine is not None:
-            return peer.machine.last_words()
+            return peer.machine.will_messages()
         will = self._left.get(session)
         return () if will is None else (will,)
 

@@ -89,7 +89,7 @@ class MetaProcedure:
 
 def add_procedures(hub: Hub, router: Router) -> None:
     """Register the meta procedures, their access check and the meta event topics."""
-    hub.doors[OWN] = door
+    hub.guards[OWN] = door
     asked: dict[str, Callable[..., Answer]] = {
         "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
         "session.list": lambda caller, roles=None: [number(each.id) for each in sessions_of(caller.realm, roles)],

@@ -28,7 +28,7 @@ from relay.dialects.http_streaming import HttpStreamProtocol
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Welcome, read
-from relay.wire.internode import COMMANDS, Target
+from relay.wire.internode import Target
 from relay.wire.message import Message
 
 SECRET_BYTES: Final = 18
@@ -42,7 +42,7 @@ def target_of(address: str) -> tuple[str, Target]:
     """Parse the session address issued to a client into a realm and a target."""
     secret, _, place = address.partition(SEPARATOR)
     session, _, realm = place.partition(SEPARATOR)
-    return realm, Target(COMMANDS, session, text=secret)
+    return realm, Target.for_commands(session, secret)
 
 
 class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):

@@ -51,7 +51,7 @@ class CentrifugeProtocol(DialectProtocol):
     """Translates between a Centrifuge client and the core. Subclasses choose the encoding by setting ``form``."""
 
     form: ClassVar[Encoding]
-    ends_apart = True
+    uses_expire_at = True
     answers_pings = True
     """Whether the client answers pings."""
     address = ""

@@ -297,7 +297,7 @@ class MqttProtocol(DialectProtocol):
     def knows(self, memory: SessionState) -> bool:
         return isinstance(memory, MqttSessionState)
 
-    def last_words(self) -> Iterable[tuple[float, Message]]:
+    def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the will message, if there is one."""
         return () if self._will is None else (self._will,)
 

@@ -56,7 +56,7 @@ class WampProtocol(DialectProtocol):
     """
 
     declines = True
-    changes_words = True
+    wills_change = True
     common = MESSAGE
 
     form: ClassVar[serializers.Serializer]
@@ -272,9 +272,9 @@ class WampProtocol(DialectProtocol):
             return "takes no streamed calls"
         return "" if self.takes(seal_of(message)) else "does not support this payload passthru mode"
 
-    def last_words(self) -> Iterable[tuple[float, Message]]:
+    def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the client's testaments, which are published even after a GOODBYE."""
-        return self.own.last_words()
+        return self.own.will_messages()
 
     def close_code(self, reason: int) -> int:
         """Return the WebSocket close code: 1001 if the client should reconnect, and otherwise 1000.

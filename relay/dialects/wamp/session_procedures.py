@@ -109,7 +109,7 @@ class SessionProcedures:
             self.wamp.refuse(Call, message.request, errors.URIS[error.code], str(error))
             return NOTHING
 
-    def last_words(self) -> list[tuple[float, Message]]:
+    def will_messages(self) -> list[tuple[float, Message]]:
         """Return each testament with its delay in seconds."""
         return [(SCOPES[scope], message) for scope, message in self.testaments]
 

@@ -88,7 +88,7 @@ class FileHttpApi:
                 raise HttpError(412, "uploads use tus; send Tus-Resumable: 1.0.0", [(b"Tus-Version", VERSION)])
             response = await handler(request)
         except HttpError as refused:
-            raise HttpError(refused.status, refused.sentence, [*refused.headers, *common]) from None
+            raise HttpError(refused.status, refused.message, [*refused.headers, *common]) from None
         except errors.RelayError as error:
             status = next((status for kind, status in STATUSES if isinstance(error, kind)), 500)
             status = 503 if error.temporary and status in (413, 500) else status

@@ -108,7 +108,7 @@ class ProxyFrontend(HttpFactory):
     def _answer(self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError) -> HttpExchange:
         async def give(request: Request) -> Response:
             if isinstance(answer, HttpError):
-                raise HttpError(answer.status, answer.sentence)
+                raise HttpError(answer.status, answer.message)
             return answer
 
         self._own = Route("", "", give)

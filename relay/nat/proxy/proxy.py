@@ -144,7 +144,7 @@ class Proxy:
                 yield pool, backend
         yield from (each for each in self.leaving if each[1].active)
 
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """Return the number of requests in flight, excluding upgraded connections."""
         return sum(backend.active for _, backend in self.backends()) - self.spliced
 

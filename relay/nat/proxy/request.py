@@ -107,7 +107,7 @@ class RequestForwarder:
         """Release the backend after the client has disconnected."""
         self._release_backend(False)
 
-    def patience_s(self) -> float | None:
+    def timeout_s(self) -> float | None:
         """Return the timeout for the current phase of the request."""
         if self._link is None:
             return self._proxy.options.connect_s

@@ -44,13 +44,15 @@ class BridgeService(NodeService):
         self._sources: list[Source] = []
         self._sinks: list[Sink] = []
         self._outboxes: dict[str, OutboxFeed] = {}
-        self._keep: Callable[[str, BrokerRecord, str], None] = self._take if node.keeps_data else self._hand_over
+        self._keep: Callable[[str, BrokerRecord, str], None] = self._take if node.owns_data else self._hand_over
         if node.place is not None:
-            self._work().take("bridged", tuple[str, BrokerRecord, str], lambda worker, told, answer: self._take(*told))
+            self._work().register(
+                "bridged", tuple[str, BrokerRecord, str], lambda worker, told, answer: self._take(*told)
+            )
         for number, bridge in enumerate(node.config.bridges):
             for sink in bridge.sinks:
                 self._add_sink(sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
-            for source in bridge.sources if node.keeps_data else ():
+            for source in bridge.sources if node.owns_data else ():
                 core = self._core
                 intake = RecordImporter(source, number, KINDS[bridge.kind], core.hub, core.access, core.router.queues)
                 self._sources.append(Source(source, self._site(bridge, source), module_of(bridge.kind), intake.take))
@@ -67,7 +69,7 @@ class BridgeService(NodeService):
             core.router.channels.groups.tap(partial(self._published, config.name, outgoing))
         elif config.events:
             node[WebhookService].add_observer(partial(self._occurred, config.name, outgoing))
-        if not node.keeps_data:
+        if not node.owns_data:
             return
         bell, counts = Wakeup(node.reactor), DeliveryCounts()
         feed: Feed
@@ -96,7 +98,7 @@ class BridgeService(NodeService):
         self._outboxes[sink].take(record, _now_ms(), client)
 
     def _hand_over(self, sink: str, record: BrokerRecord, client: str) -> None:
-        self._work().tell(0, "bridged", (sink, record, client))
+        self._work().notify(0, "bridged", (sink, record, client))
 
     def _work(self) -> Any:
         from relay.node.workers.links import WorkerLinkService

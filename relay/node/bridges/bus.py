@@ -42,7 +42,7 @@ class BusService(LeaderlessStatus, NodeService):
         self._bus = BusConnection(config, site, module_of(config.kind), number, options.room)
         self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
         self._exchange = self._connector.exchange
-        self._bus.links.use(self._exchange.neighbours)
+        self._bus.links.use(self._exchange.peers)
         self.collectors = (
             MessageCollector(self._exchange, self._connector.migrations),
             BrokerCollector("bus", [self._bus]),

@@ -84,7 +84,7 @@ class RedisService(LeaderlessStatus, NodeService):
         number = int.from_bytes(os.urandom(6), "big")
         return RedisTransport(
             number, stores.connect, stores.names, node.reactor, os.urandom, options.room, config.silent_s,
-            config.nodes_max, {history.told_at.encode(): heard}, place.hears,
+            config.nodes_max, {history.broadcast_channel.encode(): heard}, place.hears,
         )  # fmt: skip
 
     def _followed(self, known: Iterable[Place]) -> Iterator[Place]:
@@ -104,7 +104,7 @@ class RedisService(LeaderlessStatus, NodeService):
         """Create the message exchange on top of ``links``."""
         options = options_for(self._config.messages, TOLD_S, node.config.limits.frame_bytes_max)
         connector = NodeConnector(node, links.node, links.node, links, options, features=(FEATURE,))
-        links.use(connector.exchange.neighbours)
+        links.use(connector.exchange.peers)
         return connector
 
     def seen(self) -> ClusterShown:

@@ -49,7 +49,7 @@ class RegistryService(NodeService):
             self._providers.append(provider)
         self.collectors = (ServiceCollector(self._providers),)
         self._follows: Poller | None = None
-        if section.config_key and node.file is not None and node.keeps_data:
+        if section.config_key and node.file is not None and node.owns_data:
             source = RemoteConfig(section, node.config.data, catalog, node.file.reload)  # type: ignore[arg-type]  # checked
             self._follows = Poller(LOOKING, source.follow, section.look_s, reactor)
 

@@ -55,11 +55,11 @@ class WebhookService(NodeService):
         """Apply the new webhooks. Events are collected only if needed, and other workers forward them to the primary.
         """
         core = self._node[CoreService]
-        if not self._node.keeps_data:
+        if not self._node.owns_data:
             from relay.node.workers.links import WorkerLinkService
 
             tell = partial(WorkerLinkService.occurred, self._node)
-            core.hub.on_occurrence = tell if config.webhooks or self._others else None
+            core.hub.on_lifecycle_event = tell if config.webhooks or self._others else None
             return
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
@@ -76,17 +76,17 @@ class WebhookService(NodeService):
                 self.webhooks.startService()
         takers = [*self._others, *([self.webhooks.take] if self.webhooks else ())]
         hub = core.hub
-        hub.on_occurrence = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
+        hub.on_lifecycle_event = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
 
     def shown(self) -> tuple[WebhookShown, ...]:
         """Describe all webhooks for the admin API."""
         return tuple(map(_shown, self.webhooks or ()))
 
-    def hurry(self, realm: str, name: str) -> None:
+    def retry_now(self, realm: str, name: str) -> None:
         """Send a webhook's pending events now, without waiting for the retry delay."""
         for each in self.webhooks or ():
             if (each.config.realm, each.config.name) == (realm, name):
-                each.hurry()
+                each.retry_now()
 
 
 def _tell(takers: list[Callable[[LifecycleEvent], None]], occurrence: LifecycleEvent) -> None:

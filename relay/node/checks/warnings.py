@@ -10,7 +10,14 @@ from collections.abc import Iterator
 from twisted.logger import Logger
 
 from relay.config import Config, Listener
-from relay.core.auth.chain import IF_ALONE, KINDS, anonymous_on, asks_anonymous, elsewhere, proofs
+from relay.core.auth.chain import (
+    IF_ALONE,
+    KINDS,
+    anonymous_on,
+    asks_anonymous,
+    credential_settings,
+    external_credential_setting,
+)
 from relay.core.authorization import explicit_patterns
 from relay.core.hub import PRIVATE
 from relay.core.permissions import Permissions
@@ -46,7 +53,11 @@ def _refused(config: Config) -> Iterator[str]:
     auth = config.auth
     if any(each.anonymous is not None for each in config.listeners):
         return  # anonymous access was chosen listener by listener
-    if IF_ALONE in auth.order and auth.anonymous.enabled and not asks_anonymous(auth, not elsewhere(config)):
+    if (
+        IF_ALONE in auth.order
+        and auth.anonymous.enabled
+        and not asks_anonymous(auth, not external_credential_setting(config))
+    ):
         order = ", ".join(KINDS)
         yield (
             f"anonymous sessions are refused, because {_proofs(config)[0]} is configured. To allow them, set "
@@ -88,7 +99,8 @@ def _private_channels(config: Config) -> Iterator[str]:
 
 def _proofs(config: Config) -> list[str]:
     """Return the names of the configured settings that authenticate users."""
-    return [f"auth.{each}" for each in proofs(config.auth)] + [each for each in (elsewhere(config),) if each]
+    external = external_credential_setting(config)
+    return [f"auth.{each}" for each in credential_settings(config.auth)] + ([external] if external else [])
 
 
 def _proxies(config: Config) -> Iterator[str]:

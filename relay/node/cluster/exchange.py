@@ -39,10 +39,10 @@ class NodeConnector:
         core = node[CoreService]
         hub = core.hub
         local = LocalNode(hub, core.router, core.sessions, core.prefix)
-        self.migrations = local.moves
+        self.migrations = local.migrations
         self.exchange = MessageExchange(
             number, boot, core.prefix, local, links, node.reactor, hub.wheel,
-            hub.flusher.at_turn_end, lambda: hub.on_occurrence is not None, random.random, options,
+            hub.flusher.at_turn_end, lambda: hub.on_lifecycle_event is not None, random.random, options,
         )  # fmt: skip
         self._shared_tables = shared_tables
         self._features = features

@@ -66,7 +66,7 @@ class MeshService(NodeService):
         super().startService()
         self._port = self._listen()
         self._exchange.start()
-        self._routes.start(self._exchange.neighbours)
+        self._routes.start(self._exchange.peers)
         self._mesh.start(self._port.getHost().port)
 
     def stopService(self) -> Any:

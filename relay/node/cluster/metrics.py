@@ -213,7 +213,7 @@ class ClusterCollector(Collector):
             ("bytes", "Size of the log's files.", counters.segments * segment_bytes),
             ("room_bytes", "Free space in the log.", (options.segments_max - counters.segments) * segment_bytes),
             ("waiting_bytes", "Bytes waiting for the next sync.", log.queue.pending_bytes),
-            ("full", "1 while the log cannot grow.", log.no_room is not None),
+            ("full", "1 while the log cannot grow.", log.disk_full is not None),
         ):
             yield GaugeMetricFamily(f"relay_cluster_log_{name}", text, value=value)
         for name, text, value in (
@@ -231,31 +231,31 @@ class ClusterCollector(Collector):
 class MessageCollector(Collector):
     """Collects the metrics of messages and sessions that pass between this node and its peers."""
 
-    def __init__(self, exchange: MessageExchange, moves: MigrationManager | None) -> None:
+    def __init__(self, exchange: MessageExchange, migrations: MigrationManager | None) -> None:
         self._exchange = exchange
-        self._moves = moves
+        self._migrations = migrations
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metric families."""
         exchange = self._exchange
-        neighbours = exchange.neighbours
+        peers = exchange.peers
         up = GaugeMetricFamily(
             "relay_cluster_messages_up", "1 while messages pass to and from a peer.", labels=["peer"]
         )
         waiting = GaugeMetricFamily(
             "relay_cluster_messages_waiting_bytes", "Bytes queued for the link to a peer.", labels=["peer"]
         )
-        peers: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
-        for each in sorted(neighbours.all, key=lambda each: each.node):
+        by_node: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
+        for each in sorted(peers.all, key=lambda each: each.node):
             if node_of(each.node) != node_of(exchange.delivery.node):
-                peers.setdefault(str(node_of(each.node)), []).append(each)
-        for peer, (first, *_) in peers.items():
-            up.add_metric([peer], int(bool(first.known.bit & neighbours.usable)))
-            waiting.add_metric([peer], neighbours.post.waiting_bytes(first))
+                by_node.setdefault(str(node_of(each.node)), []).append(each)
+        for peer, (first, *_) in by_node.items():
+            up.add_metric([peer], int(bool(first.known.bit & peers.usable)))
+            waiting.add_metric([peer], peers.post.waiting_bytes(first))
         yield from (up, waiting)
         for type_, name, text, value in BY_PEER:
             family = type_(f"relay_cluster_messages_{name}", text, labels=["peer"])
-            for peer, processes in peers.items():
+            for peer, processes in by_node.items():
                 family.add_metric([peer], sum(map(value, processes)))
             yield family
         queries, arrivals = exchange.delivery.queries, exchange.arrivals
@@ -264,16 +264,16 @@ class MessageCollector(Collector):
         )
         for name, text, count in (
             ("unsure", "Responses from other nodes that timed out.", queries.unsure),
-            ("paced", "How often a full link paused reading from a client.", exchange.delivery.crowding.paced),
+            ("paced", "How often a full link paused reading from a client.", exchange.delivery.backpressure.paced),
             ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
         ):
             yield CounterMetricFamily(f"relay_cluster_messages_{name}", text, value=count)
-        if self._moves is not None:
+        if self._migrations is not None:
             moved = CounterMetricFamily(
                 "relay_cluster_sessions_moved", "Sessions migrated to or from this node.", labels=["way"]
             )
-            moved.add_metric(["in"], self._moves.came)
-            moved.add_metric(["out"], self._moves.went)
+            moved.add_metric(["in"], self._migrations.came)
+            moved.add_metric(["out"], self._migrations.went)
             yield moved
 
 

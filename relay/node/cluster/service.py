@@ -76,7 +76,7 @@ class ClusterNodeService(NodeService):
             reactor, SharedTableSync(hub, core.sessions, node[AuthService].revocations).tables
         )
         api = self._api = CoordinationService(section, hub, shared)
-        self._config_guard = hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, section.api == "local", NOT_YET)
+        self._config_guard = hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, section.api == "local", NOT_YET)
         messages = message_options(config)
         self._service = make_cluster(
             section, data, reactor, api.machines, self._begun, messages, registries(node, section)
@@ -96,7 +96,7 @@ class ClusterNodeService(NodeService):
         service, links = self._service, self._service.message_links
         routes = self._routes = MultiHopRouter(
             section.node, service.boot, links, reactor, address=links.address_of,
-            passed_bytes_max=messages.queue_bytes_max, learnt=service.comers.learn,
+            passed_bytes_max=messages.queue_bytes_max, learnt=service.dynamic_members.learn,
             role=LEAF if section.token else 0 if section.is_member else HUB,
         )  # fmt: skip
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
@@ -105,7 +105,9 @@ class ClusterNodeService(NodeService):
         links.use(routes)
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
-            self._memory = self.stores.share_memory(core, self.exchange, node[StorageService].stores.moving_history)
+            self._memory = self.stores.share_memory(
+                core, self.exchange, node[StorageService].stores.transferable_history
+            )
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.share(self.stores.catch_up)
         self.collectors = (
@@ -119,7 +121,7 @@ class ClusterNodeService(NodeService):
         """Start the Raft groups and connect to the other nodes."""
         super().startService()
         self.exchange.start()
-        self.processes.start(self.exchange.neighbours)
+        self.processes.start(self.exchange.peers)
         self._routes.start(self.processes.nodes)
         if self.stores is not None:
             self.stores.start()

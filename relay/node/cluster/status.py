@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 def others(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
     """Describe the peer nodes and the state of their message links."""
-    neighbours = exchange.neighbours
+    peers = exchange.peers
     found = [
         NodeSeen(
-            node=str(each.node), up=bool(each.known.bit & neighbours.usable), sent=each.sent, dropped=each.dropped,
-            waiting_bytes=neighbours.post.waiting_bytes(each), names=len(each.known.bits),
+            node=str(each.node), up=bool(each.known.bit & peers.usable), sent=each.sent, dropped=each.dropped,
+            waiting_bytes=peers.post.waiting_bytes(each), names=len(each.known.bits),
         )
-        for each in neighbours.all
+        for each in peers.all
         if not worker_of(each.node)
         if not (each.forgotten and each.node in MEMBERS)
     ]  # fmt: skip

@@ -42,14 +42,14 @@ class DirectPathService(NodeService):
     """Provides the ``$direct.…`` and ``$turn.credentials`` procedures, and runs TURN if ``direct.turn`` is set.
 
     Attributes:
-        doors: The demultiplexers for the UDP addresses of all listeners.
+        demuxes: The demultiplexers for the UDP addresses of all listeners.
     """
 
     name = "signaling"
 
     def __init__(self, node: NodeServices) -> None:
         core = self._core = node[CoreService]
-        self.doors = DatagramDemuxRegistry()
+        self.demuxes = DatagramDemuxRegistry()
         self.turn: TurnServer | None = None
         self._relays: RelayPortPool | None = None
         self._node = node
@@ -105,7 +105,7 @@ class DirectPathService(NodeService):
         if self.turn is not None:
             self.turn.reconfigure(config, secret)
             return
-        self._relays = RelayPortPool(self._node.reactor, self.doors.numbers)
+        self._relays = RelayPortPool(self._node.reactor, self.demuxes.numbers)
         self._relays.start()
         self.turn = TurnServer(config, secret, self._relays, self._node.reactor.seconds, time.time)
 

@@ -54,7 +54,7 @@ class FileService(NodeService):
         self._sweeping = False
         self.shelf: FileRepository | None = None
         core, config = node[CoreService], node.config
-        core.hub.doors[STORE] = self._check_access
+        core.hub.guards[STORE] = self._check_access
         if config.files is None:
             return
         from relay.nat.files.procedures import FileProcedures

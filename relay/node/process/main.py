@@ -26,7 +26,7 @@ from relay.node.admin import AdminService
 from relay.node.checks.warnings import advise
 from relay.node.core import CoreService
 from relay.node.embedded import RelayService
-from relay.node.plugins import look_beside
+from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.banner import banner
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogWriter, observer
@@ -120,7 +120,7 @@ class Node(RelayService):
         share_heaps()
         shorten_switch_interval()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
-        look_beside(self.path)
+        add_config_directory_to_path(self.path)
         with self._exit_on_config_error():
             _reject_external(self.config)
             super().privilegedStartService()

@@ -77,9 +77,9 @@ class ClusterServer:
         if stores is None:
             return
         stores.slots.on_leader.append(lambda group: soon(self.look))
-        stores.notify_workers(telling.told, partial(work.tell_all, count, "missed", None), self._values)
+        stores.notify_workers(telling.told, partial(work.notify_all, count, "missed", None), self._values)
         sessions = stores.sessions
-        sessions.on_lost.append(partial(work.tell_all, count, "lost"))
+        sessions.on_lost.append(partial(work.notify_all, count, "lost"))
 
         def change(worker: int, asked: tuple[str, list[SessionChange]], answer: Answer) -> None:
             sessions.change(asked[1], partial(answer, None), asked[0])
@@ -90,8 +90,8 @@ class ClusterServer:
 
             sessions.claim(device, found)
 
-        work.take("sessions", tuple[str, list[SessionChange]], change)
-        work.take("claim", Device, claim)
+        work.register("sessions", tuple[str, list[SessionChange]], change)
+        work.register("claim", Device, claim)
 
     def _values(self, what: str, values: Sequence[LastValue]) -> None:
         piece: list[LastValue] = []
@@ -100,15 +100,15 @@ class ClusterServer:
             piece.append(each)
             size += len(each.frame)
             if len(piece) >= STEP or size >= PIECE_BYTES:
-                self._work.tell_all(self._count, what, piece)
+                self._work.notify_all(self._count, what, piece)
                 piece, size = [], 0
         if piece:
-            self._work.tell_all(self._count, what, piece)
+            self._work.notify_all(self._count, what, piece)
 
     def greet(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""
         self.look()
-        self._work.tell(worker, "state", self._state)
+        self._work.notify(worker, "state", self._state)
 
     def look(self) -> None:
         """Send the state to all workers if it has changed."""
@@ -119,7 +119,7 @@ class ClusterServer:
             state = ClusterSnapshot(stores.slots.table, leaders, state.leader, state.members, stores.sessions.troubled)
         if state != self._state:
             self._state = state
-            self._work.tell_all(self._count, "state", state)
+            self._work.notify_all(self._count, "state", state)
 
 
 class ClusterView:
@@ -128,7 +128,7 @@ class ClusterView:
     def __init__(self, work: InternalRpc, changed: Callable[[], object]) -> None:
         self.state = ClusterSnapshot()
         self._changed = changed
-        work.take("state", ClusterSnapshot, self._told)
+        work.register("state", ClusterSnapshot, self._told)
 
     def _told(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
         self.state = state
@@ -204,7 +204,7 @@ class RemoteSessions:
 
     def serve(self, core: ISessionHolder) -> None:
         """Notify ``core`` whenever it loses ownership of a session."""
-        self._work.take("lost", int, lambda worker, number, answer: core.lost(number))
+        self._work.register("lost", int, lambda worker, number, answer: core.lost(number))
 
     @property
     def troubled(self) -> bool:
@@ -217,7 +217,7 @@ class RemoteSessions:
         def found(held: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
             done(error if held is None else held[0] or error_of(held[1]))
 
-        self._work.ask(0, "claim", device, tuple[OwnedSession | None, Error | None], found)
+        self._work.request(0, "claim", device, tuple[OwnedSession | None, Error | None], found)
 
     def take(self) -> Sequence[StoredSession]:
         """Return no sessions, because a secondary worker has no local store."""
@@ -228,8 +228,8 @@ class RemoteSessions:
         *pieces, last = _pieces(batch)
         failed: list[RelayError | None] = []
         for piece in pieces:
-            self._work.ask(0, "sessions", (self._holder, piece), None, lambda _, error: failed.append(error))
-        self._work.ask(
+            self._work.request(0, "sessions", (self._holder, piece), None, lambda _, error: failed.append(error))
+        self._work.request(
             0, "sessions", (self._holder, last), None, lambda _, error: done(next(filter(None, failed), error))
         )
 

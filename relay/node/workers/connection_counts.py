@@ -36,7 +36,7 @@ class ConnectionCountService(NodeService):
         self._due = False
         self._others: dict[int, dict[str, int]] = {}
         self._totals: dict[int, int] = {}
-        self._work.take("connections", tuple[int, dict[str, int]], self._taken)
+        self._work.register("connections", tuple[int, dict[str, int]], self._taken)
         links.follow(self._lost, self._back)
         self._addresses.follow(self._change)
 
@@ -56,7 +56,7 @@ class ConnectionCountService(NodeService):
         rows = list(counts.items())
         for at in range(0, max(len(rows), 1), ROWS_MAX):
             for worker in workers:
-                self._work.tell(worker, "connections", (self._addresses.total, dict(rows[at : at + ROWS_MAX])))
+                self._work.notify(worker, "connections", (self._addresses.total, dict(rows[at : at + ROWS_MAX])))
 
     def _taken(self, worker: int, content: tuple[int, dict[str, int]], answer: Answer) -> None:
         self._totals[worker], counts = content
@@ -77,5 +77,5 @@ class ConnectionCountService(NodeService):
         self._send_counts([worker], self._addresses.counts)
 
     def _add_up(self) -> None:
-        self._addresses.elsewhere = sum(self._totals.values())
+        self._addresses.in_other_workers = sum(self._totals.values())
         self._addresses.others = tuple(self._others.values())

@@ -32,22 +32,22 @@ class DatagramHandoff:
         def taken(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
             take([(content[0], tuple(content[1]))])
 
-        self._work.take(self._what, tuple[bytes, list[Any]], taken)
+        self._work.register(self._what, tuple[bytes, list[Any]], taken)
 
     def pass_on(self, worker: int, datagram: bytes, place: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""
-        self._work.tell(worker, self._what, (datagram, place))
+        self._work.notify(worker, self._what, (datagram, place))
 
 
-def equip(entrance: ListenerContext, node: NodeServices) -> None:
+def equip(listener_context: ListenerContext, node: NodeServices) -> None:
     """Set up the handoff of datagrams or connections for a listener that the workers share."""
     place = node.place
     if place is None:
         return
-    entrance.sharers = place.count
-    if entrance.listener.transport != "stream":
-        entrance.workers = DatagramHandoff(entrance.name, node)
+    listener_context.sharers = place.count
+    if listener_context.listener.transport != "stream":
+        listener_context.workers = DatagramHandoff(listener_context.name, node)
     elif place.number:
-        passed = entrance.passage = HttpHandoff(entrance, node.reactor, place.folder)
-        entrance.pages = entrance.pages and passed
-        entrance.calls = entrance.calls and passed
+        passed = listener_context.passage = HttpHandoff(listener_context, node.reactor, place.folder)
+        listener_context.pages = listener_context.pages and passed
+        listener_context.calls = listener_context.calls and passed

@@ -68,8 +68,8 @@ _decode: Final = msgspec.msgpack.Decoder(HandoffHeader).decode
 class HttpHandoff:
     """Replaces ``relay.protocols.http.server.HttpServer`` in secondary workers, forwarding connections to worker 0."""
 
-    def __init__(self, entrance: ListenerContext, reactor: Any, folder: str) -> None:
-        self._entrance = entrance
+    def __init__(self, listener_context: ListenerContext, reactor: Any, folder: str) -> None:
+        self._listener_context = listener_context
         self._reactor = reactor
         self._folder = folder
         self._log_throttle = LogThrottle(reactor, LINE_S)
@@ -96,7 +96,7 @@ class HttpHandoff:
             return False
         end = data.find(HEAD_END)
         if end < 0:
-            return None if len(data) <= self._entrance.listener.http.request_bytes_max else False
+            return None if len(data) <= self._listener_context.listener.http.request_bytes_max else False
         return OVER_WEBSOCKET.search(data, 0, end) is not None
 
     def serve(self, arrival: PendingConnection) -> Protocol:
@@ -104,12 +104,13 @@ class HttpHandoff:
         remote = arrival.remote
         port = remote.port if isinstance(remote, IPv4Address | IPv6Address) else 0
         head = HandoffHeader(
-            self._entrance.name, arrival.host, port, arrival.local, arrival.secure, arrival.certificate, arrival.unix,
+            self._listener_context.name, arrival.host, port, arrival.local, arrival.secure, arrival.certificate,
+            arrival.unix,
             arrival.channel, arrival.key,
         )  # fmt: skip
-        passage = ClientEnd(_encode(head), self._entrance)
+        passage = ClientEnd(_encode(head), self._listener_context)
         # Worker 0 counts it from now on.
-        self._entrance.leave(arrival.host)
+        self._listener_context.leave(arrival.host)
         factory = Factory.forProtocol(lambda: passage.far)
         factory.noisy = False
         connecting = clientFromString(self._reactor, ADDRESS.format(self._folder)).connect(factory)
@@ -118,11 +119,11 @@ class HttpHandoff:
 
     def _not_taken(self, passage: ClientEnd, failure: Failure) -> None:
         passage.end()
-        others = self._log_throttle.due(self._entrance.name)
+        others = self._log_throttle.due(self._listener_context.name)
         if others is not None:
             log.warn(
                 "a connection to {listener} is closed, as worker 0 cannot be reached: {error}{others}",
-                listener=self._entrance.name, error=failure.getErrorMessage(), others=and_others(others),
+                listener=self._listener_context.name, error=failure.getErrorMessage(), others=and_others(others),
             )  # fmt: skip
 
 
@@ -185,15 +186,15 @@ class PrimaryEnd(SpliceEnd):
 class ClientEnd(SpliceEnd):
     """The client's connection."""
 
-    def __init__(self, head: bytes, entrance: ListenerContext) -> None:
+    def __init__(self, head: bytes, listener_context: ListenerContext) -> None:
         self.early = b""
         self.far = self.other = PrimaryEnd(self, head)
-        self._entrance = entrance
+        self._listener_context = listener_context
         self._deadline: TimerCall | None = None
 
     def close(self, transport: Any) -> None:
         """Close with a deadline, because the connection no longer counts towards any limit."""
-        self._deadline = self._entrance.wheel.after(TAKE_S, transport.abortConnection)
+        self._deadline = self._listener_context.wheel.after(TAKE_S, transport.abortConnection)
         super().close(transport)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -213,8 +214,8 @@ class ClientEnd(SpliceEnd):
 class HandoffReceiver(Protocol):
     """Reads a handoff header in worker 0, then treats the connection as if it had been accepted there."""
 
-    def __init__(self, entrances: dict[str, ListenerContext]) -> None:
-        self._entrances = entrances
+    def __init__(self, listener_contexts: dict[str, ListenerContext]) -> None:
+        self._listener_contexts = listener_contexts
         self._data = b""
 
     def dataReceived(self, data: bytes) -> None:
@@ -231,18 +232,18 @@ class HandoffReceiver(Protocol):
         if len(self._data) < end:
             return
         head = _decode(self._data[LENGTH.size : end])
-        entrance = self._entrances.get(head.listener)
-        if entrance is None:
+        listener_context = self._listener_contexts.get(head.listener)
+        if listener_context is None:
             self.transport.loseConnection()  # the listener is gone
             return
         remote = (IPv6Address if ":" in head.host else IPv4Address)("TCP", head.host, head.port)
         arrival = PendingConnection(
-            entrance, remote if head.host else None, head.host, unix=True, secure=head.secure,
+            listener_context, remote if head.host else None, head.host, unix=True, secure=head.secure,
             certificate=head.certificate, channel=head.channel, key=head.key,
         )  # fmt: skip
         arrival.local = head.local
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
-        entrance.arrive("" if entrance.locality.trusts(head.host) else head.host)
+        listener_context.arrive("" if listener_context.locality.trusts(head.host) else head.host)
         greeting = ProtocolDetector(arrival)
         pass_on(self.transport, greeting)
         arrival.unix = head.unix  # it was True so that no TCP options were set on the handoff socket
@@ -255,8 +256,8 @@ class HandoffFactory(Factory):
 
     noisy = False
 
-    def __init__(self, entrances: dict[str, ListenerContext]) -> None:
-        self._entrances = entrances
+    def __init__(self, listener_contexts: dict[str, ListenerContext]) -> None:
+        self._listener_contexts = listener_contexts
 
     def buildProtocol(self, addr: object) -> HandoffReceiver:
-        return HandoffReceiver(self._entrances)
+        return HandoffReceiver(self._listener_contexts)

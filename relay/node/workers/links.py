@@ -52,7 +52,7 @@ class WorkerLinkService(NodeService):
         self._place = node.place
         self._reactor = node.reactor
         self._ports: list[Any] = []
-        self._entrances = node[CoreService].entrances
+        self._listener_contexts = node[CoreService].listener_contexts
         self._node = node.place.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
         section = node.config.cluster
@@ -68,7 +68,7 @@ class WorkerLinkService(NodeService):
         )  # fmt: skip
         sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
         self.tables = WorkerTables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
-        self._owns = section is None or not node.keeps_data
+        self._owns = section is None or not node.owns_data
         """Whether this service owns the exchange. In a cluster, worker 0 uses the cluster service's exchange instead.
         """
         self._meet: Callable[[], object] = _nothing
@@ -77,7 +77,7 @@ class WorkerLinkService(NodeService):
             self.exchange = self.connector.exchange
             self.work = InternalRpc(self.exchange)
             self.tables.serve(self.work)
-            links.use(self.exchange.neighbours)
+            links.use(self.exchange.peers)
         else:
             self._join_cluster(node)
         self._lost: list[Callable[[int], object]] = [self.work.lost]
@@ -103,7 +103,7 @@ class WorkerLinkService(NodeService):
             options = message_options(node.config)
             self.connector = NodeConnector(node, number, self._boot, processes, options, self.tables)
             self.exchange = self.connector.exchange
-            processes.start(self.exchange.neighbours)
+            processes.start(self.exchange.peers)
             self._meet = partial(self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s)
             self._links.use(processes.workers)
         else:
@@ -135,7 +135,7 @@ class WorkerLinkService(NodeService):
         Path(folder, str(own)).unlink(missing_ok=True)  # left behind if the previous worker was killed
         self._listen(ADDRESS.format(folder, own), AcceptFactory(self._links))
         if not own:
-            self._listen(PAGES.format(folder), HandoffFactory(self._entrances))
+            self._listen(PAGES.format(folder), HandoffFactory(self._listener_contexts))
         for number in range(self._place.count):
             if number != own:
                 self._links.add(number + 1, ADDRESS.format(folder, number))
@@ -160,7 +160,7 @@ class WorkerLinkService(NodeService):
     @staticmethod
     def occurred(node: NodeServices, occurrence: LifecycleEvent) -> None:
         """Forward a lifecycle event to worker 0, which sends the webhooks."""
-        node[WorkerLinkService].work.tell(0, "occurred", in_trace(occurrence))
+        node[WorkerLinkService].work.notify(0, "occurred", in_trace(occurrence))
 
     def _remove(self, _: object) -> None:
         shutil.rmtree(self._place.folder, ignore_errors=True)

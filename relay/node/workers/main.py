@@ -20,8 +20,8 @@ from relay.config import Config
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
-from relay.node.assembly import capabilities
-from relay.node.plugins import look_beside
+from relay.node.assembly import service_classes
+from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, observer
 from relay.node.process.main import freeze_startup_objects
@@ -64,7 +64,7 @@ class WorkerProcess:
         config = msgspec.structs.replace(config, listeners=())
         register_protocols(self._config)
         self.parts = NodeServices(
-            config, reactor, capabilities(config, place), place=place, levels=levels,
+            config, reactor, service_classes(config, place), place=place, levels=levels,
             plugin_failed=lambda: exit_with_error(reactor),
         )  # fmt: skip
 
@@ -162,7 +162,7 @@ def main() -> None:
     raise_fd_limit(0)
     share_heaps()
     shorten_switch_interval()
-    look_beside(note.path)
+    add_config_directory_to_path(note.path)
     place = WorkerIdentity(
         note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start, node=note.node
     )

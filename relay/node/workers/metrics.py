@@ -36,7 +36,7 @@ class MetricsAggregator:
         self._links = node[WorkerLinkService]
         self._hub = node[CoreService].hub
         self._families = families
-        self._links.work.take("metrics", None, self._asked)
+        self._links.work.register("metrics", None, self._asked)
 
     def _asked(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         rows = [
@@ -65,7 +65,7 @@ class MetricsAggregator:
             if not asked.called:
                 asked.callback(found)
 
-        self._links.work.ask(worker, "metrics", None, list[Row], done)
+        self._links.work.request(worker, "metrics", None, list[Row], done)
         return asked.addTimeout(WAIT_S, self._reactor).addErrback(_late)
 
     # Users and channels that exist in several workers are counted once.
@@ -89,7 +89,7 @@ class MetricsAggregator:
     def _workers(self) -> int:
         """Return a bitmask of the peers that are workers of this node."""
         work = self._links.work
-        return sum(each.known.bit for each in self._links.exchange.neighbours.all if work.who_is(each.node) >= 0)
+        return sum(each.known.bit for each in self._links.exchange.peers.all if work.who_is(each.node) >= 0)
 
 
 def _of(hub: Hub, realm: str, what: str) -> Any:

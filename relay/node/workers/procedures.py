@@ -41,23 +41,23 @@ class ProcedureProxy:
         self._work = work
         self._open: dict[int, IResponder] = {}
         self._count = 0
-        hub.doors |= {each: SystemProcedureGuard(each, local) for each in (PREFIX, CONFIG_PREFIX)}
+        hub.guards |= {each: SystemProcedureGuard(each, local) for each in (PREFIX, CONFIG_PREFIX)}
         for kind in (KeyValueProcedures, ClusterProcedures, AppConfig):
             found = routes_of(object.__new__(kind), "", True)  # for the names only
             hub.provide({name: self for each in found for name in each.names})
-        work.take("raft goes on", tuple[int, ReplyBody], self._more)
+        work.register("raft goes on", tuple[int, ReplyBody], self._more)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to worker 0 and pass its replies to ``answer``."""
         self._count = number = self._count + 1
         self._open[number] = answer
-        answer.on_cancel = partial(self._work.tell, 0, "raft no more", number)
+        answer.on_cancel = partial(self._work.notify, 0, "raft no more", number)
 
         def done(said: ReplyBody | None, error: errors.RelayError | None) -> None:
             self._reply(self._open.pop(number), error or said, False)
 
         who = session.realm.name, session.user, session.identity.permissions.permit
-        self._work.ask(0, "raft", (number, message.name, message.body, message.codec, *who), ReplyBody, done)
+        self._work.request(0, "raft", (number, message.name, message.body, message.codec, *who), ReplyBody, done)
 
     def push(self, session: Session, message: Message) -> None:
         """Raise ``NoProvider``, because these procedures accept calls only."""
@@ -113,8 +113,8 @@ class ProcedureServer:
         self._hub = hub
         self._work = work
         self._open: dict[tuple[int, int], _RemoteResponder] = {}
-        work.take("raft", ForwardedCall, self._handle_call)
-        work.take("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
+        work.register("raft", ForwardedCall, self._handle_call)
+        work.register("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
     def lost(self, worker: int) -> None:
         """Cancel the calls of a worker that has gone away."""
@@ -127,7 +127,7 @@ class ProcedureServer:
 
     def _handle_call(self, worker: int, asked: ForwardedCall, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = asked
-        door = self._hub.doors[name.partition(".")[0]]
+        door = self._hub.guards[name.partition(".")[0]]
         assert isinstance(door, SystemProcedureGuard)
         if door.closed:
             raise errors.Unavailable(door.closed)
@@ -136,7 +136,7 @@ class ProcedureServer:
             del self._open[worker, number]
             answer(said, error)
 
-        back = _RemoteResponder(lambda said: self._work.tell(worker, "raft goes on", (number, said)), end)
+        back = _RemoteResponder(lambda said: self._work.notify(worker, "raft goes on", (number, said)), end)
         self._open[worker, number] = back
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
         caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)

@@ -24,11 +24,11 @@ class RemotePresenceStore:
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record the times at which users' last sessions ended."""
-        self._work().tell(0, "seen", batch)
+        self._work().notify(0, "seen", batch)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in Unix milliseconds, or with an error."""
-        self._work().ask(0, "last seen", (realm, user), int, lambda found, error: done(error or found))
+        self._work().request(0, "last seen", (realm, user), int, lambda found, error: done(error or found))
 
 
 @implementer(ILastValues)
@@ -40,7 +40,7 @@ class RemoteLastValues:
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Store ``batch``, then call ``done`` with an error or None."""
-        self._work().ask(0, "keep values", batch, None, lambda _, error: done(error))
+        self._work().request(0, "keep values", batch, None, lambda _, error: done(error))
 
     def take(self) -> Sequence[LastValue]:
         """Return nothing. Worker 0 sends the stored values once the link is up."""

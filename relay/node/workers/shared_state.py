@@ -94,8 +94,8 @@ class SharedStateService(NodeService):
         if section is not None:
             (self._follow_cluster if self._number else self._serve_cluster)(work)
         if not self._shares:
-            desk = core.router.queues.desk
-            self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: desk.is_open))
+            registry = core.router.queues.registry
+            self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: registry.is_open))
         if self._number or not self._shares:
             links.connector.migrations.share(lambda then: self._settle(partial(self._catch_up, then)))
 
@@ -113,7 +113,7 @@ class SharedStateService(NodeService):
         A round trip to worker 0 is enough, because its reply follows those publications on the link.
         """
         if self._number:
-            self._work.ask(0, "told", None, None, lambda found, error: then(error is None))
+            self._work.request(0, "told", None, None, lambda found, error: then(error is None))
         else:
             then(True)
 
@@ -148,7 +148,7 @@ class SharedStateService(NodeService):
             def told(worker: int, _: None, answer: Answer) -> None:
                 stores.catch_up(lambda done: answer(None, None if done else Unavailable("no quorum")))
 
-            work.take("told", None, told)
+            work.register("told", None, told)
 
     def _follow_cluster(self, work: InternalRpc) -> None:
         from relay.cluster.slots.memory_node import MemoryNode
@@ -167,7 +167,7 @@ class SharedStateService(NodeService):
         clients = self._share_queues(RemoteQueues(self._exchange, known))
         memory = MemoryNode(known, self._exchange, core.router.histories, hub.wheel, hub.clock)
         self._histories["memory"], self._settle = memory.history, memory.settle
-        work.take("learn", list[LastValue], lambda worker, values, answer: self._learnt.learn(values))
+        work.register("learn", list[LastValue], lambda worker, values, answer: self._learnt.learn(values))
         sessions = RemoteSessions(work, known, core.prefix, secrets.randbits(NUMBER_BITS))
         replicated = ReplicatedSessions(hub, core.sessions, sessions)
         sessions.serve(replicated)
@@ -204,15 +204,15 @@ class SharedStateService(NodeService):
                 store.keep(batch, lambda error: answer(None, error))
 
         def occurred(worker: int, occurrence: LifecycleEvent, answer: Answer) -> None:
-            if hub.on_occurrence is not None:
-                hub.on_occurrence(occurrence)
+            if hub.on_lifecycle_event is not None:
+                hub.on_lifecycle_event(occurrence)
 
-        work.take("told", None, lambda worker, _, answer: answer(None, None))
-        work.take("seen", list[tuple[str, str, int]], seen)
-        work.take("last seen", tuple[str, str], last_seen)
-        work.take("keep values", list[LastValue], keep)
-        work.take("occurred", LifecycleEvent, occurred)
-        work.take("values", None, self._begins)
+        work.register("told", None, lambda worker, _, answer: answer(None, None))
+        work.register("seen", list[tuple[str, str, int]], seen)
+        work.register("last seen", tuple[str, str], last_seen)
+        work.register("keep values", list[LastValue], keep)
+        work.register("occurred", LifecycleEvent, occurred)
+        work.register("values", None, self._begins)
 
     def _begins(self, worker: int, _: None, answer: Answer) -> None:
         """Answer a worker's request for the initial state, but only once worker 0 has finished starting.
@@ -229,7 +229,7 @@ class SharedStateService(NodeService):
         """Send all last values to ``worker``, one batch per reactor iteration."""
         if left is None:
             left = list(self._core.router.last_values.records())
-        self._work.tell(worker, "values", left[:STEP])
+        self._work.notify(worker, "values", left[:STEP])
         if len(left) > STEP:
             self._core.hub.clock.callLater(0, self._send_values, worker, left[STEP:], answer)
         else:
@@ -257,9 +257,9 @@ class SharedStateService(NodeService):
                 for session in dict.fromkeys(session for each in kept for session in each.members):
                     session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
 
-        work.take("stored", list[Told], stored)
-        work.take("missed", None, missed)
-        work.take("values", list[LastValue], values)
+        work.register("stored", list[Told], stored)
+        work.register("missed", None, missed)
+        work.register("values", list[LastValue], values)
 
     def startService(self) -> None:
         """Request the current state from worker 0."""
@@ -275,7 +275,7 @@ class SharedStateService(NodeService):
             else:
                 self._core.hub.wheel.after(RETRY_S, self._begin)  # the link was lost before all values arrived
 
-        self._work.ask(0, "values", None, None, told)
+        self._work.request(0, "values", None, None, told)
 
 
 def _at_once(then: Callable[[], object]) -> None:

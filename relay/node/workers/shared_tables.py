@@ -44,10 +44,10 @@ class WorkerTables:
     def serve(self, work: InternalRpc) -> None:
         """Register the RPC handlers for changes from other workers."""
         if self._number:
-            work.take("changed", list[Row], lambda worker, rows, answer: self._changed(rows))
+            work.register("changed", list[Row], lambda worker, rows, answer: self._changed(rows))
         else:
-            work.take("put", Row, self._put)
-            work.take("want", Row, self._put)
+            work.register("put", Row, self._put)
+            work.register("want", Row, self._put)
 
     def serve_cluster(self, work: InternalRpc, shared: ReplicatedTables) -> None:
         """Register worker 0's handlers in a cluster, where Raft orders the changes and rows use the cluster's keys."""
@@ -67,10 +67,10 @@ class WorkerTables:
         def changed(table: str, key: str, value: bytes | None) -> None:
             if table in self._tables:
                 self._note(table, key, value)
-                work.tell_all(self._count, "changed", [(table, key, value)])
+                work.notify_all(self._count, "changed", [(table, key, value)])
 
-        work.take("put", tuple[str, str, bytes], put)
-        work.take("want", Row, want)
+        work.register("put", tuple[str, str, bytes], put)
+        work.register("want", Row, want)
         shared.on_changed.append(changed)
 
     def greet(self, worker: int) -> None:
@@ -78,7 +78,7 @@ class WorkerTables:
         if not self._number:
             rows = [(table, name, value) for (table, name), value in self._known.items()]
             for at in range(0, len(rows), ROWS_MAX):
-                self._work().tell(worker, "changed", rows[at : at + ROWS_MAX])
+                self._work().notify(worker, "changed", rows[at : at + ROWS_MAX])
 
     # --- IShared --------------------------------------------------------------------------------------------------
 
@@ -94,14 +94,14 @@ class WorkerTables:
 
     def _ask(self, what: str, row: Row, done: Answer) -> None:
         if self._number:
-            self._work().ask(0, what, row, None, done)
+            self._work().request(0, what, row, None, done)
         else:
             self._put(0, row, done)
 
     def _put(self, worker: int, row: Row, answer: Answer) -> None:
         self._changed([row])
         for each in range(1, self._count):
-            self._work().tell(each, "changed", [row])
+            self._work().notify(each, "changed", [row])
         answer(None, None)
 
     def _changed(self, rows: list[Row]) -> None:

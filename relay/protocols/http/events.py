@@ -72,11 +72,13 @@ class EventsEndpoint:
             return await self._served(request, headers)
         except HttpError as refused:
             # Without the CORS headers, a cross-origin page could not read the error.
-            raise HttpError(refused.status, refused.sentence, [*refused.headers, *headers]) from None
+            raise HttpError(refused.status, refused.message, [*refused.headers, *headers]) from None
 
     async def _served(self, request: Request, headers: Headers) -> Response:
-        entrance = arrival_of(request).entrance
-        options = parse_request(request, entrance.listener.http.event_channels_max, entrance.listener.http.poll_s_max)
+        listener_context = arrival_of(request).listener_context
+        options = parse_request(
+            request, listener_context.listener.http.event_channels_max, listener_context.listener.http.poll_s_max
+        )
         found = self._identify(request)
         who = found if isinstance(found, Identity | str) else await found
         token, identity = (who, None) if isinstance(who, str) else ("", who)
@@ -90,7 +92,7 @@ class EventsEndpoint:
             return response
 
         start = b"" if options.format == POLL else head(content_type, headers)
-        machine = EventStreamProtocol(entrance, options, token, identity, start, refusal)
+        machine = EventStreamProtocol(listener_context, options, token, identity, start, refusal)
         return streaming_response(request, machine) if start else await self._poll(request, machine, options, headers)
 
     async def _poll(

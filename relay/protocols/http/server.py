@@ -48,33 +48,33 @@ class RequestHead(SetupProtocol):
 
     def step(self) -> None:
         """Hand over once the headers are complete, or reject them if they are too large."""
-        entrance = self.arrival.entrance
+        listener_context = self.arrival.listener_context
         end = self.data.find(HEAD_END)
-        if end < 0 or end > entrance.listener.http.request_bytes_max:
-            if len(self.data) > entrance.listener.http.request_bytes_max:
+        if end < 0 or end > listener_context.listener.http.request_bytes_max:
+            if len(self.data) > listener_context.listener.http.request_bytes_max:
                 self.refuse(error_response(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "the request head is too large"))
             return
         data, self.data = self.data, b""
-        websockets = entrance.websockets
+        websockets = listener_context.websockets
         if websockets is not None and (
-            entrance.pages is None or (UPGRADE.search(data, 0, end) and not _is_routed(entrance, data))
+            listener_context.pages is None or (UPGRADE.search(data, 0, end) and not _is_routed(listener_context, data))
         ):
             refusal = websockets.serve(self.arrival, self.transport, data, end + len(HEAD_END))
             if refusal:
                 self.refuse(refusal)
-        elif entrance.pages is not None:
+        elif listener_context.pages is not None:
             self.arrival.arrived()
-            pass_on(self.transport, entrance.pages.serve(self.arrival), data)
+            pass_on(self.transport, listener_context.pages.serve(self.arrival), data)
         else:
             self.drop()
 
 
-def _is_routed(entrance: ListenerContext, head: bytes) -> bool:
+def _is_routed(listener_context: ListenerContext, head: bytes) -> bool:
     """Return whether an HTTP route, rather than the listener's WebSocket handler, should handle this upgrade."""
-    if entrance.websockets is None or OWN_UPGRADES.isdisjoint(entrance.listener.protocols):
+    if listener_context.websockets is None or OWN_UPGRADES.isdisjoint(listener_context.listener.protocols):
         return False
     path = head.partition(b" ")[2].partition(b" ")[0].partition(b"?")[0]
-    return path.decode("latin-1") not in entrance.websockets.offers.paths
+    return path.decode("latin-1") not in listener_context.websockets.offers.paths
 
 
 class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
     def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Resolve the client's address using the listener's trusted proxies and allowed origins."""
         arrival = self.arrival
-        return arrival.entrance.locality.client(arrival.host, headers, arrival.local)
+        return arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
 
 
 class AdmittedRoutes:
@@ -108,16 +108,16 @@ def _is_admitted(context: ListenerContext, request: Request) -> bool:
 class HttpServer:
     """Serves HTTP on one listener. ``site`` routes every request except those for the WebSocket path."""
 
-    def __init__(self, entrance: ListenerContext, site: RouteFinder) -> None:
-        self._entrance = entrance
+    def __init__(self, listener_context: ListenerContext, site: RouteFinder) -> None:
+        self._listener_context = listener_context
         self._site = site
         self._upgrade = Route("", "", self._open_websocket)
-        self._factory = HttpFactory(self, entrance.clock, entrance.wheel, refused=self._refused)
+        self._factory = HttpFactory(self, listener_context.clock, listener_context.wheel, refused=self._refused)
         self.configure()
 
     def configure(self) -> None:
         """Apply the listener's current HTTP settings to all connections."""
-        http = self._entrance.listener.http
+        http = self._listener_context.listener.http
         self._factory.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
 
     def stop(self) -> None:
@@ -126,11 +126,11 @@ class HttpServer:
 
     def serve(self, arrival: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
-        entrance = self._entrance
+        listener_context = self._listener_context
         visitor = ListenerHttpPeer(
-            arrival.remote, arrival.host, arrival.secure, entrance.name, arrival.certificate, arrival=arrival
+            arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
         )
-        return self._factory.connection(visitor, lambda: entrance.leave(arrival.host))
+        return self._factory.connection(visitor, lambda: listener_context.leave(arrival.host))
 
     def find(self, request: Request) -> Route:
         """Return the request's route, after applying admission control to a client behind a trusted proxy."""
@@ -138,9 +138,9 @@ class HttpServer:
         if known.route is not None:
             request.rest = known.rest
             return known.route
-        entrance = self._entrance
-        if entrance.locality.trusts(request.client.host):
-            if not _is_admitted(entrance, request):
+        listener_context = self._listener_context
+        if listener_context.locality.trusts(request.client.host):
+            if not _is_admitted(listener_context, request):
                 return NOT_ADMITTED
             return self._find(request)  # not cached, because admission must be checked for each request
         known.route = self._find(request)
@@ -148,13 +148,13 @@ class HttpServer:
         return known.route
 
     def _find(self, request: Request) -> Route:
-        entrance = self._entrance
-        if entrance.websockets is not None and request.path in entrance.websockets.offers.paths:
+        listener_context = self._listener_context
+        if listener_context.websockets is not None and request.path in listener_context.websockets.offers.paths:
             return self._upgrade
         return self._site.find(request)
 
     def _refused(self) -> None:
-        self._entrance.refused += 1
+        self._listener_context.refused += 1
 
     async def _open_websocket(self, request: Request) -> Response:
         """Hand an upgrade request over to WebSocket, or respond with 426 Upgrade Required."""
@@ -167,9 +167,9 @@ class HttpServer:
 
         def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             # The WebSocket releases the connection count itself, so ``lost`` is not called.
-            assert isinstance(request.client, ListenerHttpPeer) and self._entrance.websockets is not None
+            assert isinstance(request.client, ListenerHttpPeer) and self._listener_context.websockets is not None
             arrival = request.client.arrival
             arrival.expect(transport)
-            pass_on(transport, self._entrance.websockets.opening(arrival), head + data)
+            pass_on(transport, self._listener_context.websockets.opening(arrival), head + data)
 
         return Response(status=TAKEN_OVER, tunnel=take)

@@ -91,7 +91,7 @@ class HttpStreamPeer(Peer):
     def __init__(
         self, arrival: PendingConnection, transport: Any, machine: HttpStreamProtocol
     ) -> None:
-        self.clock = arrival.entrance.clock
+        self.clock = arrival.listener_context.clock
         super().__init__(arrival, transport, "https" if arrival.secure else "http", machine)
 
     def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
@@ -112,7 +112,7 @@ class HttpStreamConnection(DialectStreamProtocol):
     def __init__(
         self, arrival: PendingConnection, transport: Any, machine: HttpStreamProtocol
     ) -> None:
-        super().__init__(arrival.entrance, HttpStreamPeer(arrival, transport, machine), machine)
+        super().__init__(arrival.listener_context, HttpStreamPeer(arrival, transport, machine), machine)
 
     def connectionMade(self) -> None:
         head = self.peer.machine.head
@@ -229,16 +229,16 @@ async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float
     Raises:
         HttpError: If a client behind a proxy has too many connections.
     """
-    client, caller, entrance = request.client, request.caller, arrival_of(request).entrance
-    if caller.address != arrival_of(request).host and entrance.crowded(caller.address):
+    client, caller, listener_context = request.client, request.caller, arrival_of(request).listener_context
+    if caller.address != arrival_of(request).host and listener_context.crowded(caller.address):
         sentence = f"{caller.address} has reached its connection limit (limits.connections_per_address_max)"
         raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, sentence)
     # Track this request separately, because a proxy may reuse the connection for another client.
     arrival = PendingConnection(
-        entrance, client.address, caller.address, secure=client.secure, certificate=client.certificate
+        listener_context, client.address, caller.address, secure=client.secure, certificate=client.certificate
     )
     arrival.local = caller.local
-    entrance.arrive(arrival.host)
+    listener_context.arrive(arrival.host)
     ready: Deferred[None] = Deferred()
 
     def fire() -> None:
@@ -247,11 +247,11 @@ async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float
 
     def done() -> None:
         # Defer this, because the core may be in the middle of a delivery.
-        entrance.clock.callLater(0, fire)
+        listener_context.clock.callLater(0, fire)
 
     transport = BufferingTransport(done)
     answer = HttpStreamConnection(arrival, transport, machine)
-    late = entrance.wheel.after(wait_s, done)
+    late = listener_context.wheel.after(wait_s, done)
     try:
         answer.makeConnection(transport)
         answer.say(b"")
@@ -272,11 +272,11 @@ def shared(request: Request) -> Headers:
     if not page:
         return []
     arrival = arrival_of(request)
-    entrance = arrival.entrance
-    if not origin.allows(entrance.listener.websocket.origins, page, request.all(b"host").decode("latin-1")):
+    listener_context = arrival.listener_context
+    if not origin.allows(listener_context.listener.websocket.origins, page, request.all(b"host").decode("latin-1")):
         sentence = f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
-        if entrance.on_refused is not None:
-            entrance.on_refused(arrival.host, page, sentence)
+        if listener_context.on_refused is not None:
+            listener_context.on_refused(arrival.host, page, sentence)
         raise HttpError(HTTPStatus.FORBIDDEN, sentence)
     return [
         (b"Access-Control-Allow-Origin", page.encode("latin-1")), (b"Access-Control-Allow-Credentials", b"true"),

@@ -47,7 +47,8 @@ def listener_peer(request: Any) -> HttpPeer:
     """Return the client of a request that a ``WebSiteServer`` received, as its listener knows it."""
     arrival: PendingConnection = request.channel.arrival
     return ListenerHttpPeer(
-        arrival.remote, arrival.host, arrival.secure, arrival.entrance.name, arrival.certificate, arrival=arrival
+        arrival.remote, arrival.host, arrival.secure, arrival.listener_context.name, arrival.certificate,
+        arrival=arrival
     )
 
 
@@ -97,15 +98,15 @@ class _ListenerChannel(HTTPChannel):
 
     def __init__(self, site: Site, arrival: PendingConnection, body_bytes_max: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # Twisted's is untyped
-        settings = arrival.entrance.listener.http
+        settings = arrival.listener_context.listener.http
         self.arrival = arrival
         self.body_bytes_max = body_bytes_max
         self.rejected = False
         self.factory = self.site = site
-        self.callLater = arrival.entrance.clock.callLater  # type: ignore[method-assign, assignment]  # as Site does
+        self.callLater = arrival.listener_context.clock.callLater  # type: ignore[method-assign, assignment]  # as Site does
         self.timeOut = settings.idle_timeout_s  # type: ignore[assignment]  # Twisted declares it as None
         self.totalHeadersSize = settings.request_bytes_max
 
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # HTTPChannel has no default either
-        self.arrival.entrance.leave(self.arrival.host)
+        self.arrival.listener_context.leave(self.arrival.host)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's is untyped

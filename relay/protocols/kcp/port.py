@@ -124,7 +124,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             transport.session.input(payload, now)
             touched[transport] = None
         self.undecided += strangers
-        self.factory.entrance.unknown += strangers
+        self.factory.listener_context.unknown += strangers
         for transport in touched:
             transport.marked = True
         for transport in touched:
@@ -178,7 +178,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             return None
         address = address_of(place)
         # Majula and smux version 2 both start with the byte 2, so a listener cannot offer both.
-        with_smux = self._settings.smux and MAJULA not in self.factory.entrance.listener.protocols
+        with_smux = self._settings.smux and MAJULA not in self.factory.listener_context.listener.protocols
         carried = first if with_smux and first in SMUX_VERSIONS else 0
         protocol = self._carrier(carried, address) if carried else self.factory.buildProtocol(address)
         if protocol is None:
@@ -194,13 +194,13 @@ class KcpPort(ConnectionPort[KcpTransport]):
         return transport
 
     def _carrier(self, version: int, address: IAddress) -> IProtocol | None:
-        host, entrance = host_of(address), self.factory.entrance
+        host, listener_context = host_of(address), self.factory.listener_context
         if not self.factory.admits(host):
-            entrance.refused += 1
+            listener_context.refused += 1
             return None
-        entrance.arrive(host)
+        listener_context.arrive(host)
         carrier = SmuxSession(version, address, self.factory.buildProtocol)
-        carrier.over(lambda: entrance.leave(host))
+        carrier.over(lambda: listener_context.leave(host))
         return carrier
 
     def _prove(self, transport: KcpTransport) -> None:

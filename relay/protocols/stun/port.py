@@ -40,19 +40,19 @@ class StunPort(DatagramPort):
 
     def receive(self, batch: Batch) -> None:
         """Handle a batch of STUN messages and TURN channel data."""
-        allocations, entrance = self.allocations, self.factory.entrance
+        allocations, listener_context = self.allocations, self.factory.listener_context
         runs: dict[Allocation, list[bytes]] = {}
         for datagram, place in batch:
             # Fast path: TURN channel data.
             if len(datagram) >= 4 and 0x40 <= datagram[0] < 0x80 and (allocation := allocations.get(place)) is not None:
                 runs.setdefault(allocation, []).append(datagram)
-            elif datagram.startswith(b"{") and SIGNALING in entrance.listener.protocols:
+            elif datagram.startswith(b"{") and SIGNALING in listener_context.listener.protocols:
                 self._reflect(datagram, place)
             elif not is_stun(datagram) or not (place in allocations or self._admits(place)):
                 self.ignored += 1
             elif datagram.startswith(BINDING_REQUEST):
                 self._answer(datagram, place)
-            elif (turn := entrance.turn()) is not None:
+            elif (turn := listener_context.turn()) is not None:
                 turn.receive(self, datagram, place)
             else:
                 self.ignored += 1
@@ -78,11 +78,15 @@ class StunPort(DatagramPort):
             self.soon(self._close)
 
     def _admits(self, place: Address) -> bool:
-        entrance = self.factory.entrance
-        return not self.closing and not entrance.gate.admit(plain(place)[0], entrance.name)
+        listener_context = self.factory.listener_context
+        return not self.closing and not listener_context.gate.admit(plain(place)[0], listener_context.name)
 
     def _answer(self, datagram: bytes, place: Address) -> None:
-        ports = {each.place: each for each in self.factory.entrance.doors.ports("stun") if isinstance(each, StunPort)}
+        ports = {
+            each.place: each
+            for each in self.factory.listener_context.demuxes.ports("stun")
+            if isinstance(each, StunPort)
+        }
         told = answer_at(datagram, place[:2], _corners(self.place, ports) if len(ports) >= 4 else None)
         if told is None:
             self.ignored += 1
@@ -96,7 +100,7 @@ class StunPort(DatagramPort):
         has a connection.
         """
         host, port = plain(place)
-        known = is_loopback(host) or self.factory.entrance.addresses.of(host)
+        known = is_loopback(host) or self.factory.listener_context.addresses.of(host)
         said = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
         if said is None or not self._admits(place):
             self.ignored += 1

@@ -58,7 +58,7 @@ class StunStream(SetupProtocol):
             self.arrival.expect(self.transport)
 
     def _take(self, message: bytes, channel: bool) -> None:
-        allocation, turn = self.allocations.get(self._client), self.arrival.entrance.turn()
+        allocation, turn = self.allocations.get(self._client), self.arrival.listener_context.turn()
         if channel and allocation is not None:
             allocation.channel_data([message])
         elif not stun.is_stun(message):
@@ -81,7 +81,7 @@ class StunStream(SetupProtocol):
     def connectionLost(self, reason: Failure) -> None:
         """Release the connection's allocation."""
         super().connectionLost(reason)
-        turn = self.arrival.entrance.turn()
+        turn = self.arrival.listener_context.turn()
         for allocation in list(self.allocations.values()):
             assert turn is not None
             turn.release(allocation)

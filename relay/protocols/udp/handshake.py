@@ -54,7 +54,7 @@ class UdpAcceptor:
         del self._known[transport.opening]
         if transport.handshake is not None:
             self.in_handshake -= 1
-            self._port.factory.entrance.leave(host_of(transport.address))
+            self._port.factory.listener_context.leave(host_of(transport.address))
             if transport.arrival is not None:
                 transport.arrival.arrived()
 
@@ -76,31 +76,31 @@ class UdpAcceptor:
 
     def _begin(self, hello: packets.Hello, place: Address) -> bool:
         port = self._port
-        entrance = port.factory.entrance
-        if port.closing or (entrance.identity and not hello.secure and not entrance.plain):
+        listener_context = port.factory.listener_context
+        if port.closing or (listener_context.identity and not hello.secure and not listener_context.plain):
             return False
         address = address_of(place)
         host = host_of(address)
         if not port.factory.admits(host):  # check first, because the handshake's signatures are expensive
-            entrance.refused += 1
+            listener_context.refused += 1
             return True
         handshake, answer = None, b""
         if hello.secure:
-            if not entrance.identity or self.in_handshake >= self._settings.opening_max:
+            if not listener_context.identity or self.in_handshake >= self._settings.opening_max:
                 return False
-            handshake = ServerHandshake(entrance.identity, self._random_bytes(32))
+            handshake = ServerHandshake(listener_context.identity, self._random_bytes(32))
             try:
                 answer = handshake.receive(hello.secure)
             except RemoteProtocolError:
                 return False
-        entrance.arrive(host)
+        listener_context.arrive(host)
         overhead = packets.HEAD_BYTES + (OVERHEAD_BYTES if hello.secure else 0)
         link = UdpLink(self._settings.mtu_bytes - overhead, self._settings.window_max)
         connection, opening = port.named(self._random_bytes(packets.CONNECTION_BYTES)), (place, hello.nonce)
         transport = UdpTransport(port, connection, link, address, place, opening)
         transport.accepted = packets.encode_accept(packets.Accept(hello.nonce, connection, answer))
         port.connections[connection] = self._known[opening] = transport
-        arrival = PendingConnection(entrance, address, host)
+        arrival = PendingConnection(listener_context, address, host)
         if handshake is None:
             _opened(transport, arrival)
         else:
@@ -143,5 +143,5 @@ def _opened(transport: UdpTransport, arrival: PendingConnection) -> None:
     peer = Peer(arrival, transport, "udp", dialect)
     peer.loose, peer.apart = transport.loosely, kinds.UNRELIABLE
     peer.fits = transport.link.frame_bytes_max
-    transport.protocol = stream = StreamProtocol(arrival.entrance, peer, dialect)
+    transport.protocol = stream = StreamProtocol(arrival.listener_context, peer, dialect)
     stream.makeConnection(transport)

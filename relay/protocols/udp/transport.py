@@ -151,7 +151,7 @@ class UdpTransport(DatagramTransport):
         link = self.link
         if self._full and link.waiting_bytes * 2 <= self.bufferSize:
             self._buffer_drained()
-        if self._closing and not link.waiting and not link.under_way:
+        if self._closing and not link.waiting and not link.in_flight:
             self.lost(DONE)
 
     def end(self) -> list[bytes]:
@@ -184,7 +184,7 @@ class UdpTransport(DatagramTransport):
                     link.send(instead)
         self._port.mark(self)
         most = self.bufferSize
-        if not self._full and (link.waiting_bytes > most if most else len(link.under_way) >= link.window):
+        if not self._full and (link.waiting_bytes > most if most else len(link.in_flight) >= link.window):
             self._buffer_filled()
 
     def loosely(self, frame: bytes, key: str | None) -> bool:

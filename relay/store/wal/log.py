@@ -168,7 +168,7 @@ class WriteAheadLog:
             active = found.segments[-1]
         else:
             if not supply.prepare():
-                raise LogFull(supply.no_room or "")
+                raise LogFull(supply.disk_full or "")
             active = supply.ready.pop(0)
             self._segments[active.sequence] = active
         self._writer = LogWriter(active, supply, self.table.logs(), supply.oldest_sequence)
@@ -214,7 +214,7 @@ class WriteAheadLog:
             size += self.table.check(write)
         try:
             self.queue.check_room(size)
-            if self.no_room is not None and any(write.entries for write in writes):
+            if self.disk_full is not None and any(write.entries for write in writes):
                 self._check_reserve(size)
         except LogFull:
             self.counters.refused += 1
@@ -225,16 +225,16 @@ class WriteAheadLog:
             self.on_work()
 
     @property
-    def no_room(self) -> str | None:
+    def disk_full(self) -> str | None:
         """The reason why no new segment can be created, or None. When it is set, snapshot and compact groups."""
-        return self._supply.no_room if self._supply is not None else None
+        return self._supply.disk_full if self._supply is not None else None
 
     def _check_reserve(self, size: int) -> None:
         """Reject entries that would use the space reserved for compaction records."""
         assert self._writer is not None
         active = self._writer.segment
         if active.size - active.end - self.queue.pending_bytes - size < active.size // RESERVE_SHARE:
-            raise LogFull(self.no_room or "")
+            raise LogFull(self.disk_full or "")
 
     def complete(self, batch: Batch) -> None:
         """Publish a durable ``batch`` to the groups' storage, release old segments and run the callbacks.
@@ -370,7 +370,7 @@ class WriteAheadLog:
         if not self.write(batch):
             if not self.maintain():
                 self.queue.put_back(batch)
-                raise LogFull(self.no_room or "")
+                raise LogFull(self.disk_full or "")
             self.write(batch)
         self.sync(batch)
         self.complete(batch)

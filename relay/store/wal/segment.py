@@ -124,14 +124,14 @@ class SegmentPreallocator:
         self.next_sequence = next_sequence
         self.oldest_sequence = next_sequence
         self.ready: list[Segment] = []
-        self.no_room: str | None = None  # why no segment could be created, or None
+        self.disk_full: str | None = None  # why no segment could be created, or None
 
     def prepare(self) -> bool:
         """Ensure that a segment is ready. Return False if there is no space; other disk errors are raised."""
         if self.ready:
             return True
         if self.next_sequence - self.oldest_sequence >= self._count_max:
-            self.no_room = f"the log is at its limit of {self._count_max} segments, and none can be removed"
+            self.disk_full = f"the log is at its limit of {self._count_max} segments, and none can be removed"
             return False
         header = SegmentHeader(self.next_sequence, self._salt(), self._size)
         try:
@@ -139,10 +139,10 @@ class SegmentPreallocator:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            self.no_room = f"no disk space for segment {header.sequence} of {self._size} bytes: {error.strerror}"
+            self.disk_full = f"no disk space for segment {header.sequence} of {self._size} bytes: {error.strerror}"
             return False
         self.next_sequence += 1
-        self.no_room = None
+        self.disk_full = None
         self.ready.append(segment)
         return True
 

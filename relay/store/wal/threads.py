@@ -106,7 +106,7 @@ class LogThreads:
             self._segment_made.clear()
             self._maintenance.set()
             self._segment_made.wait(ROOM_RETRY_S)
-            if self._stopping and self._log.no_room is not None:
+            if self._stopping and self._log.disk_full is not None:
                 return False
         return True
 
@@ -116,7 +116,7 @@ class LogThreads:
             while not self._ended:
                 log.maintain()
                 self._segment_made.set()
-                self._maintenance.wait(ROOM_RETRY_S if log.no_room is not None else None)
+                self._maintenance.wait(ROOM_RETRY_S if log.disk_full is not None else None)
                 self._maintenance.clear()
         except LogStopped:
             pass

@@ -196,7 +196,7 @@ class Campaign:
         watchers += [Consumer(port, f"c{each}", QUEUE, 100, self.queue) for each in range(CONSUMERS)]
         tasks = [asyncio.create_task(each.run()) for each in (*watchers, *sources)]
         await asyncio.gather(*(each.open.wait() for each in (*watchers, *sources)))
-        self.in_flight = max(self.in_flight, sum(len(each.under_way) for each in sources))
+        self.in_flight = max(self.in_flight, sum(len(each.in_flight) for each in sources))
         await self._die(sources)
         await asyncio.gather(*tasks)
         self.counts["rounds"] += 1

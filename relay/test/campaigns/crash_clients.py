@@ -81,20 +81,20 @@ class Source(Bare):
         super().__init__(port, user)
         self.prefix = prefix
         self.window = window
-        self.under_way: dict[int, bytes] = {}
+        self.in_flight: dict[int, bytes] = {}
         self.count = 0
 
     def begin(self) -> None:
         """Fill the window."""
         assert self.writer is not None
-        while len(self.under_way) < self.window and not self.writer.is_closing():
+        while len(self.in_flight) < self.window and not self.writer.is_closing():
             body = f"{self.prefix}.{self.user}.{self.count}".encode()
             self.count += 1
-            self.under_way[self.put(body)] = body
+            self.in_flight[self.put(body)] = body
 
     def heard(self, message: Message) -> None:
         """Write down how it ended, and send another."""
-        body = self.under_way.pop(message.seq, None)
+        body = self.in_flight.pop(message.seq, None)
         if body is None:
             return
         if message.kind == kinds.REPLY:
@@ -107,7 +107,7 @@ class Source(Bare):
 
     def ended(self) -> None:
         """What was under way is unknown."""
-        self.lost(len(self.under_way))
+        self.lost(len(self.in_flight))
 
     def put(self, body: bytes) -> int:
         """Send one."""

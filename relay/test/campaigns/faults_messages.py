@@ -112,7 +112,7 @@ class Messages:
         self._dice = random.Random(seed)
         self._clients: dict[int, Client] = {}
         self._putters: dict[int, Client] = {}
-        self._under_way: dict[Client, set[asyncio.Task[None]]] = defaultdict(set)
+        self._in_flight: dict[Client, set[asyncio.Task[None]]] = defaultdict(set)
         self._sending: asyncio.Task[None] | None = None
         self._changed_s = 0.0
         """When a client's connection came or went last: what was asked before may have waited for that."""
@@ -141,7 +141,7 @@ class Messages:
         """All is mended: nothing more is sent, and everything is compared. The problems."""
         await self._stop()
         await self._connect()  # first: what waits for a node that was replaced ends with its client
-        await asyncio.gather(*(task for tasks in self._under_way.values() for task in tasks))
+        await asyncio.gather(*(task for tasks in self._in_flight.values() for task in tasks))
         ledger, ends = self.ledger, await self._fence()
         await _until(lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
         for channel, end in ends.items():
@@ -204,14 +204,14 @@ class Messages:
                 put = self._dice.random() < PUTS
                 clients = self._putters if put and self._dice.random() >= MIXED else self._clients
                 client = self._dice.choice(list(clients.values()))
-                if len(self._under_way[client]) < UNDER_WAY_MAX:
+                if len(self._in_flight[client]) < UNDER_WAY_MAX:
                     self._spawn(client, self._one(client, put))
             await asyncio.sleep(PACE_S)
 
     def _spawn(self, client: Client, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
-        self._under_way[client].add(task)
-        task.add_done_callback(self._under_way[client].discard)
+        self._in_flight[client].add(task)
+        task.add_done_callback(self._in_flight[client].discard)
 
     async def _one(self, client: Client, put: bool) -> None:
         ledger, sent_s = self.ledger, time.monotonic()

@@ -146,8 +146,8 @@ class RecordedRandomness(ListenerContext):
 
 def new_door(core, protocol, **options):
     door = Door(protocol, "websocket", **options)
-    door.entrance.gate = core.gate
-    door.entrance.wall = core.hub.wall
+    door.listener_context.gate = core.gate
+    door.listener_context.wall = core.hub.wall
     return door
 
 
@@ -164,7 +164,7 @@ def new_node(protocol):
     # The recorded handshake is valid only at its own time.
     core.ahead = test_fabrica.NOW - core.hub.wall()
     door = new_door(core, protocol, janus=test_fabrica.KEYS)
-    door.entrance.__class__ = RecordedRandomness
+    door.listener_context.__class__ = RecordedRandomness
     return core, door
 
 
@@ -443,7 +443,7 @@ def read_records(frame):
 def link_target():
     raft = encode_message(RaftMessage(MSG_APP, 1, 2, 3, 3, 4, (Entry(0, 3, 5, b"entry"),)))
     hello = side(b"secret", hello_of(1), dialled=2).begin()
-    records = [routing.told_record(b"r", each, b"", 1) for each in garbage_inputs.SEEDS[:9]]
+    records = [routing.message_record(b"r", each, b"", 1) for each in garbage_inputs.SEEDS[:9]]
     f = link_frames
     return function_target(
         (lambda data: side(b"secret", hello_of(2)).receive(data), [hello]),

@@ -60,9 +60,9 @@ def campaign(
         for process in processes:
             process.hear()
 
-        def ask(rate: float, lasting_s: float, under_way: int = sessions * outstanding) -> float:
+        def ask(rate: float, lasting_s: float, in_flight: int = sessions * outstanding) -> float:
             """That many questions a second over all transports, for a time; how many were answered a second."""
-            order = rate / len(processes), under_way
+            order = rate / len(processes), in_flight
             done, began = answered(order), time.monotonic()
             time.sleep(lasting_s)
             return (answered(order) - done) / (time.monotonic() - began)

@@ -51,7 +51,7 @@ class Session:
     def __init__(self, number: int) -> None:
         self.number = number
         self.client: Client | None = None
-        self.under_way = 0
+        self.in_flight = 0
         self.published = 0
         self.got = 0
 
@@ -134,7 +134,7 @@ class Clients:
                 if len(self.tasks) >= self.most:
                     self.held += int(STEP_S * self.rate)
                     due = now + STEP_S
-                elif self.sessions[turn].under_way < self.asked.outstanding:
+                elif self.sessions[turn].in_flight < self.asked.outstanding:
                     task = asyncio.create_task(self._question(self.sessions[turn]))
                     self.tasks.add(task)
                     task.add_done_callback(self.tasks.discard)
@@ -144,7 +144,7 @@ class Clients:
 
     async def _question(self, session: Session) -> None:
         assert session.client is not None
-        session.under_way += 1
+        session.in_flight += 1
         self.questions += 1
         question = self.questions
         began = time.monotonic()
@@ -164,7 +164,7 @@ class Clients:
             now = time.monotonic()
             self.took.setdefault(int(now), []).append(now - began)
         finally:
-            session.under_way -= 1
+            session.in_flight -= 1
 
     async def _settle(self) -> None:
         """Until everything is answered and has arrived."""

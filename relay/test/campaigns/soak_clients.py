@@ -107,7 +107,7 @@ class Soak:
         self.asked = 0
         self.answered: list[tuple[Member, int]] = []
         self.unknown: list[str] = []
-        self.under_way: set[asyncio.Task[None]] = set()
+        self.in_flight: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         """Connect all, load for the time, let it settle."""
@@ -165,8 +165,8 @@ class Soak:
 
     def _spawn(self, coroutine: Any) -> None:
         task = asyncio.create_task(coroutine)
-        self.under_way.add(task)
-        task.add_done_callback(self.under_way.discard)
+        self.in_flight.add(task)
+        task.add_done_callback(self.in_flight.discard)
 
     def _publish(self) -> None:
         member = self.rng.choice(self.members)
@@ -214,7 +214,7 @@ class Soak:
     async def _settle(self) -> None:
         """Until everything under way has ended and every number has arrived, or patience has."""
         deadline = time.monotonic() + SETTLE_S
-        while time.monotonic() < deadline and (self.under_way or self.missing()):  # noqa: ASYNC110
+        while time.monotonic() < deadline and (self.in_flight or self.missing()):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
 
     # --- the verdict ----------------------------------------------------------------------------------------------
@@ -248,7 +248,7 @@ class Soak:
                 count - 1 for member in self.members for count in member.done.values() if count > 1
             ),
             "answered_but_not_done_once": sum(neighbour.done[number] != 1 for neighbour, number in self.answered),
-            "under_way_at_the_end": len(self.under_way),
+            "under_way_at_the_end": len(self.in_flight),
             "resumed_by_transport": dict(resumed),
             "sessions_lost": sum(member.reset for member in self.members),
             "wrong": wrong[:10],

@@ -130,7 +130,7 @@ class LogThread:
             self._later(self._sync_s * slow * (0.5 + self._dice.random()), self._sync, batch)
         else:
             self._maintain_soon()
-            self._later(ROOM_RETRY_S if self._log.no_room else SEGMENT_S, self._write, batch)
+            self._later(ROOM_RETRY_S if self._log.disk_full else SEGMENT_S, self._write, batch)
 
     def _sync(self, batch: Batch) -> None:
         self._log.sync(batch)

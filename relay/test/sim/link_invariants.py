@@ -54,7 +54,7 @@ class LinkInvariants:
     def dies(self, node: int) -> None:
         """``node`` is about to be gone."""
         exchange = self._cluster.messages[node]
-        for each in exchange.neighbours.all:
+        for each in exchange.peers.all:
             self._links[node, each.node] = max(self._links[node, each.node], each.link)
         for name, session in self._cluster.cores[node].hub.sessions.items():
             if session.moving is None:
@@ -65,7 +65,7 @@ class LinkInvariants:
         """``node`` loses its link to ``other``."""
         exchange = self._cluster.messages[node]
         asked = exchange.delivery.queries._pending
-        others = sum(each.known.bit for each in exchange.neighbours.all if each.node != other)
+        others = sum(each.known.bit for each in exchange.peers.all if each.node != other)
         waiting = [number for number, each in asked.items() if each.waiting & others]
         yield
         if not all(number in asked for number in waiting):
@@ -74,33 +74,33 @@ class LinkInvariants:
     def received(self, node: int, source: int) -> None:
         """``node`` has taken a frame of ``source``."""
         exchange = self._cluster.messages[node]
-        neighbour = exchange.neighbours.by_node[source]
-        known, about = neighbour.known, neighbour.about
+        peer = exchange.peers.by_node[source]
+        known, about = peer.known, peer.about
         if known.version > self._known[node, known.boot]:
             self._known[node, known.boot] = known.version
         if about is not None:
             self._met[node, about.boot] = about.link
         wrong = (
-            self._link(node, exchange, neighbour) or self._knowledge(exchange, neighbour)
-            or self._members(exchange, neighbour) or self._interest(node, exchange)
+            self._link(node, exchange, peer) or self._knowledge(exchange, peer)
+            or self._members(exchange, peer) or self._interest(node, exchange)
         )  # fmt: skip
         if wrong:
             self._violated(f"node {node}, behind a frame of {source}: {wrong}")
 
-    def _link(self, node: int, exchange: MessageExchange, neighbour: PeerNode) -> str:
-        if not exchange.neighbours.usable & neighbour.known.bit:
-            return "" if neighbour.away else "it is not used, and nothing will be compared when it is back"
-        if neighbour.lost_at is not None:
+    def _link(self, node: int, exchange: MessageExchange, peer: PeerNode) -> str:
+        if not exchange.peers.usable & peer.known.bit:
+            return "" if peer.away else "it is not used, and nothing will be compared when it is back"
+        if peer.lost_at is not None:
             return "it is used, and will be given up"
-        boot, other = exchange.interest.boot, neighbour.node
-        if neighbour.link > max(self._links[node, other], self._met[other, boot]):
-            return f"link {neighbour.link} is used, of which the other end knows nothing"
-        if neighbour.heard > self._known[other, boot]:
-            return f"it is taken to know version {neighbour.heard}, and knows {self._known[other, boot]}"
+        boot, other = exchange.interest.boot, peer.node
+        if peer.link > max(self._links[node, other], self._met[other, boot]):
+            return f"link {peer.link} is used, of which the other end knows nothing"
+        if peer.acked_version > self._known[other, boot]:
+            return f"it is taken to know version {peer.acked_version}, and knows {self._known[other, boot]}"
         return ""
 
-    def _knowledge(self, exchange: MessageExchange, neighbour: PeerNode) -> str:
-        known = neighbour.known
+    def _knowledge(self, exchange: MessageExchange, peer: PeerNode) -> str:
+        known = peer.known
         bits = {key: each for key, each in known.bits.items() if key not in known.stale} if known.stale else known.bits
         if known.version and bits != self._had.get((known.boot, known.version)):
             return f"that is not what it had at version {known.version}: {bits}"
@@ -114,9 +114,9 @@ class LinkInvariants:
                     return f"the table and what it told differ in {name}"
         return ""
 
-    def _members(self, exchange: MessageExchange, neighbour: PeerNode) -> str:
-        dead, known = self._dead[neighbour.node], neighbour.known
-        for realm, name in exchange.mirror.of(known.bit) if dead and neighbour.away else ():
+    def _members(self, exchange: MessageExchange, peer: PeerNode) -> str:
+        dead, known = self._dead[peer.node], peer.known
+        for realm, name in exchange.mirror.of(known.bit) if dead and peer.away else ():
             found = exchange.mirror.others(realm, name, ~known.bit).get(known.bit)
             if found is not None and any(dead.get(each.session, known.boot) < known.boot for each in found.members):
                 return f"it has begun another life, and members of the last are still in {name}"
@@ -140,11 +140,11 @@ def at_rest(cluster: SlowCluster, channels: tuple[str, ...]) -> list[str]:
     wrong = []
     for node, exchange in cluster.messages.items():
         watched = [name for name in channels if exchange.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED]
-        for neighbour in exchange.neighbours.all:
-            other, bit = neighbour.node, neighbour.known.bit
-            if not exchange.neighbours.usable & bit or neighbour.away:
+        for peer in exchange.peers.all:
+            other, bit = peer.node, peer.known.bit
+            if not exchange.peers.usable & bit or peer.away:
                 wrong.append(f"node {node} does not use {other}")
-            if neighbour.known.bits != cluster.messages[other].interest.bits:
+            if peer.known.bits != cluster.messages[other].interest.bits:
                 wrong.append(f"node {node} knows {other} wrongly")
             for name in watched:
                 there = {key for key, each in cluster.cores[other].hub.sessions.items() if name in each.subscriptions}

@@ -68,7 +68,7 @@ class MoveInvariants:
 
     def begins(self, node: int) -> None:
         """A new life of ``node`` is listened to."""
-        moves = _moves(self._cluster, node)
+        moves = _migrations(self._cluster, node)
         told = moves.told
 
         def overheard(target: Target, message: Message) -> int:
@@ -77,10 +77,10 @@ class MoveInvariants:
             return told(target, message)
 
         moves.told = overheard  # type: ignore[method-assign]  # it is passed on
-        moves.hub.on_occurrence = self._occurred
+        moves.hub.on_lifecycle_event = self._occurred
 
     def _occurred(self, what: LifecycleEvent) -> None:
-        """As ``Hub.on_occurrence``."""
+        """As ``Hub.on_lifecycle_event``."""
         if what.event in ("joined", "left"):
             (self.reported.add if what.event == "joined" else self.reported.discard)((what.session, what.channel))
 
@@ -88,7 +88,7 @@ class MoveInvariants:
         """Something has happened."""
         cluster = self._cluster
         for node, exchange in cluster.messages.items():
-            moves = _moves(cluster, node)
+            moves = _migrations(cluster, node)
             for arriving in moves.arriving.values() if node not in cluster.down else ():
                 if arriving not in self._open:
                     self._open[arriving] = Move(node, moves, arriving, cluster.clock.seconds())
@@ -107,16 +107,16 @@ class MoveInvariants:
         """``node`` is about to be gone."""
         sessions = self._cluster.cores[node].hub.sessions
         self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, IncomingMigration))
-        self.dead.update(_moves(self._cluster, node).gone)
+        self.dead.update(_migrations(self._cluster, node).gone)
         for move in list(self._open.values()):
             if move.node == node:
                 del self._open[move.arriving]
-            elif move.old == node and move.before is not None and self._cluster.strict and _under_way(move):
+            elif move.old == node and move.before is not None and self._cluster.strict and _in_flight(move):
                 self._violated(f"node {node} has stopped before its session has arrived at {move.node}")
 
     def serves(self, node: int) -> None:
         """``node`` has started, and takes clients from now on."""
-        met = [each.node for each in self._cluster.messages[node].neighbours.all if not each.away]
+        met = [each.node for each in self._cluster.messages[node].peers.all if not each.away]
         if len(met) < len(self._cluster.cores) - 1:
             self._violated(f"node {node} serves clients, and has met only {met}")
 
@@ -129,7 +129,7 @@ class MoveInvariants:
 
     def _follow(self, move: Move, departing: list[OutgoingMigration]) -> str:
         strict, arriving = self._cluster.strict, move.arriving
-        if not _under_way(move):
+        if not _in_flight(move):
             del self._open[arriving]
             first = [each.name for each in move.before or () if _departs(each)]
             return f"it has overtaken {first}" if first and strict and arriving._whole else ""
@@ -138,7 +138,7 @@ class MoveInvariants:
         leaving = move.leaving or self._find(move)
         if leaving is None:
             return ""
-        old = leaving._moves
+        old = leaving._migrations
         move.departs = _departs(leaving)
         if leaving.gone and move.before is None:
             move.before = departing
@@ -149,7 +149,7 @@ class MoveInvariants:
             return "it is taken for arrived"
         session = arriving._session
         if session is not None and arriving._mark is not None:
-            for _, name in move.moves.listing:
+            for _, name in move.migrations.listing:
                 if name in session.subscriptions and session.subscriptions[name].options.presence:
                     return f"nodes mark the moment before the members of {name} are known"
         return self._marks(move, leaving) if strict else ""
@@ -167,12 +167,12 @@ class MoveInvariants:
         marked = {
             each.node
             for node, bits in ((move.node, move.arriving._marked), (move.old, leaving._marked))
-            for each in messages[node].neighbours.of(bits)
+            for each in messages[node].peers.of(bits)
         }
         for node in sorted(marked - move.marks - {move.old, move.node}):
             if (node, move.arriving.name) not in self._asked:
                 return f"the mark of {node} counts, which was not asked"
-            new = messages[node].neighbours.by_node.get(move.node)
+            new = messages[node].peers.by_node.get(move.node)
             if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.known.bit:
                 return f"the mark of {node} counts, which does not know the session's new place"
         move.marks = marked
@@ -185,7 +185,7 @@ def at_rest(cluster: SlowCluster) -> list[str]:
     wrong = [f"nobody has reported that {who} has left {name}" for who, name in sorted(cluster.moves.reported)
              if who not in there]  # fmt: skip
     for node, core in cluster.cores.items():
-        moves, delivery = _moves(cluster, node), cluster.messages[node].delivery
+        moves, delivery = _migrations(cluster, node), cluster.messages[node].delivery
         left = {
             "gone": moves.gone, "arriving": moves.arriving, "comparing": moves.comparing, "listing": moves.listing,
             "queries": delivery.queries, "calls": delivery.calls, "claims": delivery.claims,
@@ -197,14 +197,14 @@ def at_rest(cluster: SlowCluster) -> list[str]:
     return wrong
 
 
-def _moves(cluster: SlowCluster, node: int) -> MigrationManager:
-    moves = cluster.cores[node].hub.moves
+def _migrations(cluster: SlowCluster, node: int) -> MigrationManager:
+    moves = cluster.cores[node].hub.migrations
     assert moves is not None
     return moves
 
 
-def _under_way(move: Move) -> bool:
-    return move.arriving in move.moves.arriving.values()
+def _in_flight(move: Move) -> bool:
+    return move.arriving in move.migrations.arriving.values()
 
 
 def _departs(leaving: OutgoingMigration) -> bool:

@@ -28,14 +28,14 @@ PLANTS: Final = (
     (
         "answers-pass-the-log",
         "multiraft.log_queue",
-        "            if self._under_way:\n",
+        "            if self._in_flight:\n",
         "            if False:\n",
     ),
     (
         "answers-of-the-oldest-write",
         "multiraft.log_queue",
-        "                self._under_way[-1].extend(answers)\n",
-        "                self._under_way[0].extend(answers)\n",
+        "                self._in_flight[-1].extend(answers)\n",
+        "                self._in_flight[0].extend(answers)\n",
     ),
     (
         "last-write-decides-sync",
@@ -65,7 +65,7 @@ PLANTS: Final = (
     (
         "log-queue-newest-first",
         "multiraft.log_queue",
-        "        taken = self._under_way.popleft()\n"
+        "        taken = self._in_flight.popleft()\n"
         "        assert taken is answers",
         "        taken = answers\n"
         "        assert taken is answers",
@@ -269,43 +269,43 @@ PLANTS: Final = (
         "        self.written += 1\n"
         "        self._answer(answers)\n",
         "        self.written += 1\n"
-        "        for each in (answers, *self._under_way):\n"
+        "        for each in (answers, *self._in_flight):\n"
         "            self._answer(each)\n",
     ),
     (
         "answers-without-entries-at-once",
         "multiraft.log_queue",
-        "                    self._under_way.append(answers)\n",
-        "                    self._under_way.append(answers)\n"
+        "                    self._in_flight.append(answers)\n",
+        "                    self._in_flight.append(answers)\n"
         "                    self._answer([each for each in answers if not each[1].entries])\n",
     ),
     (
         "answers-with-snapshot-at-once",
         "multiraft.log_queue",
-        "                    self._under_way.append(answers)\n",
-        "                    self._under_way.append(answers)\n"
+        "                    self._in_flight.append(answers)\n",
+        "                    self._in_flight.append(answers)\n"
         "                    self._answer([each for each in answers if each[1].snapshot is not "
         "None])\n",
     ),
     (
         "answers-to-votes-at-once",
         "multiraft.log_queue",
-        "                    self._under_way.append(answers)\n",
-        "                    self._under_way.append(answers)\n"
+        "                    self._in_flight.append(answers)\n",
+        "                    self._in_flight.append(answers)\n"
         "                    self._answer([each for each in answers if each[1].vote and not "
         "each[1].entries])\n",
     ),
     (
         "answers-of-the-write-before",
         "multiraft.log_queue",
-        "                self._under_way[-1].extend(answers)\n",
-        "                self._under_way[max(-2, -len(self._under_way))].extend(answers)\n",
+        "                self._in_flight[-1].extend(answers)\n",
+        "                self._in_flight[max(-2, -len(self._in_flight))].extend(answers)\n",
     ),
     (
         "answers-when-taken",
         "multiraft.log_queue",
-        "            if self._under_way:\n",
-        "            if len(self._under_way) > 1:\n",
+        "            if self._in_flight:\n",
+        "            if len(self._in_flight) > 1:\n",
     ),
     (
         "two-writes-of-a-group-together",

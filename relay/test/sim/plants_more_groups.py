@@ -126,7 +126,7 @@ PLANTS: Final = (
         "                if submission.must_sync:\n"
         "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
         "                if submission.must_sync:\n"
-        "                    if len(self._under_way) > 1 and not submission.with_entries:\n"
+        "                    if len(self._in_flight) > 1 and not submission.with_entries:\n"
         "                        self._answer(answers[:])\n"
         "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
     ),

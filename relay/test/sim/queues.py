@@ -348,11 +348,13 @@ class World:
         for node, each in cluster.nodes.items():
             requests = each.clients.requests
             self.check(not len(requests) + len(requests._orders), f"node {node} waits for answers")
-            known = len(each.clients.sessions), len(each.host._stand_ins)
+            known = len(each.clients.sessions), len(each.host._proxies)
             there = consumers.count(node), len(consumers) * (node == cluster.leader)
             self.check(known == there, f"node {node} knows {known} consumers, here and in all; there are {there}")
             held = [one.held for some in each.clients.sessions.values() for one in some.values() if one.held]
-            self.check(not held and not each.core.queues.desk.memory.bytes, f"node {node} remembers messages: {held}")
+            self.check(
+                not held and not each.core.queues.registry.memory.bytes, f"node {node} remembers messages: {held}"
+            )
         if self.dice.random() < 0.3:
             self.lead()
         self._serve_all()

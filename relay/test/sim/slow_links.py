@@ -145,7 +145,7 @@ class SlowCluster(MessageCluster):
     def restart(self, node: int) -> None:
         """SIGTERM, and a start when it has ended."""
         core = self.cores[node]
-        moves = core.hub.moves
+        moves = core.hub.migrations
         assert moves is not None
         self.stopping.add(node)
         within_s = core.config.timing.handover_s

@@ -224,8 +224,8 @@ class Smux:
         room = stream.waiting_bytes
         if version == 2:
             # Wire counters wrap at 32 bits, but the amount in flight is always smaller.
-            under_way = (stream.sent - stream.peer_consumed) & MASK
-            room = min(room, stream.peer_window - under_way)
+            in_flight = (stream.sent - stream.peer_consumed) & MASK
+            room = min(room, stream.peer_window - in_flight)
         if room > 0:
             data = waiting[0] if len(waiting) == 1 else b"".join(waiting)
             for start in range(0, room, FRAME_BYTES_MAX):

@@ -53,14 +53,14 @@ class LinkProbe(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         way: The number of the sender's way to the receiver if it uses this link, or 0.
         begins: Whether this probe starts that way.
-        hears: Whether the sender is receiving data on the link in the other direction.
+        receiving: Whether the sender is receiving data on the link in the other direction.
         role: 0, ``HUB`` or ``LEAF``.
     """
 
     boot: Annotated[int, Meta(ge=0)]
     way: int
     begins: bool
-    hears: bool
+    receiving: bool
     role: int
     at_s: float
 

@@ -158,7 +158,7 @@ class MultiHopRouter:
     def received(self, node: int, frame: bytes) -> None:
         """Handle a frame from the direct link with ``node``. Raises ``RemoteProtocolError``."""
         peer = self.peers.get(node) or self.peers.setdefault(node, HopPeer())
-        peer.heard = True
+        peer.received_data = True
         op = frame[OP_AT] if len(frame) > OP_AT else 0
         if not PROBE <= op <= codec.PASSED:  # fast path: messages
             if peer.coming:
@@ -183,7 +183,7 @@ class MultiHopRouter:
         self._links.send(node, LANE, codec.said(codec.ECHO, probe.at_s))
         if peer.stands and not peer.samples and probe.begins:
             self._probe(node, peer, begins=False)  # the first probe may have arrived before the link back was up
-        peer.deaf = 0 if probe.hears else peer.deaf or DOUBTED_LOOKS
+        peer.deaf = 0 if probe.receiving else peer.deaf or DOUBTED_LOOKS
         if peer.role != probe.role:
             peer.role = probe.role
             self._decide_soon()
@@ -227,10 +227,10 @@ class MultiHopRouter:
 
     def _poll(self) -> None:
         for node, peer in list(self.peers.items()):
-            peer.silent = 0 if peer.heard else peer.silent + 1
+            peer.silent = 0 if peer.received_data else peer.silent + 1
             peer.deaf += peer.deaf > 0
             peer.down = peer.down + 1 if node in self._routes and not peer.stands else 0
-            peer.heard = peer.complained = False
+            peer.received_data = peer.complained = False
             if peer.stands:
                 self._probe(node, peer, begins=False)
             elif not peer.hops and not peer.down and peer.silent > FORGET_POLLS:

@@ -49,10 +49,10 @@ class HopPeer:
         "complained",
         "deaf",
         "down",
-        "heard",
         "hops",
         "next",
         "paths",
+        "received_data",
         "role",
         "samples",
         "sent",
@@ -66,7 +66,7 @@ class HopPeer:
     def __init__(self) -> None:
         # The direct links.
         self.stands = False
-        self.heard = False  # data has arrived since the last poll
+        self.received_data = False  # data has arrived since the last poll
         self.silent = 0  # polls since data last arrived
         self.deaf = 0  # polls for which it has reported receiving nothing from this node
         self.down = 0  # polls for which other nodes have a link to it and this one does not

@@ -51,7 +51,7 @@ def claimed(entry: WindowEntry, consumer: Consumer) -> None:
     if entry.state in (READY, RETRYING) and entry.number in consumer.held:
         entry.consumer = consumer
         entry.deliveries += 1
-        entry.queue.desk.outcomes.extend(consumer, entry.number)
+        entry.queue.registry.outcomes.extend(consumer, entry.number)
 
 
 def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
@@ -70,19 +70,19 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
     def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            queue.desk.wheel.after(READ_AGAIN_S, partial(read_claimed, queue, then))
+            queue.registry.wheel.after(READ_AGAIN_S, partial(read_claimed, queue, then))
             return
         if queue.window is window:
-            now_ms, last = queue.desk.now_ms(), None if is_end(items, limit) else items[-1].number
+            now_ms, last = queue.registry.now_ms(), None if is_end(items, limit) else items[-1].number
             for item in items:
                 if item.number in claims and not window.knows(item.number):
-                    queue.desk.reading.offer(window, WindowEntry.of(queue, item), now_ms)
+                    queue.registry.reading.offer(window, WindowEntry.of(queue, item), now_ms)
             for number in numbers:
                 if last is None or number <= last:
                     claims.pop(number, None)
         read_claimed(queue, then)
 
-    queue.desk.store.load(queue.realm, queue.name, min(numbers) - 1, limit, False, loaded)
+    queue.registry.store.load(queue.realm, queue.name, min(numbers) - 1, limit, False, loaded)
 
 
 def prevails(entry: WindowEntry, consumer: Consumer) -> None:

@@ -35,13 +35,13 @@ class QueueFailover:
 
     def take_over(self, states: Sequence[QueueState]) -> None:
         """Start leading the queues in ``states``. Delivery starts after ``CLAIMS_S``."""
-        taken = self._queues.desk.take_over(states)
+        taken = self._queues.registry.take_over(states)
         for queue in taken:
             queue.waits = True
         self._wait(taken, CLAIMS_S)
 
     def _wait(self, queues: Sequence[Queue], left_s: float) -> None:
-        wheel = self._queues.desk.wheel
+        wheel = self._queues.registry.wheel
         began_s = wheel.clock.seconds()
 
         def waited() -> None:
@@ -50,11 +50,11 @@ class QueueFailover:
         if left_s > 0:
             wheel.after(min(left_s, STEP_S), waited)
         else:
-            _go_on(queues)
+            _proceed(queues)
 
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
         """Stop leading the queues for which ``theirs(realm, name)`` is true, and notify their consumers."""
-        known = self._queues.desk.queues
+        known = self._queues.registry.queues
         for queue in [queue for key, queue in known.items() if theirs(*key)]:
             del known[queue.realm, queue.name]
             _give_up(queue)
@@ -64,11 +64,11 @@ class QueueFailover:
 
     def came(self, put: QueuePut) -> None:
         """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
-        self._queues.desk.get(put.realm, put.queue).stored(put)
+        self._queues.registry.get(put.realm, put.queue).stored(put)
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Apply a pause or resume that the previous leader submitted to the Raft log."""
-        found = self._queues.desk.get(realm, queue)
+        found = self._queues.registry.get(realm, queue)
         found.paused = paused
         found.run()
 
@@ -76,7 +76,7 @@ class QueueFailover:
         """Apply a settlement that the previous leader submitted to the Raft log, so that the message is not
         redelivered.
         """
-        queue = self._queues.desk.find(settle.realm, settle.queue)
+        queue = self._queues.registry.find(settle.realm, settle.queue)
         if queue is None or settle.action not in (ACKED, DEAD):
             return
         queue.waiting = max(0, queue.waiting - 1)
@@ -96,7 +96,7 @@ class QueueFailover:
         queue.run()
 
 
-def _go_on(queues: Sequence[Queue]) -> None:
+def _proceed(queues: Sequence[Queue]) -> None:
     """Start delivering, now that consumers have had time to send their claims."""
     for queue in queues:
         queue.waits = False

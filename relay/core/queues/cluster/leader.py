@@ -102,7 +102,7 @@ class QueueLeader:
         self._hub = hub
         self._nodes = nodes
         self._queues = queues
-        self._stand_ins: dict[str, RemoteSessionProxy] = {}
+        self._proxies: dict[str, RemoteSessionProxy] = {}
         """Proxies by session ID."""
 
     def asked(self, node: int, realm: str, ask: QueueRequest, message: Message) -> None:
@@ -110,7 +110,7 @@ class QueueLeader:
         sender = message.sender
         session = "" if sender is None else sender.session
         if ask.what != internode.FRAME:
-            known = self._stand_ins.get(session)
+            known = self._proxies.get(session)
             if known is not None and known.node != node:
                 return  # the session has migrated away from that node
             if known is not None and ask.what == internode.LEFT:
@@ -128,7 +128,7 @@ class QueueLeader:
                 self._put(node, session, realm, ask, message)
             elif message.kind == kinds.QUEUE_KIND:
                 asks = _session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
-                self._queues.admin.carry_out(asks, message, ask.queue)
+                self._queues.admin.execute(asks, message, ask.queue)
             else:
                 stand_in = self._stand_in(node, realm, sender)
                 try:
@@ -157,27 +157,27 @@ class QueueLeader:
 
     def handed_over(self) -> None:
         """Drop the proxies that no longer consume anything here, after queues were handed over."""
-        for each in list(self._stand_ins.values()):
+        for each in list(self._proxies.values()):
             self._release(_session(each))
 
     def _release(self, session: Any) -> None:
         if not self._queues.hosted.consumes(session):
             if session.ending is not None:
                 session.ending.cancel()
-            self._stand_ins.pop(session.id, None)
+            self._proxies.pop(session.id, None)
 
     def lost(self, node: int) -> None:
         """Handle the loss of a node or its link. Its sessions have ``GONE_S`` to come back."""
-        for each in list(self._stand_ins.values()):
+        for each in list(self._proxies.values()):
             if each.node == node and each.ending is None:
                 each.peer = None
                 self._update_state(each, internode.CUT)
                 each.ending = self._hub.wheel.after(GONE_S, partial(self._update_state, each, internode.ENDED))
 
     def _stand_in(self, node: int, realm: str, sender: Any) -> Any:
-        found = self._stand_ins.get(sender.session)
+        found = self._proxies.get(sender.session)
         if found is None:
-            found = self._stand_ins[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
+            found = self._proxies[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
         elif found.ending is not None:
             found.ending.cancel()
             found.ending = None

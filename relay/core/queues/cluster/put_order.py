@@ -23,7 +23,7 @@ class PutOrder:
         flows_to: A node that is known to accept puts, so that they can be pipelined, or 0.
     """
 
-    __slots__ = ("_send", "_sending", "flows_to", "resting", "under_way", "waiting")
+    __slots__ = ("_send", "_sending", "flows_to", "in_flight", "resting", "waiting")
 
     def __init__(self, send: Callable[[PendingRequest], object], flows_to: int) -> None:
         self._send = send
@@ -31,7 +31,7 @@ class PutOrder:
         self.flows_to = flows_to
         self.resting = False
         """True during the pause after a failed put, when nothing is sent."""
-        self.under_way = 0
+        self.in_flight = 0
         self.waiting: list[tuple[int, PendingRequest]] = []
         """A heap ordered by ``PendingRequest.serial``."""
 
@@ -43,14 +43,14 @@ class PutOrder:
         """Remove and return the oldest waiting put."""
         return heapq.heappop(self.waiting)[1]
 
-    def go_on(self, leader: int) -> None:
+    def proceed(self, leader: int) -> None:
         """Send as many waiting puts as ordering allows."""
         if self._sending:
             return  # re-entered because this node is the leader and responded synchronously
         self._sending = True
         try:
-            while self.waiting and not self.resting and (not self.under_way or 0 != leader == self.flows_to):
-                self.under_way += 1
+            while self.waiting and not self.resting and (not self.in_flight or 0 != leader == self.flows_to):
+                self.in_flight += 1
                 self._send(self.take())
         finally:
             self._sending = False

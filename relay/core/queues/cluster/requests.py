@@ -191,7 +191,7 @@ class LeaderRequests:
             order = self._orders[realm, ask.queue] = PutOrder(self.send, flows_to)
         self._serial = asked.serial = self._serial + 1
         order.wait(asked)
-        order.go_on(leader)
+        order.proceed(leader)
 
     def send(self, asked: PendingRequest) -> None:
         """Send a request to the right node, or buffer it if its consumer is not registered yet."""
@@ -236,18 +236,18 @@ class LeaderRequests:
         del self._asked[number]
         if asked.serial:
             order = self._orders[asked.realm, asked.ask.queue]
-            order.under_way -= 1
-            if not order.under_way and not order.resting:
+            order.in_flight -= 1
+            if not order.in_flight and not order.resting:
                 order.flows_to = asked.node
         self.end(asked, answer)
         if asked.serial:
-            self._go_on(asked.realm, asked.ask.queue)
+            self._proceed(asked.realm, asked.ask.queue)
 
-    def _go_on(self, realm: str, queue: str) -> None:
+    def _proceed(self, realm: str, queue: str) -> None:
         order = self._orders.get((realm, queue))
         if order is not None and order.waiting:
-            order.go_on(self._nodes.leader(realm, queue))
-        elif order is not None and not order.under_way and not order.resting:
+            order.proceed(self._nodes.leader(realm, queue))
+        elif order is not None and not order.in_flight and not order.resting:
             del self._orders[realm, queue]
 
     def end(self, asked: PendingRequest, answer: Message) -> None:
@@ -318,7 +318,7 @@ class LeaderRequests:
 
     def _put_failed(self, asked: PendingRequest, error: errors.RelayError) -> None:
         order = self._orders[asked.realm, asked.ask.queue]
-        order.under_way -= 1
+        order.in_flight -= 1
         order.flows_to = 0
         order.wait(asked)
 
@@ -326,7 +326,7 @@ class LeaderRequests:
             while order.waiting and self._is_over(order.waiting[0][1]):
                 self._give_up(order.take(), error)
             order.resting = False
-            self._go_on(asked.realm, asked.ask.queue)
+            self._proceed(asked.realm, asked.ask.queue)
 
         if not order.resting:
             order.resting = True

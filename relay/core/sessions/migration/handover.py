@@ -42,20 +42,20 @@ class ShutdownHandover:
     """Migrates all sessions away from a stopping node.
 
     Attributes:
-        done: Fires with the number of sessions left behind. The handover gives up after ``patience_s`` seconds without
+        done: Fires with the number of sessions left behind. The handover gives up after ``timeout_s`` seconds without
             progress, or ``within_s`` seconds in total.
     """
 
-    def __init__(self, moves: MigrationManager, patience_s: float, within_s: float) -> None:
+    def __init__(self, migrations: MigrationManager, timeout_s: float, within_s: float) -> None:
         self.done: Deferred[int] = Deferred()
         self.offered: dict[str, float] = {}
         """When each session was offered."""
-        self._moves = moves
-        self._clock = moves.hub.clock
-        self._timeout_s = patience_s
+        self._migrations = migrations
+        self._clock = migrations.hub.clock
+        self._timeout_s = timeout_s
         self._until_s = self._clock.seconds() + within_s
         self._quiet_s = self._clock.seconds()
-        self._left = len(moves.hub.sessions)
+        self._left = len(migrations.hub.sessions)
         self._next_nodes: deque[int] = deque()
         self._alone = False
         """Whether all other nodes are stopping too."""
@@ -64,12 +64,12 @@ class ShutdownHandover:
         self._poll()
 
     def _poll(self) -> None:
-        moves, now_s = self._moves, self._clock.seconds()
-        waiting = [each for each in moves.hub.sessions.values() if moves.movable(each)]
+        migrations, now_s = self._migrations, self._clock.seconds()
+        waiting = [each for each in migrations.hub.sessions.values() if migrations.movable(each)]
         if len(waiting) < self._left:
             self._left, self._quiet_s = len(waiting), now_s
-        gone = (each for known in moves.gone.values() for each in known.values())
-        busy = waiting or moves.arriving or any(each.busy or not each.arrived for each in gone)
+        gone = (each for known in migrations.gone.values() for each in known.values())
+        busy = waiting or migrations.arriving or any(each.busy or not each.arrived for each in gone)
         self._idle = 0 if busy else self._idle
         late = now_s >= min(self._quiet_s + self._timeout_s, self._until_s)
         if self._alone or self._idle >= IDLE_ROUNDS or late or not self._ask(not busy):
@@ -83,7 +83,7 @@ class ShutdownHandover:
             return
         if now_s - self._quiet_s >= QUIET_S or self.offered:
             self._offer(waiting, now_s)
-        self._moves.hub.wheel.after(LOOK_S, self._poll)
+        self._migrations.hub.wheel.after(LOOK_S, self._poll)
 
     def _ask(self, idle: bool) -> bool:
         """Ask the other nodes whether they will keep running. Return False if there are none."""
@@ -92,7 +92,12 @@ class ShutdownHandover:
             self._alone = not (tally.reached or tally.unsure)
             self._idle += idle
 
-        return self._moves.elsewhere.tell("-", Target(OFFER, node=self._moves.others()), Message(0), None, on_tally) > 0
+        return (
+            self._migrations.remote_nodes.tell(
+                "-", Target(OFFER, node=self._migrations.others()), Message(0), None, on_tally
+            )
+            > 0
+        )
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""
@@ -107,7 +112,9 @@ class ShutdownHandover:
             ):
                 continue
             self.offered[session.id] = now_s
-            self._moves.elsewhere.tell("-", Target(OFFER, session.id, node=self._next(session)), Message(0), None, None)
+            self._migrations.remote_nodes.tell(
+                "-", Target(OFFER, session.id, node=self._next(session)), Message(0), None, None
+            )
 
     def _next(self, session: Session) -> int:
         """Return the bit of the next node to offer ``session`` to.
@@ -116,11 +123,11 @@ class ShutdownHandover:
         device rather than by ID, the session goes to worker 0 of another node, because only that worker serves such
         sessions.
         """
-        elsewhere, lasts = self._moves.elsewhere, session in self._moves.dialects
+        remote_nodes, lasts = self._migrations.remote_nodes, session in self._migrations.dialects
         others = sum(
-            each.bit for each in elsewhere.others()
-            if node_of(each.node) != node_of(elsewhere.node) and not (lasts and worker_of(each.node))
-        ) or self._moves.others()  # fmt: skip
+            each.bit for each in remote_nodes.others()
+            if node_of(each.node) != node_of(remote_nodes.node) and not (lasts and worker_of(each.node))
+        ) or self._migrations.others()  # fmt: skip
         while self._next_nodes and not self._next_nodes[0] & others:
             self._next_nodes.popleft()
         if not self._next_nodes:

@@ -34,7 +34,7 @@ from relay.core.sessions.session import Session, kept_bytes
 from relay.dialects.registry import ROWS
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions
-from relay.wire.internode import MARK, MARKED, OLDER, TAKE, Target
+from relay.wire.internode import TAKE, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -67,14 +67,14 @@ class IncomingMigration:
         done: Called once, with the session or an error.
     """
 
-    def __init__(self, moves: MigrationManager, node: int, wanted: messages.TakeoverRequest, done: Done) -> None:
+    def __init__(self, migrations: MigrationManager, node: int, wanted: messages.TakeoverRequest, done: Done) -> None:
         self.name = wanted.move
-        self._moves = moves
-        self._ticket = moves.arrivals.begin()
+        self._migrations = migrations
+        self._ticket = migrations.arrivals.begin()
         self._mark: Target | None = None
         self._asked, self._asked_s = 0, 0.0
         """The nodes most recently asked for markers, and when."""
-        self._hub = moves.hub
+        self._hub = migrations.hub
         self._node = node
         self._done: Done | None = done
         self._session: Session | None = None
@@ -86,10 +86,10 @@ class IncomingMigration:
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
         self._exact = wanted.exact
-        elsewhere = self._elsewhere = moves.elsewhere
+        remote_nodes = self._remote_nodes = migrations.remote_nodes
         ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
-        stop = elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, self._on_reply)
-        self._origin = PreviousNode(moves.router, elsewhere, node, self.name, stop)
+        stop = remote_nodes.pull(node, "-", Target(TAKE, node=node), ask, None, self._on_reply)
+        self._origin = PreviousNode(migrations.router, remote_nodes, node, self.name, stop)
         self._poll()
 
     # --- MigrationBuffer --------------------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ class IncomingMigration:
 
     def misses(self, message: Message) -> bool | None:
         """Discard a message sent before its node's marker, since the old node buffers it."""
-        source = self._moves.source.node
+        source = self._migrations.source.node
         return False if source and not source & self._marked else None
 
     def closes(self, reason: int, text: str) -> bool:
@@ -123,7 +123,7 @@ class IncomingMigration:
                 messages.ENTER: self._on_initial_state, messages.KEPT: self._on_chunk,
                 messages.LEFT: self._on_final_state,
                 messages.LATE: self._origin.late, messages.CLEAR: self._clear,
-                messages.CLOSE: partial(_close, self._moves, self._session),
+                messages.CLOSE: partial(_close, self._migrations, self._session),
             }  # fmt: skip
             try:
                 steps[reply.seq](reply)
@@ -140,7 +140,7 @@ class IncomingMigration:
         responsible for delivering the earlier publications.
         """
         entering = messages.read(reply, messages.InitialState)
-        self._moves.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
+        self._migrations.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
 
     def _enter(self, entering: messages.InitialState, caught_up: bool) -> None:
         if self._exact and not caught_up:
@@ -149,43 +149,43 @@ class IncomingMigration:
             return
         try:
             session = self._session = self._origin.session = self._create_session(entering)
-            _join(self._moves.router, session, entering)
+            _join(self._migrations.router, session, entering)
         except errors.RelayError as error:
             log.warn("session {id} cannot move here: {error}", id=entering.id, error=str(error))
             error.temporary = False
             self.fail(error)
             return
         if not entering.asleep:
-            wakes(self._moves, session)
-        if entering.node != self._moves.prefix and not self._moves.own(session.id):
-            self._elsewhere.moved(session.id, True)
+            wakes(self._migrations, session)
+        if entering.node != self._migrations.prefix and not self._migrations.own(session.id):
+            self._remote_nodes.moved(session.id, True)
         # Everything that this node has sent so far is buffered by the old node.
-        self._send_marker(session, presence.NOT_YET if self.name else presence.linked(self._moves))
+        self._send_marker(session, presence.NOT_YET if self.name else presence.linked(self._migrations))
 
         def prepared() -> None:
-            self._mark = Target(MARK, session.id, text=f"{entering.node}-", move=self.name)
-            self._elsewhere.when_told(known)
+            self._mark = Target.for_mark(session.id, f"{entering.node}-", self.name)
+            self._remote_nodes.when_told(known)
 
         def known() -> None:
             # Not earlier: on a congested link, the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
-                self._send_marker(session, presence.linked(self._moves))
+                self._send_marker(session, presence.linked(self._migrations))
             self._ask_for_marks()
 
-        presence.prepare(self._moves, session, prepared)
+        presence.prepare(self._migrations, session, prepared)
 
     def _send_marker(self, session: Session, text: str) -> None:
         """Send a marker to the old node. See ``OutgoingMigration.marked`` for ``text``."""
-        marked = Target(MARKED, session.id, text=text, node=self._node, move=self.name)
-        self._elsewhere.tell("-", marked, NOTHING, None, None)
+        marked = Target.for_marked(session.id, text, self._node, self.name)
+        self._remote_nodes.tell("-", marked, NOTHING, None, None)
 
     def _ask_for_marks(self) -> None:
-        others = self._moves.others() & ~self._node & ~self._marked
+        others = self._migrations.others() & ~self._node & ~self._marked
         now_s = self._hub.clock.seconds()
         due = others & ~self._asked or now_s >= self._asked_s + ASK_AGAIN_S
         if others and due and self._mark is not None and self._done is not None:
             self._asked, self._asked_s = others, now_s
-            self._elsewhere.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
+            self._remote_nodes.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
 
     def _create_session(self, entering: messages.InitialState) -> Session:
         hub, identity = self._hub, entering.proved.identity()
@@ -195,7 +195,7 @@ class IncomingMigration:
         if entering.device and (identity.user, entering.device) in realm.devices:
             raise errors.Conflict("its device has another session here")
         session = Session(
-            hub, entering.id, identity, realm, entering.device, entering.started_at, self._moves.sessions.close
+            hub, entering.id, identity, realm, entering.device, entering.started_at, self._migrations.sessions.close
         )
         session.placed, session.asleep = entering.placed, True
         session.awaited = entering.awaited
@@ -206,7 +206,7 @@ class IncomingMigration:
         session.moving = self
         hub.sessions[session.id] = session
         realm.enter(session)
-        self._moves.sessions.proofs.watch(session)
+        self._migrations.sessions.proofs.watch(session)
         return session
 
     def _on_chunk(self, reply: Message) -> None:
@@ -237,7 +237,7 @@ class IncomingMigration:
             self.fail(errors.Unavailable("the migration timed out", temporary=False))
             return
         if self._mark is not None:
-            self._elsewhere.when_told(self._ask_for_marks)
+            self._remote_nodes.when_told(self._ask_for_marks)
         self._try_complete()
         self._hub.wheel.after(LOOK_S, self._poll)
 
@@ -247,11 +247,11 @@ class IncomingMigration:
         if self._whole or self._done is None or leaving is None or len(self._transferred) < leaving.kept:
             return
         unclear = leaving.clears and not (self._cleared or self._origin.lost)
-        if (unclear or self._moves.others() & ~self._marked) and self._hub.clock.seconds() < self._soft_deadline_s:
+        if (unclear or self._migrations.others() & ~self._marked) and self._hub.clock.seconds() < self._soft_deadline_s:
             return
         if self._session is not None:
             self._whole = True
-            self._moves.catch_up(self._session.subscriptions, partial(self._arrive, leaving))
+            self._migrations.catch_up(self._session.subscriptions, partial(self._arrive, leaving))
 
     def _arrive(self, leaving: messages.FinalState, caught_up: bool) -> None:
         session, done = self._session, self._done
@@ -274,30 +274,30 @@ class IncomingMigration:
         session.unacked_bytes = sum(map(kept_bytes, session.unacked))
         self._origin.stays(leaving.calls, leaving.pending)
         will = None if leaving.will is None else leaving.will.left()
-        self._moves.sessions.wills.take_over(session, will, [each.left() for each in leaving.wills])
+        self._migrations.sessions.wills.take_over(session, will, [each.left() for each in leaving.wills])
         self._transferred = []
         session.moving = self._done = None
-        waits(self._moves, session, leaving.window_s)
+        waits(self._migrations, session, leaving.window_s)
         if leaving.memory is not None:
             restored = ROWS[self._dialect].restored
             assert restored is not None
             session.memory = restored(leaving.memory)
-            self._moves.lasts(session, self._dialect)
-            self._moves.sessions.stored.take_over(session, self._dialect, leaving.window_s)
-        clients = self._moves.router.queues.clients
+            self._migrations.lasts(session, self._dialect)
+            self._migrations.sessions.stored.take_over(session, self._dialect, leaving.window_s)
+        clients = self._migrations.router.queues.clients
         if clients is not None:
             take_over(clients, session, leaving.consumed)
         self._send_marker(session, "")
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
-            older = Target(OLDER, session.user, session.device, text=age_of(session))
-            self._elsewhere.tell(session.realm.name, older, NOTHING, None, None)
-        presence.compare(self._moves, session, presence.known(leaving.seen, own))
+            older = Target.for_older_session(session.user, session.device, age_of(session))
+            self._remote_nodes.tell(session.realm.name, older, NOTHING, None, None)
+        presence.compare(self._migrations, session, presence.known(leaving.seen, own))
         self._hub.wheel.after(LINGER_S, self._origin.rest)
-        self._moves.arrivals.end(self._ticket)
+        self._migrations.arrivals.end(self._ticket)
         done(session, None)
         if not session.ended:
-            self._moves.sessions.rights.review(session)
+            self._migrations.sessions.rights.review(session)
 
     def fail(self, error: errors.RelayError) -> None:
         """Abort the migration and remove the partly created session."""
@@ -307,12 +307,12 @@ class IncomingMigration:
         session = self._session
         if session is not None and not session.ended:
             session.moving = None
-            self._moves.router.procedures.lost(session)
-            never_came(self._moves, session)
-            leaves(self._moves, session)
+            self._migrations.router.procedures.lost(session)
+            never_came(self._migrations, session)
+            leaves(self._migrations, session)
             session.ended = True
         self._origin.leave()
-        self._moves.arrivals.end(self._ticket)
+        self._migrations.arrivals.end(self._ticket)
         done(None, error)
 
 
@@ -341,10 +341,10 @@ def _join(router: Router, session: Session, entering: messages.InitialState) -> 
             router.procedures.routes.bind(session.registrations[key_of(found.name, found.prefix)], key, since_ms)
 
 
-def _close(moves: MigrationManager, session: Session | None, reply: Message) -> None:
+def _close(migrations: MigrationManager, session: Session | None, reply: Message) -> None:
     closed = messages.read(reply, messages.CloseRecord)
     if session is not None:
-        moves.sessions.close(session, closed.reason, closed.text)
+        migrations.sessions.close(session, closed.reason, closed.text)
 
 
 def _deduplication_key(message: Message) -> tuple[object, ...] | None:

@@ -90,73 +90,74 @@ class SessionLookup:
     """
 
     def __init__(
-        self, moves: MigrationManager, wanted: messages.TakeoverRequest, done: Fetched, connection: Connection | None
+        self, migrations: MigrationManager, wanted: messages.TakeoverRequest, done: Fetched,
+        connection: Connection | None
     ) -> None:
-        self._moves = moves
+        self._migrations = migrations
         self._wanted = wanted
         self._done = done
         self._connection = connection
-        self._began_s = moves.hub.clock.seconds()
-        self._hello_s = moves.resumes.held.get(connection, self._began_s)
+        self._began_s = migrations.hub.clock.seconds()
+        self._hello_s = migrations.resumes.held.get(connection, self._began_s)
         self._node = self._passed = 0
 
     def where(self) -> int:
         """Return the bit of the session's node, -1 if it is migrating to or from here, or 0 if no other node has it."""
-        here = self._moves.here(self._wanted)
+        here = self._migrations.here(self._wanted)
         if here is not None:
             return -1 if here.moving is not None else 0
-        return self._moves.elsewhere.find("-", Target(SESSION, self._wanted.name), self._passed)
+        return self._migrations.remote_nodes.find("-", Target(SESSION, self._wanted.name), self._passed)
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         """Request the session, or wait until it can be requested."""
-        moves, name = self._moves, self._wanted.name
+        migrations, name = self._migrations, self._wanted.name
         if self._connection is not None and self._connection.state != CHECKING:
             return
-        here = moves.here(self._wanted)
+        here = migrations.here(self._wanted)
         node = self._node = self.where()
         if here is not None and not node:
             self._found(here)
         elif not node or self._waited_s() >= FETCH_S:
             self._give_up(node)
-        elif node < 0 or name in moves.arriving:
-            moves.hub.wheel.after(LOOK_S, self.go_on)
-        elif moves.crowded:
+        elif node < 0 or name in migrations.arriving:
+            migrations.hub.wheel.after(LOOK_S, self.proceed)
+        elif migrations.crowded:
             # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
-            moves.in_line[self] = moves.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
+            migrations.in_line[self] = migrations.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
         else:
-            wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._age_s())
-            moves.arriving[name] = IncomingMigration(moves, node, wanted, self._on_migrated)
+            wanted = msgspec.structs.replace(self._wanted, move=migrations.name_a_move(), waited_s=self._age_s())
+            migrations.arriving[name] = IncomingMigration(migrations, node, wanted, self._on_migrated)
 
     def _leave_queue(self) -> None:
         """Leave the queue, because a migration slot is free or the timeout has expired."""
-        self._moves.in_line.pop(self).cancel()
-        self.go_on()
+        self._migrations.in_line.pop(self).cancel()
+        self.proceed()
 
     def _give_up(self, node: int) -> None:
         """Stop searching, and ask the old node to close the session.
 
         Otherwise its registrations could conflict with those of the new session that the client starts instead.
         """
-        elsewhere = self._moves.elsewhere
-        if node > 0 and self._connection is not None and elsewhere.knows(ORDER):
+        remote_nodes = self._migrations.remote_nodes
+        if node > 0 and self._connection is not None and remote_nodes.knows(ORDER):
             wanted = msgspec.structs.replace(self._wanted, waited_s=self._age_s(), given_up=True)
             ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
-            elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, lambda reply: None)
+            remote_nodes.pull(node, "-", Target(TAKE, node=node), ask, None, lambda reply: None)
         self._done(None)
 
     def _waited_s(self) -> float:
-        return self._moves.hub.clock.seconds() - self._began_s
+        return self._migrations.hub.clock.seconds() - self._began_s
 
     def _age_s(self) -> float:
-        return self._moves.hub.clock.seconds() - self._hello_s
+        return self._migrations.hub.clock.seconds() - self._hello_s
 
     def _on_migrated(self, session: Session | None, error: errors.RelayError | None) -> None:
-        moves = self._moves
-        del moves.arriving[self._wanted.name]
-        while moves.in_line and not moves.crowded:
-            next(iter(moves.in_line))._leave_queue()
+        migrations = self._migrations
+        del migrations.arriving[self._wanted.name]
+        while migrations.in_line and not migrations.crowded:
+            next(iter(migrations.in_line))._leave_queue()
         if session is not None:
-            moves.came += 1
+            migrations.came += 1
             log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,
                      ms=self._waited_s() * 1000)  # fmt: skip
             self._found(session)
@@ -164,15 +165,15 @@ class SessionLookup:
             self._overtaken()
         elif (error is not None and error.temporary) or self.where() not in (0, self._node):
             self._passed = 0
-            moves.hub.wheel.after(LOOK_S, self.go_on)
+            migrations.hub.wheel.after(LOOK_S, self.proceed)
         elif str(error) == NOT_HERE and not self._passed:
             self._passed = self._node  # that node may have restarted while taking the session
-            self.go_on()
+            self.proceed()
         else:
             self._done(None)
 
     def _found(self, session: Session) -> None:
-        resumes, connection, waited_s = self._moves.resumes, self._connection, self._age_s()
+        resumes, connection, waited_s = self._migrations.resumes, self._connection, self._age_s()
         if resumes.overtaken(session, waited_s):
             self._overtaken()
             return

@@ -71,10 +71,10 @@ class MigrationManager:
         self._catch_up: Callable[[CaughtUp], object] | None = None
 
     @property
-    def elsewhere(self) -> IRemoteNodes:
+    def remote_nodes(self) -> IRemoteNodes:
         """The other nodes."""
-        assert self.hub.elsewhere is not None
-        return self.hub.elsewhere
+        assert self.hub.remote_nodes is not None
+        return self.hub.remote_nodes
 
     @property
     def crowded(self) -> bool:
@@ -95,9 +95,9 @@ class MigrationManager:
         """Migrate a session here for ``connection``. Return False, without calling ``done``, if no other node has it.
         """
         fetch = SessionLookup(self, wanted, done, connection)
-        if not fetch.where() or not self.elsewhere.knows("moves"):
+        if not fetch.where() or not self.remote_nodes.knows("moves"):
             return False
-        fetch.go_on()
+        fetch.proceed()
         return True
 
     def here(self, wanted: messages.TakeoverRequest) -> Session | None:
@@ -110,7 +110,7 @@ class MigrationManager:
 
     def name_a_move(self) -> str:
         """Return a unique migration name, so that late messages are not mistaken for the session's next migration."""
-        return f"{self.prefix}.{next(self._numbers)}" if self.elsewhere.knows(internode.ORDER) else ""
+        return f"{self.prefix}.{next(self._numbers)}" if self.remote_nodes.knows(internode.ORDER) else ""
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
 
@@ -163,15 +163,15 @@ class MigrationManager:
         self.source.node = 0  # any resulting messages originate from this node
         gone = self.gone.get(target.name, {}).get(target.move)
         if what == internode.MARK:
-            old = self.elsewhere.find("-", Target(internode.SESSION, target.text))
+            old = self.remote_nodes.find("-", Target(internode.SESSION, target.origin_prefix))
             if old:  # otherwise both nodes would keep the same messages once the link to the old one recovers
                 both = Target(internode.MARKED, target.name, node=node | old, move=target.move)
-                self.elsewhere.tell("-", both, message, None, None)
+                self.remote_nodes.tell("-", both, message, None, None)
         elif what == internode.MARKED:
             session = self.hub.sessions.get(target.name)
             moving = gone if session is None or session.moving is None or (gone and target.move) else session.moving
             if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
-                moving.marked(node, target.text)
+                moving.marked(node, target.linked_nodes)
         elif what == internode.OFFER:
             if self._handing_over is not None:
                 return 0
@@ -181,13 +181,13 @@ class MigrationManager:
             self.router.table[message.kind](gone.session, message)
         return 1
 
-    def hand_over(self, patience_s: float, within_s: float = math.inf) -> Deferred[int]:
+    def hand_over(self, timeout_s: float, within_s: float = math.inf) -> Deferred[int]:
         """Hand the remaining sessions to other nodes at shutdown, after the clients have been disconnected.
 
         Returns:
             A Deferred that fires with the number of sessions left behind; see ``ShutdownHandover``.
         """
-        self._handing_over = ShutdownHandover(self, patience_s, within_s)
+        self._handing_over = ShutdownHandover(self, timeout_s, within_s)
         return self._handing_over.done
 
     # --- bookkeeping ------------------------------------------------------------------------------------------------
@@ -203,12 +203,12 @@ class MigrationManager:
 
     def others(self) -> int:
         """Return a bitmask of the other nodes."""
-        return self.elsewhere.find("-", Target(internode.ALL))
+        return self.remote_nodes.find("-", Target(internode.ALL))
 
     def has_heirs(self) -> bool:
         """Return whether there are nodes, other than this node's own workers, that can take its sessions."""
-        own = internode.node_of(self.elsewhere.node)
-        return any(each.bit and internode.node_of(each.node) != own for each in self.elsewhere.others())
+        own = internode.node_of(self.remote_nodes.node)
+        return any(each.bit and internode.node_of(each.node) != own for each in self.remote_nodes.others())
 
     def jam(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.
@@ -241,14 +241,14 @@ class MigrationManager:
         row = ROWS.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect
-            self.elsewhere.moved(messages.name_of(session.realm.name, session.user, session.device), True)
+            self.remote_nodes.moved(messages.name_of(session.realm.name, session.user, session.device), True)
 
     def forgotten(self, session: Session) -> None:
         """Clean up after a session that has ended or left this node."""
         if not self.own(session.id):
-            self.elsewhere.moved(session.id, False)
+            self.remote_nodes.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:
-            self.elsewhere.moved(messages.name_of(session.realm.name, session.user, session.device), False)
+            self.remote_nodes.moved(messages.name_of(session.realm.name, session.user, session.device), False)
         moving = session.moving
         if isinstance(moving, IncomingMigration):
             moving.fail(errors.NoReceiver("the session has ended", temporary=False))

@@ -17,7 +17,7 @@ from relay.core.queues.migration import hand_over
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, presence
 from relay.core.sessions.migration.pending_calls import LINGER_S
-from relay.core.sessions.migration.tables import elsewhere, leaves, waits
+from relay.core.sessions.migration.tables import is_remote_member, leaves, waits
 from relay.core.sessions.session import Session, kept_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
@@ -67,7 +67,7 @@ class OutgoingMigration:
     """
 
     def __init__(
-        self, moves: MigrationManager, session: Session, node: int, wanted: messages.TakeoverRequest, reply: Reply
+        self, migrations: MigrationManager, session: Session, node: int, wanted: messages.TakeoverRequest, reply: Reply
     ) -> None:
         self.session = session
         self.name = wanted.move
@@ -76,7 +76,7 @@ class OutgoingMigration:
         """Whether the session now belongs to the new node."""
         self.arrived = False
         """Whether the new node has confirmed that it has the whole session."""
-        self._moves = moves
+        self._migrations = migrations
         self._node = node
         self._reply = reply
         self._marked = 0
@@ -90,13 +90,13 @@ class OutgoingMigration:
         """The nodes that the new node is linked to (``presence.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
         """The session's presence entries, kept until it has arrived."""
-        self._until_s = moves.hub.clock.seconds() + LEAVE_S
+        self._until_s = migrations.hub.clock.seconds() + LEAVE_S
         session.moving = self
-        self._window_s = moves.sessions.stored.left_s(session)
+        self._window_s = migrations.sessions.stored.left_s(session)
         if session.peer is not None:
             session.handed = session.sent
-            moves.router.queues.sessions.away(session)
-        moves.sessions.loosen(session)
+            migrations.router.queues.sessions.away(session)
+        migrations.sessions.loosen(session)
         session.peer = None
         self._start_when_idle()
 
@@ -105,16 +105,18 @@ class OutgoingMigration:
     def sends(self, message: Message) -> bool:
         """Forward a message to the new node if the session has already left."""
         if self.gone:
-            self._reply(messages.step(messages.LATE, next(messages.pack((message,), self._moves.hub.clock.seconds()))))
+            self._reply(
+                messages.step(messages.LATE, next(messages.pack((message,), self._migrations.hub.clock.seconds())))
+            )
         return self.gone
 
     def misses(self, message: Message) -> bool | None:
         """Set aside a message sent after its node's marker, since the new node buffers it."""
         if self.gone:
             return self.sends(message)
-        if self._moves.source.node & self._marked:
+        if self._migrations.source.node & self._marked:
             self._missed_bytes += kept_bytes(message)
-            if self._missed_bytes <= self._moves.hub.config.timing.resume_bytes_max:
+            if self._missed_bytes <= self._migrations.hub.config.timing.resume_bytes_max:
                 self._missed.append(message)
             return False
         return None
@@ -138,7 +140,7 @@ class OutgoingMigration:
         elif self.gone and node & self._node and not self.arrived:
             self.arrived = True
             self._members = []
-            self._moves.hub.wheel.after(OVER_S, self._unstore)
+            self._migrations.hub.wheel.after(OVER_S, self._unstore)
         self._marked |= node
         self._try_leave()
 
@@ -147,13 +149,14 @@ class OutgoingMigration:
         if self._done:
             return
         self._done = True
-        session, sessions, procedures = self.session, self._moves.sessions, self._moves.router.procedures
+        session, sessions, procedures = self.session, self._migrations.sessions, self._migrations.router.procedures
         if self.gone:
-            self._moves.left(self)
+            self._migrations.left(self)
             for subscription, member in self._members:  # it never arrived
                 name = subscription.channel.name
-                here = not elsewhere(self._moves, session, name, member)  # if it did arrive, only the link is lost
-                self._moves.router.presence.tell_left(name, session, member, session.sender, here=here)
+                # If it did arrive, only the link is lost.
+                here = not is_remote_member(self._migrations, session, name, member)
+                self._migrations.router.presence.tell_left(name, session, member, session.sender, here=here)
             procedures.lost(session)
             procedures.forget(session)
             session.moving = _GONE
@@ -161,46 +164,46 @@ class OutgoingMigration:
                 self._unstore()
         elif not session.ended:
             session.moving = None
-            if self._missed_bytes > self._moves.hub.config.timing.resume_bytes_max:
+            if self._missed_bytes > self._migrations.hub.config.timing.resume_bytes_max:
                 sessions.end(session, "the node it was migrating to was lost")
             else:
-                waits(self._moves, session, self._window_s)
+                waits(self._migrations, session, self._window_s)
                 for message in self._missed:
                     session.missed(message, True)
-        self._moves.departures.end(self._ticket)
+        self._migrations.departures.end(self._ticket)
 
     def ended(self) -> None:
         """Report to the new node that the session ended before it could leave."""
         if not self._done:
             self._done = True
             self._reply(error_message(errors.NoReceiver("the session has ended", temporary=False), 0))
-            self._moves.departures.end(self._ticket)
+            self._migrations.departures.end(self._ticket)
 
     def _start_when_idle(self) -> None:
         """Wait for the client's requests and recoveries to finish, then send the initial state."""
         if self._done or self._started:
             return
-        router, session = self._moves.router, self.session
+        router, session = self._migrations.router, self.session
         backlog = router.behind.lines.get(session)
         clients = router.queues.clients
         if (
             session in router.held
             or session in router.channels.answering
             or session in router.procedures.answering
-            or session in self._moves.comparing
+            or session in self._migrations.comparing
             or (backlog is not None and backlog.waiting)
             or any(each.recovery is not None for each in session.subscriptions.values())
             or (clients is not None and session in clients.sessions and clients.requests.asks(session))
         ):
-            if self._moves.hub.clock.seconds() < self._until_s:
-                self._moves.hub.wheel.after(LOOK_S, self._start_when_idle)
+            if self._migrations.hub.clock.seconds() < self._until_s:
+                self._migrations.hub.wheel.after(LOOK_S, self._start_when_idle)
             else:
                 self._refuse("its client's requests are taking too long")
             return
         self._started = True
-        self._ticket = self._moves.departures.begin()
+        self._ticket = self._migrations.departures.begin()
         self._reply(messages.step(messages.ENTER, self._initial_state()))
-        self._until_s = self._moves.hub.clock.seconds() + LEAVE_S
+        self._until_s = self._migrations.hub.clock.seconds() + LEAVE_S
         self._wait()
 
     def _refuse(self, why: str) -> None:
@@ -211,23 +214,23 @@ class OutgoingMigration:
         """Poll for progress, since a failed node never sends its marker."""
         self._try_leave()
         if not (self.gone or self._done):
-            self._moves.hub.wheel.after(LOOK_S, self._wait)
+            self._migrations.hub.wheel.after(LOOK_S, self._wait)
 
     def _try_leave(self) -> None:
         """Release the session once every node has sent its marker, or on timeout."""
         if self.gone or self._done or not self._started:
             return
-        late = self._moves.hub.clock.seconds() >= self._until_s
+        late = self._migrations.hub.clock.seconds() >= self._until_s
         if not self._marked & self._node:
             if late:
                 self._refuse("the other node did not accept it")
-        elif late or not (self._moves.others() & ~self._marked or self._linked == presence.NOT_YET):
+        elif late or not (self._migrations.others() & ~self._marked or self._linked == presence.NOT_YET):
             self._started = False  # so that this runs only once
-            self._moves.catch_up(self.session.subscriptions, self._leave)
+            self._migrations.catch_up(self.session.subscriptions, self._leave)
 
     def _leave(self, caught_up: bool) -> None:
         """Send the final state and remove the session from this node."""
-        session, moves = self.session, self._moves
+        session, migrations = self.session, self._migrations
         if self._done or session.ended:
             return
         if self._exact and not caught_up:
@@ -238,11 +241,11 @@ class OutgoingMigration:
                 each.selector.flush()
         session.settle()
         kept = list(session.unacked or ())
-        clients = moves.router.queues.clients
+        clients = migrations.router.queues.clients
         # Leave the stored copy unchanged until the session has arrived.
         stored, session.stored = session.stored, None
-        will, waiting = moves.sessions.wills.hand_over(session)
-        apart = presence.apart(moves, self._linked) or moves.others() & ~self._marked
+        will, waiting = migrations.sessions.wills.hand_over(session)
+        apart = presence.apart(migrations, self._linked) or migrations.others() & ~self._marked
         leaving = messages.FinalState(
             session.sent, session.handed, session.received, len(kept), tuple(session.calls),
             tuple((seq, getattr(each, "index", 0)) for seq, each in session.pending.items()),
@@ -250,55 +253,57 @@ class OutgoingMigration:
             None if will is None else messages.WillRecord.of(will), tuple(map(messages.WillRecord.of, waiting)),
             self._window_s,
             dict(session.memory.hand_over()) if isinstance(session.memory, PersistentSessionState) else None,
-            presence.seen(moves, session) if apart else {}, moves.elsewhere.knows(ORDER),
+            presence.seen(migrations, session) if apart else {}, migrations.remote_nodes.knows(ORDER),
         )  # fmt: skip
-        self._members = moves.router.presence.told(session)
+        self._members = migrations.router.presence.told(session)
         self.gone = True
         session.handed = session.sent  # its pending calls may now be executed on the new node
         self._missed = []
-        self._until_s = moves.hub.clock.seconds() + LINGER_S
-        leaves(moves, session)
+        self._until_s = migrations.hub.clock.seconds() + LINGER_S
+        leaves(migrations, session)
         session.stored = stored
-        moves.gone.setdefault(session.id, {})[self.name] = self
+        migrations.gone.setdefault(session.id, {})[self.name] = self
         self._reply(messages.step(messages.LEFT, leaving))
-        self._send(messages.pack(kept, moves.hub.clock.seconds()))
-        moves.departures.end(self._ticket)
+        self._send(messages.pack(kept, migrations.hub.clock.seconds()))
+        migrations.departures.end(self._ticket)
         if leaving.clears:
             self._clear()
         self._finish_when_idle()
 
     def _clear(self) -> None:
         """Send ``CLEAR`` once every node has received the session's earlier messages (see ``barrier``)."""
-        moves = self._moves
+        migrations = self._migrations
         if self._done or self.arrived:
             return
-        if self.session in moves.router.behind.lines:
-            moves.hub.wheel.after(LOOK_S, self._clear)
+        if self.session in migrations.router.behind.lines:
+            migrations.hub.wheel.after(LOOK_S, self._clear)
             return
 
         def answered(tally: object = None) -> None:
-            moves.departures.over().addCallback(lambda _: self._done or self._reply(messages.step(messages.CLEAR, b"")))
+            migrations.departures.over().addCallback(
+                lambda _: self._done or self._reply(messages.step(messages.CLEAR, b""))
+            )
 
-        if not moves.elsewhere.tell("-", Target(BEHIND), Message(0), None, answered):
+        if not migrations.remote_nodes.tell("-", Target(BEHIND), Message(0), None, answered):
             answered()
 
     def _unstore(self) -> None:
         """Delete the stored copy, because the new node has stored the session or it will never arrive."""
         self.session.unacked = None
-        self._moves.sessions.stored.ended(self.session)
+        self._migrations.sessions.stored.ended(self.session)
 
     def _send(self, parts: Iterator[bytes]) -> None:
         """Send the resume buffer in chunks, pausing while the link is congested."""
         for part in parts:
             self._reply(messages.step(messages.KEPT, part))
-            if self._moves.elsewhere.crowded(self._node):
-                self._moves.hub.wheel.after(LOOK_S, partial(self._send, parts))
+            if self._migrations.remote_nodes.crowded(self._node):
+                self._migrations.hub.wheel.after(LOOK_S, partial(self._send, parts))
                 return
 
     @property
     def busy(self) -> bool:
         """Whether any request from or call to the session is still in flight on this node."""
-        router, session = self._moves.router, self.session
+        router, session = self._migrations.router, self.session
         return bool(session.calls or session.pending) or session in router.behind.lines or session in router.held
 
     def _finish_when_idle(self) -> None:
@@ -306,11 +311,11 @@ class OutgoingMigration:
         session = self.session
         if self._done:
             return
-        if self.busy or self._moves.hub.clock.seconds() < self._until_s:
-            self._moves.hub.wheel.after(OVER_S, self._finish_when_idle)
+        if self.busy or self._migrations.hub.clock.seconds() < self._until_s:
+            self._migrations.hub.wheel.after(OVER_S, self._finish_when_idle)
             return
         self._done = True
-        self._moves.left(self)
+        self._migrations.left(self)
         session.ended = True
         session.moving = _GONE
         if not self.arrived:
@@ -318,9 +323,9 @@ class OutgoingMigration:
         self._reply(Message(kinds.REPLY))
 
     def _initial_state(self) -> messages.InitialState:
-        session, router = self.session, self._moves.router
+        session, router = self.session, self._migrations.router
         return messages.InitialState(
-            session.id, self._moves.prefix, IdentityRecord.of(session.identity), session.device,
+            session.id, self._migrations.prefix, IdentityRecord.of(session.identity), session.device,
             session.placed,
             session.asleep, session.awaited, session.started_at, session.secret_hash, session.next_seq,
             tuple(_subscription_record(session, name) for name in session.subscriptions),
@@ -332,7 +337,7 @@ class OutgoingMigration:
                 )
                 for each in session.registrations.values()
             ),
-            self._moves.dialects.get(session, ""),
+            self._migrations.dialects.get(session, ""),
         )  # fmt: skip
 
 

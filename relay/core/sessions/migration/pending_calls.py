@@ -70,12 +70,14 @@ class PreviousNode:
         stop: Lets the old node forget the session.
     """
 
-    def __init__(self, router: Router, elsewhere: IRemoteNodes, node: int, move: str, stop: Callable[[], None]) -> None:
+    def __init__(
+        self, router: Router, remote_nodes: IRemoteNodes, node: int, move: str, stop: Callable[[], None]
+    ) -> None:
         self.session: Session | None = None
         self.lost = False
         """Whether the old node is gone or no longer has any state for the session."""
         self._router = router
-        self._elsewhere = elsewhere
+        self._remote_nodes = remote_nodes
         self._node = node
         self._move = move
         self._stop = stop
@@ -115,7 +117,7 @@ class PreviousNode:
         """Forward the client's reply or cancellation to the old node."""
         if self.session is not None and not self.lost:
             target = Target(FRAME_OF, self.session.id, node=self._node, move=self._move)
-            self._elsewhere.tell("-", target, message, None, None)
+            self._remote_nodes.tell("-", target, message, None, None)
 
     def _left(self) -> list[MigratedOutboundCall | MigratedInboundCall]:
         session = self.session

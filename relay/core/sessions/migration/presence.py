@@ -34,24 +34,26 @@ SEEN_BYTES_MAX: Final = 131_072
 """The limit on the total size of the member lists sent to the new node."""
 
 
-def linked(moves: MigrationManager) -> str:
+def linked(migrations: MigrationManager) -> str:
     """List this node and the nodes whose members it knows. Nodes with the same view return the same string."""
-    elsewhere = moves.elsewhere
-    known = (each.node for each in elsewhere.others() if each.bit and not each.unlisted)
-    return " ".join(map(str, sorted((elsewhere.node, *known))))
+    remote_nodes = migrations.remote_nodes
+    known = (each.node for each in remote_nodes.others() if each.bit and not each.unlisted)
+    return " ".join(map(str, sorted((remote_nodes.node, *known))))
 
 
-def apart(moves: MigrationManager, theirs: str) -> bool:
+def apart(migrations: MigrationManager, theirs: str) -> bool:
     """Return whether another node may know different channel members than this node does.
 
     ``theirs`` is the result of ``linked`` on that node.
     """
-    return theirs != linked(moves) or any(each.unlisted or not each.bit for each in moves.elsewhere.others())
+    return theirs != linked(migrations) or any(
+        each.unlisted or not each.bit for each in migrations.remote_nodes.others()
+    )
 
 
-def prepare(moves: MigrationManager, session: Session, then: Callable[[], object]) -> None:
+def prepare(migrations: MigrationManager, session: Session, then: Callable[[], object]) -> None:
     """Call ``then`` once this node knows the members of the channels that an arriving session watches."""
-    realm, listing = session.realm, moves.listing
+    realm, listing = session.realm, migrations.listing
     missing: set[str] = set()
 
     def known(name: str) -> None:
@@ -75,17 +77,17 @@ def prepare(moves: MigrationManager, session: Session, then: Callable[[], object
     if not missing:
         then()
     for name in asked:
-        ask = partial(moves.router.presence.ask_others, realm, name, True, partial(heard, name), watch=True)
-        moves.elsewhere.when_told(ask)
+        ask = partial(migrations.router.presence.ask_others, realm, name, True, partial(heard, name), watch=True)
+        migrations.remote_nodes.when_told(ask)
 
 
-def seen(moves: MigrationManager, session: Session) -> dict[str, Members]:
+def seen(migrations: MigrationManager, session: Session) -> dict[str, Members]:
     """Return the member lists that a departing session has seen, by channel."""
-    elsewhere, presence = moves.elsewhere, moves.router.presence
+    remote_nodes, presence = migrations.remote_nodes, migrations.router.presence
     found: dict[str, Members] = {}
     bytes_left = SEEN_BYTES_MAX
     for name in _watched(session):
-        members = presence.members(session.realm, name, True, elsewhere.members(session.realm.name, name))
+        members = presence.members(session.realm, name, True, remote_nodes.members(session.realm.name, name))
         bytes_left -= len(msgspec.json.encode(members))
         if bytes_left < 0:
             break
@@ -109,24 +111,24 @@ def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
     return found
 
 
-def compare(moves: MigrationManager, session: Session, before: dict[str, Known]) -> None:
+def compare(migrations: MigrationManager, session: Session, before: dict[str, Known]) -> None:
     """Send an arrived session the differences between the lists in ``before`` and the current ones."""
     for name, members in before.items():
-        moves.comparing[session] += 1
-        heard = partial(_send_differences, moves, session, name, members)
-        moves.router.presence.ask_others(session.realm, name, True, heard, watch=True)
+        migrations.comparing[session] += 1
+        heard = partial(_send_differences, migrations, session, name, members)
+        migrations.router.presence.ask_others(session.realm, name, True, heard, watch=True)
 
 
 def _send_differences(
-    moves: MigrationManager, session: Session, name: str, before: Known, others: Others, unsure: int
+    migrations: MigrationManager, session: Session, name: str, before: Known, others: Others, unsure: int
 ) -> None:
-    moves.comparing[session] -= 1
-    if not moves.comparing[session]:
-        del moves.comparing[session]
+    migrations.comparing[session] -= 1
+    if not migrations.comparing[session]:
+        del migrations.comparing[session]
     subscription = session.subscriptions.get(name)
     if subscription is None or not subscription.options.presence:
         return
-    now = moves.router.presence.members(session.realm, name, True, others())
+    now = migrations.router.presence.members(session.realm, name, True, others())
     if now.count != len(now.members):
         return
     there = _by_key(now)
@@ -135,7 +137,7 @@ def _send_differences(
             if key not in but and key != subscription.id:
                 event = write(kind, member, 0, name)
                 event.sender = sender_of(session.realm.name, member.user, member.session, member.device)
-                moves.hub.deliver(event, (session,))
+                migrations.hub.deliver(event, (session,))
 
 
 def _by_key(found: Members) -> Known:

@@ -18,31 +18,31 @@ if TYPE_CHECKING:
 MOVED: Final = Target(WATCHERS, text="moved")
 
 
-def wakes(moves: MigrationManager, session: Session) -> None:
+def wakes(migrations: MigrationManager, session: Session) -> None:
     """Make an arriving session visible in presence on this node."""
     session.asleep = False
-    presence, realm = moves.router.presence, session.realm
+    presence, realm = migrations.router.presence, session.realm
     for each in session.subscriptions.values():
         if each.channel.pattern:
             continue
         each.channel.asleep -= 1
         if len(each.channel.members) - each.channel.asleep == 1:
             presence.occupied(realm.name, each.channel.name)
-        _announce_move(moves, session, each, kinds.JOINED)
+        _announce_move(migrations, session, each, kinds.JOINED)
     if session.user and realm.awake(session.user) == 1:
         presence.users.came(realm, session.user)
 
 
-def leaves(moves: MigrationManager, session: Session) -> None:
+def leaves(migrations: MigrationManager, session: Session) -> None:
     """Remove a departing session from all tables except those of its in-flight calls."""
-    router, realm = moves.router, session.realm
+    router, realm = migrations.router, session.realm
     awake, session.asleep = not session.asleep, True
     for name, each in list(session.subscriptions.items()):
         channel = each.channel
         channel.asleep += awake and not channel.pattern
         router.channels.part(session, name)
         if awake and not channel.pattern:
-            _announce_move(moves, session, each, kinds.LEFT)
+            _announce_move(migrations, session, each, kinds.LEFT)
             if len(channel.members) == channel.asleep and not router.presence.absences.count(realm.name, name):
                 router.presence.vacated(realm.name, name)
     groups = router.channels.groups
@@ -54,32 +54,36 @@ def leaves(moves: MigrationManager, session: Session) -> None:
     realm.leave(session)
     if awake and session.user and not realm.awake(session.user):
         router.presence.users.went(realm, session.user)
-    moves.sessions.forget(session)
+    migrations.sessions.forget(session)
 
 
-def elsewhere(moves: MigrationManager, session: Session, name: str, member: Member) -> bool:
+def is_remote_member(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
     """Return whether ``member`` is also listed on another node. If so, that node will report when the member leaves."""
-    lists = moves.elsewhere.members(session.realm.name, name)
+    lists = migrations.remote_nodes.members(session.realm.name, name)
     return any(each.key == member.key for found in lists for each in found.members)
 
 
-def never_came(moves: MigrationManager, session: Session) -> None:
+def never_came(migrations: MigrationManager, session: Session) -> None:
     """Tell local watchers that a session has left, after its migration to this node failed.
 
     While the session appeared to be on this node, any ``left`` events for it from other nodes were suppressed.
     """
-    presence = moves.router.presence
+    presence = migrations.router.presence
     for each, member in () if session.asleep else presence.told(session):
         name = each.channel.name
-        if each.channel.watchers and moves.hub.rule(name).joined_left and not elsewhere(moves, session, name, member):
+        if (
+            each.channel.watchers
+            and migrations.hub.rule(name).joined_left
+            and not is_remote_member(migrations, session, name, member)
+        ):
             told = write(kinds.LEFT, member, 0, name)
             told.sender = session.sender
             presence.tell_watchers(session.realm, told, session)
 
 
-def waits(moves: MigrationManager, session: Session, window_s: float) -> None:
+def waits(migrations: MigrationManager, session: Session, window_s: float) -> None:
     """Start the session's resume window, and the grace period for its pending calls."""
-    sessions, wheel = moves.sessions, moves.hub.wheel
+    sessions, wheel = migrations.sessions, migrations.hub.wheel
     sessions.detached += 1
     window = wheel.after(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
     session.window = window
@@ -88,13 +92,13 @@ def waits(moves: MigrationManager, session: Session, window_s: float) -> None:
         wheel.after(grace_s, lambda: sessions.grace_over(session, window))
 
 
-def _announce_move(moves: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
+def _announce_move(migrations: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
     """Report a member's move to the nodes that watch the channel, which track each member's node."""
-    name, hub = subscription.channel.name, moves.hub
-    if name.startswith("$") or hub.elsewhere is None:
+    name, hub = subscription.channel.name, migrations.hub
+    if name.startswith("$") or hub.remote_nodes is None:
         return
     rule = hub.rule(name)
     if rule.presence and rule.joined_left:
         told = write(kind, member_of(session, subscription), 0, name)
         told.sender = session.sender
-        hub.elsewhere.tell(session.realm.name, MOVED, told, None, None)
+        hub.remote_nodes.tell(session.realm.name, MOVED, told, None, None)

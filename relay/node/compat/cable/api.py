@@ -17,7 +17,7 @@ from relay import errors
 from relay.admin.auth import CHALLENGE, THIS_MACHINE, ApiKeyAuthenticator, traced
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.rest import problems
-from relay.admin.rest.csrf import browser_would_tell, from_other_page
+from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.admin.schema import channels, cluster, messages, node, sessions, users
 from relay.admin.schema.base import PAGE_MAX, Operation, Reply
 from relay.admin.schema.base import Request as Asked
@@ -39,8 +39,8 @@ TEXT: Final = (b"Content-Type", b"text/plain; charset=utf-8")
 class CableApi:
     """Runs Cable's API methods on behalf of one caller. Every method may raise ``RelayError``."""
 
-    def __init__(self, desk: AdminDispatcher, caller: Caller) -> None:
-        self._dispatcher = desk
+    def __init__(self, dispatcher: AdminDispatcher, caller: Caller) -> None:
+        self._dispatcher = dispatcher
         self._caller = caller
 
     async def is_online(self, user: str) -> bool:
@@ -114,7 +114,7 @@ class CableApi:
             request: Asked = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(str(error)) from None
-        reply: Answer = await self._dispatcher.carry_out(operation, request, self._caller)
+        reply: Answer = await self._dispatcher.execute(operation, request, self._caller)
         return reply
 
 
@@ -189,17 +189,17 @@ def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached
     return methods.send_to_all(kind, data)
 
 
-async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request) -> Response:
-    if from_other_page(request):
+async def _serve(dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request) -> Response:
+    if is_cross_origin(request):
         # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
-    found = keys.of_back_end(request)
+    found = keys.backend_caller(request)
     caller = traced(found if isinstance(found, Caller) else await found, request)
-    if caller.source == THIS_MACHINE and not browser_would_tell(request):
+    if caller.source == THIS_MACHINE and not has_fetch_metadata(request):
         raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
     data = await request.read()
     try:
-        result = await _answer(CableApi(desk, caller), request, data)
+        result = await _answer(CableApi(dispatcher, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
     except errors.RelayError as error:
@@ -211,7 +211,7 @@ async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Requ
 
 
 def routes(
-    desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, ready: Callable[[], bool]
+    dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, ready: Callable[[], bool]
 ) -> list[Route]:
     """Return the HTTP routes of Cable's API. ``ready`` reports the node's readiness for ``/health``."""
 
@@ -220,7 +220,7 @@ def routes(
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the node is not ready")
         return Response(b"ok", headers=[TEXT, NO_STORE])
 
-    serve, limits = partial(_serve, desk, keys), RouteLimits(request_bytes_max, 60.0, None)
+    serve, limits = partial(_serve, dispatcher, keys), RouteLimits(request_bytes_max, 60.0, None)
     paths = {
         "GET": ("/inspect", "/isOnline", "/kickUser", "/listChannels", "/listUsers"),
         "POST": ("/kickNode", "/sendToAll", "/sendToUser", "/sendToChannel", "/joinChannel", "/leaveChannel"),

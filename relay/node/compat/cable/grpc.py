@@ -23,10 +23,10 @@ PATHS: Final = tuple(
 )  # fmt: skip
 
 
-async def answer(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request, message: bytes) -> bytes:
+async def answer(dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request, message: bytes) -> bytes:
     """Authenticate and run a request for one of ``PATHS``, and return the encoded response."""
-    found = keys.of_back_end(request)
-    methods = CableApi(desk, traced(found if isinstance(found, Caller) else await found, request))
+    found = keys.backend_caller(request)
+    methods = CableApi(dispatcher, traced(found if isinstance(found, Caller) else await found, request))
     try:
         return await _answer(methods, request.path.removeprefix(PREFIX), message)
     except (Malformed, UnicodeDecodeError) as error:

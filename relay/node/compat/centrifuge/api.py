@@ -102,11 +102,11 @@ class ApiError(Exception):
 class CentrifugoMethods:
     """Translates each Centrifugo API method into admin operations."""
 
-    def __init__(self, desk: AdminDispatcher, wall: Callable[[], float]) -> None:
-        self._dispatcher = desk
+    def __init__(self, dispatcher: AdminDispatcher, wall: Callable[[], float]) -> None:
+        self._dispatcher = dispatcher
         self._wall = wall
 
-    async def carry_out(self, method: str, data: bytes, caller: Caller) -> Json:
+    async def execute(self, method: str, data: bytes, caller: Caller) -> Json:
         """Run a method and return a JSON object with its ``result`` or ``error``."""
         if method not in METHODS:
             return {"error": codes.error(104, f"there is no method {method!r}")}
@@ -122,19 +122,19 @@ class CentrifugoMethods:
     # --- messages ---------------------------------------------------------------------------------------------------
 
     async def _publish(self, wanted: ApiParams, caller: Caller) -> Json:
-        reply = await self._dispatcher.carry_out(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
+        reply = await self._dispatcher.execute(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
         return _place(reply)
 
     async def _broadcast(self, wanted: ApiParams, caller: Caller) -> Json:
         """Publish to several channels and return the outcome for each."""
         steps = tuple(messages.Step(publish=_publication(wanted, each)) for each in wanted.channels)
-        found = await self._dispatcher.carry_out(messages.BATCH, messages.Batch(steps=steps), caller)
+        found = await self._dispatcher.execute(messages.BATCH, messages.Batch(steps=steps), caller)
         return {"responses": [_stepped(each) for each in found.replies]}
 
     async def _rpc(self, wanted: ApiParams, caller: Caller) -> Json:
         data = b"" if wanted.params is UNSET else bytes(wanted.params)
         call = messages.Call(name=name_of(wanted.method), data=data, codec="json" if data else "raw")
-        answer = await self._dispatcher.carry_out(messages.CALL, call, caller)
+        answer = await self._dispatcher.execute(messages.CALL, call, caller)
         return {"data": _value(answer)}
 
     # --- channels ---------------------------------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class CentrifugoMethods:
 
     async def _members(self, wanted: ApiParams, caller: Caller) -> channels.MembersShown:
         asked = channels.AskPresence(channel=_channel(wanted.channel))
-        return await self._dispatcher.carry_out(channels.PRESENCE, asked, caller)
+        return await self._dispatcher.execute(channels.PRESENCE, asked, caller)
 
     async def _history(self, wanted: ApiParams, caller: Caller) -> Json:
         since = wanted.since or StreamPosition()
@@ -158,14 +158,14 @@ class CentrifugoMethods:
             channel=_channel(wanted.channel), limit=limit, backwards=wanted.reverse,
             after=0 if wanted.reverse else since.offset, before=since.offset if wanted.reverse else 0,
         )  # fmt: skip
-        found = await self._dispatcher.carry_out(channels.HISTORY, asked, caller)
+        found = await self._dispatcher.execute(channels.HISTORY, asked, caller)
         if since.epoch and since.epoch != found.epoch:
             raise ApiError(codes.UNRECOVERABLE)
         return {"publications": list(map(_shown, found.messages)), "offset": found.last, "epoch": found.epoch}
 
     async def _history_remove(self, wanted: ApiParams, caller: Caller) -> Json:
         asked = channels.PurgeHistory(channel=_channel(wanted.channel))
-        await self._dispatcher.carry_out(channels.PURGE, asked, caller)
+        await self._dispatcher.execute(channels.PURGE, asked, caller)
         return {}
 
     async def _channels(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -174,7 +174,7 @@ class CentrifugoMethods:
         after = ""
         while True:
             asked = channels.ListChannels(limit=PAGE_MAX, after=after)
-            page = await self._dispatcher.carry_out(channels.LIST_CHANNELS, asked, caller)
+            page = await self._dispatcher.execute(channels.LIST_CHANNELS, asked, caller)
             for each in page.channels:
                 name = channel_of(each.channel)
                 if not wanted.pattern or fnmatchcase(name, wanted.pattern):
@@ -189,16 +189,16 @@ class CentrifugoMethods:
 
     async def _subscribe(self, wanted: ApiParams, caller: Caller) -> Json:
         asked = channels.Subscribe(channel=_channel(wanted.channel), user=_user(wanted))
-        await self._dispatcher.carry_out(channels.SUBSCRIBE, asked, caller)
+        await self._dispatcher.execute(channels.SUBSCRIBE, asked, caller)
         return {}
 
     async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
         """Unsubscribe a user, whether the server or the client created the subscription."""
         name, user = _channel(wanted.channel), _user(wanted)
         if not wanted.client:
-            await self._dispatcher.carry_out(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
+            await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
         asked = channels.Remove(channel=name, user=user, session=wanted.client)
-        await self._dispatcher.carry_out(channels.REMOVE, asked, caller)
+        await self._dispatcher.execute(channels.REMOVE, asked, caller)
         return {}
 
     async def _disconnect(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -209,7 +209,7 @@ class CentrifugoMethods:
         after = ""
         while True:
             asked = sessions.ListSessions(user=_user(wanted), session=wanted.client, limit=PAGE_MAX, after=after)
-            page = await self._dispatcher.carry_out(sessions.LIST_SESSIONS, asked, caller)
+            page = await self._dispatcher.execute(sessions.LIST_SESSIONS, asked, caller)
             for each in page.sessions:
                 if each.session not in wanted.whitelist:
                     await self._end(wanted, each.session, caller)
@@ -221,20 +221,20 @@ class CentrifugoMethods:
         """Close one of the user's sessions, or all of them if ``session`` is empty."""
         said = wanted.disconnect or Disconnect()
         end = sessions.EndSessions(user=_user(wanted), session=session, text=said.reason[:REASON_MAX], code=said.code)
-        await self._dispatcher.carry_out(sessions.END_SESSIONS, end, caller)
+        await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
 
     async def _refresh(self, wanted: ApiParams, caller: Caller) -> Json:
         """Require a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
         if wanted.expired or wanted.expire_at:
             asked = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
-            await self._dispatcher.carry_out(sessions.REFRESH_SESSIONS, asked, caller)
+            await self._dispatcher.execute(sessions.REFRESH_SESSIONS, asked, caller)
         return {}
 
     # --- the node ---------------------------------------------------------------------------------------------------
 
     async def _info(self, wanted: ApiParams, caller: Caller) -> Json:
-        found = await self._dispatcher.carry_out(node.SHOW_NODE, node.ShowNode(), caller)
+        found = await self._dispatcher.execute(node.SHOW_NODE, node.ShowNode(), caller)
         return {"nodes": [{
             "uid": found.node, "name": found.node, "version": found.version, "num_clients": found.connections,
             "num_users": found.users, "num_channels": found.channels, "num_subs": 0,
@@ -251,7 +251,7 @@ class CentrifugoMethods:
             if method not in METHODS or method == "batch" or len(command) != 1:
                 replies.append({"error": codes.error(codes.BAD_REQUEST, f"{method!r} is not allowed in a batch")})
                 continue
-            said = await self.carry_out(method, bytes(data), caller)
+            said = await self.execute(method, bytes(data), caller)
             replies.append(said if "error" in said else {method: said["result"]})
         return {"replies": replies}
 
@@ -273,9 +273,9 @@ class CentrifugoApi:
     """Serves the API over HTTP. ``wall`` returns the Unix time in seconds."""
 
     def __init__(
-        self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, wall: Callable[[], float]
+        self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, wall: Callable[[], float]
     ) -> None:
-        self._methods = CentrifugoMethods(desk, wall)
+        self._methods = CentrifugoMethods(dispatcher, wall)
         self._keys = keys
         self._limits = RouteLimits(request_bytes_max, 60.0, None)
 
@@ -295,7 +295,7 @@ class CentrifugoApi:
             msgspec.json.decode(data or b"{}", type=dict[str, Raw])
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
-        said = await self._methods.carry_out(method, data, caller)
+        said = await self._methods.execute(method, data, caller)
         fault = said.get("error")
         status = 200
         if fault is not None and request.get(b"x-centrifugo-error-mode") == b"transport":
@@ -316,11 +316,11 @@ class CentrifugoApi:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
         for each in wanted:
             params = b"{}" if isinstance(each.params, UnsetType) else bytes(each.params)
-            answers.append(msgspec.json.encode(await self._methods.carry_out(each.method, params, caller)))
+            answers.append(msgspec.json.encode(await self._methods.execute(each.method, params, caller)))
         return Response(b"\n".join(answers), headers=[JSON, NO_STORE])
 
     async def _caller(self, request: Request) -> Caller:
-        found = self._keys.of_back_end(request)
+        found = self._keys.backend_caller(request)
         return traced(found if isinstance(found, Caller) else await found, request)
 
 

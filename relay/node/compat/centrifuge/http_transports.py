@@ -63,7 +63,7 @@ def _stream(make: Make) -> Callable[[Request], Any]:
         if request.method == "HEAD":
             return Response(headers=headers)
         data = await request.read() if request.method == "POST" else _in_query(request)
-        setting = arrival_of(request).entrance
+        setting = arrival_of(request).listener_context
         machine = make(setting, request.media_type, lambda content_type: head(content_type, headers))
         return streaming_response(request, machine, data)
 
@@ -116,14 +116,16 @@ class EmulationEndpoint:
             sentence = f"expected session, node and data: {error}"
             raise HttpError(HTTPStatus.BAD_REQUEST, sentence, headers) from None
         realm, target = http_streaming.target_of(wanted.session)
-        if not (take_commands(self._hub, realm, target, said) or await self._elsewhere(realm, target, said)):
+        if not (take_commands(self._hub, realm, target, said) or await self._remote_nodes(realm, target, said)):
             raise HttpError(HTTPStatus.NOT_FOUND, "there is no such session: connect again", headers)
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
-    async def _elsewhere(self, realm: str, target: Target, data: bytes) -> bool:
+    async def _remote_nodes(self, realm: str, target: Target, data: bytes) -> bool:
         """Forward the commands to other nodes, and return whether one of them has the session."""
-        elsewhere = self._hub.elsewhere
+        remote_nodes = self._hub.remote_nodes
         told: Deferred[DeliveryTally] = Deferred()
-        if elsewhere is None or not elsewhere.tell(realm, target, Message(kinds.PUSH, "", data), None, told.callback):
+        if remote_nodes is None or not remote_nodes.tell(
+            realm, target, Message(kinds.PUSH, "", data), None, told.callback
+        ):
             return False
         return (await told).reached > 0

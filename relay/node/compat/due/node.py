@@ -42,22 +42,22 @@ TRANSPORT: Final = "due-gate"
 
 
 class RemoteClients:
-    """Tracks the clients of all due gates. ``entrance`` is the context of their socketless listener."""
+    """Tracks the clients of all due gates. ``listener_context`` is the context of their socketless listener."""
 
     events: tuple[int, ...] = (link.CONNECTED, link.BOUND, link.DISCONNECTED)
 
-    def __init__(self, hub: Hub, access: NodeApi, peers: Peers, entrance: ListenerContext) -> None:
+    def __init__(self, hub: Hub, access: NodeApi, peers: Peers, listener_context: ListenerContext) -> None:
         self._hub = hub
         self._access = access
         self._peers = peers
-        self._entrance = entrance
-        self._form = form_of(entrance.listener.due)
+        self._listener_context = listener_context
+        self._form = form_of(listener_context.listener.due)
         self._clients: dict[tuple[str, int], RemoteClient] = {}
 
     def routes(self) -> list[Route]:
         """Return the routes to register: those configured and those that have a handler."""
         form = self._form
-        numbers = {each.route for each in self._entrance.listener.due.routes}
+        numbers = {each.route for each in self._listener_context.listener.due.routes}
         handled = (form.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
         numbers.update(each for each in handled if each is not None)
         return [Route(each, authorized=each in form.stateful) for each in sorted(numbers)]
@@ -98,14 +98,14 @@ class RemoteClients:
         remote.take(request)
 
     def _begin(self, key: tuple[str, int]) -> RemoteClient:
-        entrance = self._entrance
-        if key not in self._clients and len(self._clients) >= entrance.limits.connections_max:
+        listener_context = self._listener_context
+        if key not in self._clients and len(self._clients) >= listener_context.limits.connections_max:
             reason = kinds.LIMIT
         else:
-            reason = entrance.gate.admit("", entrance.name)
+            reason = listener_context.gate.admit("", listener_context.name)
         if reason:
             raise errors.Unavailable(REFUSED.get(reason, "the node is stopping"))
-        remote = self._clients[key] = RemoteClient(entrance, self._access, self._peers, *key)
+        remote = self._clients[key] = RemoteClient(listener_context, self._access, self._peers, *key)
         remote.begin()
         return remote
 
@@ -118,9 +118,9 @@ class RemoteClient:
             during a drain.
     """
 
-    def __init__(self, entrance: ListenerContext, access: NodeApi, peers: Peers, gate: str, cid: int) -> None:
+    def __init__(self, listener_context: ListenerContext, access: NodeApi, peers: Peers, gate: str, cid: int) -> None:
         self.may_return = False
-        self._entrance = entrance
+        self._listener_context = listener_context
         self._access = access
         self._peers = peers
         self._gate = gate
@@ -132,14 +132,14 @@ class RemoteClient:
         one.
         """
         self._applied = 0
-        arrival = PendingConnection(entrance, None, "")
+        arrival = PendingConnection(listener_context, None, "")
         arrival.local = False
-        machine = _Machine(entrance, self)
-        self._stream = DialectStreamProtocol(entrance, _Peer(arrival, self, machine), machine)
+        machine = _Machine(listener_context, self)
+        self._stream = DialectStreamProtocol(listener_context, _Peer(arrival, self, machine), machine)
 
     def begin(self) -> None:
         """Start the client's session."""
-        self._entrance.arrive("")
+        self._listener_context.arrive("")
         self._stream.makeConnection(self)
 
     def take(self, request: Request) -> None:
@@ -188,7 +188,7 @@ class RemoteClient:
 
     def loseConnection(self) -> None:
         """End the connection in the next reactor iteration."""
-        self._entrance.clock.callLater(0, self.gone)
+        self._listener_context.clock.callLater(0, self.gone)
 
     def abortConnection(self) -> None:
         """End the connection immediately."""
@@ -210,9 +210,9 @@ class RemoteClient:
 class _Machine(DueProtocol):
     """A due protocol without heartbeats that reports changes of user to its ``RemoteClient``."""
 
-    def __init__(self, entrance: ListenerContext, remote: RemoteClient) -> None:
+    def __init__(self, listener_context: ListenerContext, remote: RemoteClient) -> None:
         self.remote = remote
-        super().__init__(entrance)
+        super().__init__(listener_context)
 
     @property
     def identity(self) -> Any:

@@ -63,7 +63,7 @@ class DueService(NodeService):
         if section.locator is not None:
             endpoint = self._endpoint(*host_and_port(section.locator.address))
             self._locator = Locator(section.locator, self._id, endpoint, reactor, self._links.warn)
-        self._entrance: ListenerContext | None = None
+        self._listener_context: ListenerContext | None = None
         self._role: GateRequestHandler | RemoteClients
         if section.role == "gate":
             forms = [form_of(each.due) for each in config.listeners if "due" in each.protocols]
@@ -71,11 +71,11 @@ class DueService(NodeService):
         else:
             gate = node[AdmissionService].gate
             listener = Listener(name=LISTENER, address=section.address, protocols=("due",), due=section.clients)
-            self._entrance = ListenerContext(
+            self._listener_context = ListenerContext(
                 listener, gate, core.flusher, core.hub.wheel, reactor, config.limits, config.timing, config.slow,
                 gate.addresses,
             )  # fmt: skip
-            self._role = RemoteClients(core.hub, core.access, self._peers, self._entrance)
+            self._role = RemoteClients(core.hub, core.access, self._peers, self._listener_context)
         self._registry: Etcd | None = None
         self._looking: Poller | None = None
         if config.registry is not None and config.registry.kind == "etcd":
@@ -100,8 +100,8 @@ class DueService(NodeService):
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits and timing."""
         self._links.frame_bytes_max = config.limits.frame_bytes_max
-        if self._entrance is not None:
-            self._entrance.limits, self._entrance.timing = config.limits, config.timing
+        if self._listener_context is not None:
+            self._listener_context.limits, self._listener_context.timing = config.limits, config.timing
 
     def drain(self) -> None:
         """Enter due's ``hang`` state, so that gates choose other nodes."""

@@ -28,19 +28,19 @@ class NullTransport:
     """A transport that connects ``machine`` to the core, through ``stream``, and discards everything written."""
 
     def __init__(
-        self, entrance: ListenerContext, machine: DialectProtocol, host: str = "", label: str = "majula"
+        self, listener_context: ListenerContext, machine: DialectProtocol, host: str = "", label: str = "majula"
     ) -> None:
-        self._entrance = entrance
+        self._listener_context = listener_context
         self._host = host
         self._over = False
         self._producer: Any = None
         self.stream = DialectStreamProtocol(
-            entrance, Peer(PendingConnection(entrance, None, host), self, label, machine), machine
+            listener_context, Peer(PendingConnection(listener_context, None, host), self, label, machine), machine
         )
 
     def start(self) -> None:
         """Open the connection to the core."""
-        self._entrance.arrive(self._host)
+        self._listener_context.arrive(self._host)
         self.stream.makeConnection(self)
 
     def end(self, reason: str) -> None:
@@ -61,7 +61,7 @@ class NullTransport:
 
     def loseConnection(self) -> None:
         """End the connection in the next reactor iteration."""
-        self._entrance.clock.callLater(0, self.end, "closed")
+        self._listener_context.clock.callLater(0, self.end, "closed")
 
     def abortConnection(self) -> None:
         self.loseConnection()
@@ -82,9 +82,11 @@ class NullTransport:
 class _Outside(NullTransport):
     """The transport of a dialled link."""
 
-    def __init__(self, entrance: ListenerContext, link: MajulaLinkProtocol, address: Address, below: Transport) -> None:
+    def __init__(
+        self, listener_context: ListenerContext, link: MajulaLinkProtocol, address: Address, below: Transport
+    ) -> None:
         self._below = below
-        super().__init__(entrance, link, address.host, address.scheme)
+        super().__init__(listener_context, link, address.host, address.scheme)
 
     def write(self, data: bytes) -> None:
         self._below.write(data)
@@ -102,8 +104,8 @@ class PeerDialer:
     It uses the relay client's ``Runtime`` for TCP and KCP, and implements the connection callbacks that this expects.
     """
 
-    def __init__(self, entrance: ListenerContext, runtime: Runtime, peer: str, timeout_s: float) -> None:
-        self._entrance = entrance
+    def __init__(self, listener_context: ListenerContext, runtime: Runtime, peer: str, timeout_s: float) -> None:
+        self._listener_context = listener_context
         self._runtime = runtime
         self._address = replace(parse(peer), kcp=KCP)
         self._timeout_s = timeout_s
@@ -131,8 +133,8 @@ class PeerDialer:
     def opened(self, transport: Transport, reached: bool = True) -> None:
         """Hand the new connection to the core, which enforces timeouts from here on."""
         self._cancel()
-        link = MajulaLinkProtocol(self._entrance, dialled=True)
-        self._open = link, _Outside(self._entrance, link, self._address, transport)
+        link = MajulaLinkProtocol(self._listener_context, dialled=True)
+        self._open = link, _Outside(self._listener_context, link, self._address, transport)
         self._open[1].start()
 
     def received(self, data: bytes) -> None:
@@ -161,7 +163,7 @@ class PeerDialer:
             if link.heard:
                 self._backoff.reset()
         if not self._stopped:
-            self._entrance.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
+            self._listener_context.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
             self._after(self._backoff.next_s(), self.dial)
 
     def _late(self) -> None:

@@ -40,7 +40,7 @@ class CoreAdapter:
     """Gives Majula's ``Network`` access to relay's sessions, channels, procedures and streams.
 
     Args:
-        entrance: The listener context for connections that bypass the listeners.
+        listener_context: The listener context for connections that bypass the listeners.
         tunnel: Looks up one of relay's tunnels by name.
         in_thread: Runs a blocking function in a thread.
     """
@@ -49,31 +49,31 @@ class CoreAdapter:
         self,
         options: Majula,
         hub: Hub,
-        entrance: ListenerContext,
+        listener_context: ListenerContext,
         tunnel: Callable[[str], TunnelEndpoint | None],
         in_thread: InThread,
     ) -> None:
-        self.setting: ListenerSettings = entrance
-        self._entrance = entrance
+        self.setting: ListenerSettings = listener_context
+        self._listener_context = listener_context
         self._options = options
         self._hub = hub
         self._permissions = permissions_for(options.permissions, "")
         self.network = Network(options, self, Identity("", options.realm, permissions_for(Permit(), ""), MAJULA))
         self.folder = None if options.files is None else SharedFolder(options.files, self.network.streams, in_thread)
         self.openings = InboundStreams(
-            self.network, TargetConnector(self.network, entrance.clock, hub.wheel, tunnel), self.folder
+            self.network, TargetConnector(self.network, listener_context.clock, hub.wheel, tunnel), self.folder
         )
-        entrance.common[MAJULA] = self.network
+        listener_context.common[MAJULA] = self.network
 
     def now(self) -> float:
         """Return the monotonic time in seconds."""
-        return float(self._entrance.clock.seconds())
+        return float(self._listener_context.clock.seconds())
 
     def serve(self, member: RemoteNodeProtocol) -> None:
         """Create a session in the core for a remote Majula node."""
         user = names.user_of(member.node)
         identity = Identity(user, self._options.realm, permissions_for(self._options.permissions, user), MAJULA)
-        inside = NullTransport(self._entrance, member)
+        inside = NullTransport(self._listener_context, member)
         member.connect(identity, inside.stream.apart)
         inside.start()
 

@@ -57,7 +57,7 @@ class OutboundStreams:
         while self._ports:
             self._ports.popitem()[1].stopListening()
 
-    async def carry_out(self, path: str, args: Args) -> Args:
+    async def execute(self, path: str, args: Args) -> Args:
         """Run ``frp``, ``upload``, ``download``, or the WebSocket-only ``frp/register`` and ``frp/start``."""
         if self._stopped:
             raise errors.Unavailable("the node is stopping")

@@ -36,19 +36,19 @@ class MajulaService(NodeService):
         core, clients, config = node[CoreService], node[AdmissionService], node.config
         options = config.majula
         listener = Listener(name=MAJULA, address=MAJULA, protocols=(MAJULA,), realm=options.realm)
-        self._entrance = ListenerContext(
+        self._listener_context = ListenerContext(
             listener, clients.gate, core.flusher, core.hub.wheel, node.reactor, config.limits, config.timing,
             config.slow, clients.gate.addresses, common=clients.common,
         )  # fmt: skip
         self._node = node
         self._threads = ThreadPool(0, THREADS_MAX, "relay-majula")
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
-        self._home = CoreAdapter(options, core.hub, self._entrance, self._tunnel, in_thread)
+        self._home = CoreAdapter(options, core.hub, self._listener_context, self._tunnel, in_thread)
         self.network = self._home.network
         self.starts = OutboundStreams(self._home, node.reactor, core.hub.wheel)
         runtime = TwistedRuntime(node.reactor, ClientOptions())
         self._diallers = [
-            PeerDialer(self._entrance, runtime, each, options.idle_timeout_s) for each in options.peers
+            PeerDialer(self._listener_context, runtime, each, options.idle_timeout_s) for each in options.peers
         ]
 
     def startService(self) -> None:
@@ -70,8 +70,10 @@ class MajulaService(NodeService):
 
     def reconfigure(self, config: Config) -> None:
         """Apply the node's new limits to future connections."""
-        entrance = self._entrance
-        entrance.limits, entrance.timing, entrance.slow = config.limits, config.timing, config.slow
+        listener_context = self._listener_context
+        listener_context.limits = config.limits
+        listener_context.timing = config.timing
+        listener_context.slow = config.slow
 
     def tick(self, now_s: float) -> None:
         """Run the network's periodic work: heartbeats, routing and flooding."""

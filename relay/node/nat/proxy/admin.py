@@ -26,19 +26,19 @@ Backends = dict[str, Backend]
 class ProxyOperations:
     """Implements the ``proxy.…`` admin operations."""
 
-    def __init__(self, desk: AdminDispatcher, running: Callable[[], ProxyRuntime]) -> None:
+    def __init__(self, dispatcher: AdminDispatcher, running: Callable[[], ProxyRuntime]) -> None:
         self._running = running
-        desk.take(table.SHOW_PROXY, self._show)
-        desk.take(table.GET_PROXY_TABLE, self._get)
-        desk.take(table.LIST_PROXY_VERSIONS, self._versions)
-        desk.take(table.SET_PROXY_TABLE, self._set)
-        desk.take(table.ADD_PROXY_BACKEND, self._add)
-        desk.take(table.DRAIN_PROXY_BACKEND, self._drain)
-        desk.take(table.REMOVE_PROXY_BACKEND, self._remove)
-        desk.take(table.ROLL_BACK_PROXY, self._roll_back)
+        dispatcher.register(table.SHOW_PROXY, self._show)
+        dispatcher.register(table.GET_PROXY_TABLE, self._get)
+        dispatcher.register(table.LIST_PROXY_VERSIONS, self._versions)
+        dispatcher.register(table.SET_PROXY_TABLE, self._set)
+        dispatcher.register(table.ADD_PROXY_BACKEND, self._add)
+        dispatcher.register(table.DRAIN_PROXY_BACKEND, self._drain)
+        dispatcher.register(table.REMOVE_PROXY_BACKEND, self._remove)
+        dispatcher.register(table.ROLL_BACK_PROXY, self._roll_back)
 
     def _for(self, caller: Caller) -> ProxyRuntime:
-        caller.check_of_node()
+        caller.require_node_wide()
         return self._running()
 
     def _show(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyShown:

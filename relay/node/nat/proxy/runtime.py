@@ -50,15 +50,15 @@ CALLER: Final = Caller(who="the proxy")
 class ProxyListener:
     """Serves the connections of a ``proxy`` listener. Implements ``relay.protocols.listener_context.HttpAcceptor``."""
 
-    def __init__(self, proxy: Proxy, entrance: ListenerContext, contexts: TlsContexts | None) -> None:
-        self.entrance = entrance
+    def __init__(self, proxy: Proxy, listener_context: ListenerContext, contexts: TlsContexts | None) -> None:
+        self.listener_context = listener_context
         self.contexts = contexts
-        self._front = ProxyFrontend(proxy, lambda: entrance.locality, self._admits, self._refused)
+        self._front = ProxyFrontend(proxy, lambda: listener_context.locality, self._admits, self._refused)
         self.configure()
 
     def configure(self) -> None:
         """Apply the listener's current HTTP limits."""
-        http = self.entrance.listener.http
+        http = self.listener_context.listener.http
         self._front.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
 
     def stop(self) -> None:
@@ -67,15 +67,15 @@ class ProxyListener:
 
     def serve(self, arrival: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
-        entrance = self.entrance
-        client = HttpPeer(arrival.remote, arrival.host, arrival.secure, entrance.name, arrival.certificate)
-        return self._front.connection(client, lambda: entrance.leave(arrival.host))
+        listener_context = self.listener_context
+        client = HttpPeer(arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate)
+        return self._front.connection(client, lambda: listener_context.leave(arrival.host))
 
     def _admits(self, address: str) -> bool:
-        return not self.entrance.gate.admit(address, self.entrance.name)
+        return not self.listener_context.gate.admit(address, self.listener_context.name)
 
     def _refused(self) -> None:
-        self.entrance.refused += 1
+        self.listener_context.refused += 1
 
 
 class ProxyRuntime:
@@ -93,20 +93,20 @@ class ProxyRuntime:
         self._acceptors: dict[str, ProxyListener] = {}
         self._orders = AcmeRunner(node.reactor, self._covered, self._reload_certificates)
         self.proxy = Proxy(config.proxy, node.reactor, core.hub.wheel, self._opener, pass_on, self._https_port)
-        self.versions = TableHistory(folder / "tables.json" if node.keeps_data else None)
+        self.versions = TableHistory(folder / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
-        if node.config.proxy.driver != "builtin" and node.keeps_data:
+        if node.config.proxy.driver != "builtin" and node.owns_data:
             kind = Nginx if node.config.proxy.driver == "nginx" else HAProxy
             self.driver = kind(node.reactor, self.proxy, folder, self._own_address)
 
-    def door(self, entrance: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
+    def door(self, listener_context: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
         """Create and register the acceptor for a ``proxy`` listener."""
-        door = self._acceptors[entrance.name] = ProxyListener(self.proxy, entrance, contexts)
+        door = self._acceptors[listener_context.name] = ProxyListener(self.proxy, listener_context, contexts)
         return door
 
     def start(self) -> None:
         """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
-        if self._node.keeps_data:
+        if self._node.owns_data:
             self._take_file(self._config)
             try:
                 self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
@@ -119,10 +119,10 @@ class ProxyRuntime:
     def reconfigure(self, config: Config) -> None:
         """Apply the new options and any new routing table. May raise ``ConfigError``."""
         self._config = config
-        if self._node.keeps_data:
+        if self._node.owns_data:
             self._take_file(config)
         self.proxy.options = config.proxy
-        if self._node.keeps_data:
+        if self._node.owns_data:
             self.proxy.use(self.versions.newest.table)
 
     def check(self, table: Table) -> None:
@@ -149,7 +149,7 @@ class ProxyRuntime:
         """Run the periodic work of the proxy, ACME renewal and the driver."""
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
-        if acme is not None and self._node.keeps_data and any(self._contexts()):
+        if acme is not None and self._node.owns_data and any(self._contexts()):
             self._orders.look(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
         if self.driver is not None:
             self.driver.tick()
@@ -160,7 +160,7 @@ class ProxyRuntime:
             door.stop()
         reactor = self._node.reactor
         end = reactor.seconds() + self.proxy.options.drain_s
-        while self.proxy.under_way() and reactor.seconds() < end:
+        while self.proxy.in_flight() and reactor.seconds() < end:
             await deferLater(reactor, POLL_S)
 
     async def stop(self) -> None:
@@ -225,7 +225,7 @@ class ProxyRuntime:
 
     def _contexts(self) -> Iterator[TlsContexts]:
         for name, door in self._acceptors.items():
-            if door.contexts is not None and self._core.entrances.get(name) is door.entrance:
+            if door.contexts is not None and self._core.listener_contexts.get(name) is door.listener_context:
                 yield door.contexts
 
     def _covered(self, host: str) -> bool:

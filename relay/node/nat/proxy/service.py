@@ -32,7 +32,7 @@ class ProxyService(NodeService):
         self._folder = Path(node.config.data).absolute() / FOLDER
         self.made: ProxyRuntime | None = None
         self.collectors = (ProxyCollector(self),)
-        ProxyOperations(node[CoreService].desk, self.make)
+        ProxyOperations(node[CoreService].dispatcher, self.make)
         if node.config.proxy != Options() or self._folder.exists():
             self.make()
 

@@ -35,10 +35,10 @@ class TunnelService(NodeService):
         self.made: TunnelRuntime | None = None
         self.collectors = (TunnelCollector(lambda: [] if self.made is None else self.made.shown("")),)
         core = node[CoreService]
-        core.hub.doors[PREFIX] = self._check_access
-        core.desk.take(table.LIST_TUNNELS, self._list)
-        core.desk.take(table.OPEN_TUNNEL, self._open)
-        core.desk.take(table.CLOSE_TUNNEL, self._close)
+        core.hub.guards[PREFIX] = self._check_access
+        core.dispatcher.register(table.LIST_TUNNELS, self._list)
+        core.dispatcher.register(table.OPEN_TUNNEL, self._open)
+        core.dispatcher.register(table.CLOSE_TUNNEL, self._close)
         self.reconfigure(node.config)
 
     def greeting(self, arrival: PendingConnection) -> SetupProtocol:

@@ -73,7 +73,7 @@ class Tokens(SynchronousTestCase):
 class Door(SynchronousTestCase):
     """Whom a node lets in, and whom a member dials."""
 
-    def comers(self, **settings: Any) -> DynamicMembers:
+    def dynamic_members(self, **settings: Any) -> DynamicMembers:
         """Whose links never start."""
         self.clock = Clock()
         self.ended: list[str] = []
@@ -83,19 +83,19 @@ class Door(SynchronousTestCase):
 
     def test_invalid_join_is_refused(self):
         """A token that has ended, or under a voter's number; an address of any kind; one member too many."""
-        voter, ticket = self.comers(node=1, peers=PEERS), read_token(TOKEN)[0].feature
+        voter, ticket = self.dynamic_members(node=1, peers=PEERS), read_token(TOKEN)[0].feature
         self.assertIsNone(voter.check(hello(MEMBER, ticket)))
         self.assertIn("but is not a member", str(voter.check(hello(2, ticket))))
         self.assertIn("names no port", str(voter.check(hello(MEMBER, address="unix:somewhere"))))
         self.clock.advance(1000)
         self.assertIn("has expired", str(voter.check(hello(MEMBER, ticket))))
-        closed = self.comers(node=1, peers=PEERS, members=ClusterMembers(count_max=0))
+        closed = self.dynamic_members(node=1, peers=PEERS, members=ClusterMembers(count_max=0))
         self.assertIn("cluster.members.count_max", str(closed.check(hello(MEMBER))))
-        self.assertIn("single-node", str(self.comers(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
+        self.assertIn("single-node", str(self.dynamic_members(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
 
     def test_number_of_another(self):
         """A token gets no link under the number of who has the secret or another token, until that one is forgotten."""
-        voter = self.comers(node=1, peers=PEERS)
+        voter = self.dynamic_members(node=1, peers=PEERS)
         voter.start((), 1)
         self.addCleanup(voter.stop)
         own, other = (hello(MEMBER, JoinTokenClaims(1000, each * 8).feature) for each in "ab")
@@ -111,7 +111,7 @@ class Door(SynchronousTestCase):
 
     def test_leaves_at_the_end(self):
         """Of its token, with a sentence."""
-        member = self.comers(node=MEMBER, token=TOKEN)
+        member = self.dynamic_members(node=MEMBER, token=TOKEN)
         member.start((), 1)
         self.addCleanup(member.stop)
         self.clock.advance(999)
@@ -127,7 +127,7 @@ class Door(SynchronousTestCase):
         for settings, more in (
             ({}, [MEMBERS[1]]), ({"members": ClusterMembers(direct_max=5)}, []), ({"token": TOKEN}, []),
         ):  # fmt: skip
-            self.comers(node=MEMBER, **settings).learn(known)
+            self.dynamic_members(node=MEMBER, **settings).learn(known)
             self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
 
     def test_invalid_settings_are_reported(self):

@@ -73,7 +73,7 @@ class Work:
         self.again = self.after_ack = self.refused = 0
 
     async def put(self) -> None:
-        """Until ``go_on`` is done."""
+        """Until ``proceed`` is done."""
         number = 0
         while not self.ending:
             number += 1
@@ -95,7 +95,7 @@ class Work:
             await delivery.ack()
             self.done.add((queue, delivery.value))
 
-    async def go_on(self) -> None:
+    async def proceed(self) -> None:
         """Until every queue had more messages, put and done."""
         before = len(self.stored)
         await until(lambda: len(self.stored) > before + 10 * len(QUEUES))
@@ -232,7 +232,7 @@ class Nodes(SynchronousTestCase):
             before = {channel: len(each) for channel, each in stored.items()}
             await until(lambda: all(len(stored[channel]) > before[channel] + 4 for channel in CHANNELS))
             took_ms = (time.monotonic() - killed) * 1000
-            await work.go_on()
+            await work.proceed()
         finally:
             ending = work.ending = True
         await asyncio.gather(*publishing)

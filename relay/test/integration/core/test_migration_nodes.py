@@ -68,9 +68,9 @@ class Moving(SynchronousTestCase):
                     link.reset()
             return f"{len(ports)} moves"
 
-        await self.go_on(ann, bob, move, *more)
+        await self.proceed(ann, bob, move, *more)
 
-    async def go_on(self, ann: Client, bob: Client, *what: Happens) -> None:
+    async def proceed(self, ann: Client, bob: Client, *what: Happens) -> None:
         """Ann hears all that bob publishes, once and in order, and what she asks him is answered, whatever happens."""
         traffic = Traffic(bob, ann)
         await traffic.begin()

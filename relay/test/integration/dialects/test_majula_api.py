@@ -288,7 +288,7 @@ class Groups(WebCase):
         self.cluster = FakeCluster(self.core.clock)
         self.application.add(KeyValueProcedures(self.cluster.keys[2]), own=True)
         self.core.hub.local.update(self.application.providers())
-        self.core.hub.doors["$raft"] = SystemProcedureGuard("$raft", local=False)
+        self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=False)
         self.own = RaftElections(self.cluster.keys[2], "node.2")
 
     def elections(self) -> RaftElections:

@@ -25,7 +25,7 @@ from relay.config.api import Api
 from relay.config.majula import Majula, MajulaFiles, MajulaForward, MajulaTarget
 from relay.dialects.majula import frames
 from relay.dialects.majula.frames import Frame
-from relay.node.assembly import capabilities
+from relay.node.assembly import service_classes
 from relay.node.compat.majula.service import MajulaService
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
@@ -60,7 +60,7 @@ class ThreeNodes(TestCase):
         timing = Timing(drain_s=0, unready_s=0, close_timeout_s=0.2, handshake_timeout_s=600)
         api = Api(this_machine="admin")
         config = Config(data=self.mktemp(), listeners=listeners, majula=majula, timing=timing, api=api)
-        node = NodeServices(config, REACTOR, capabilities(config))
+        node = NodeServices(config, REACTOR, service_classes(config))
         self.addCleanup(node.stopService)
         self.addCleanup(node.drain)
         node.privilegedStartService()
@@ -152,8 +152,8 @@ class ThreeNodes(TestCase):
         ):  # fmt: skip
             await ask(query, words)
         starts, said = b[MajulaService].starts, {"local_addr": f"127.0.0.1:{port}", "remote_addr": target}
-        await starts.carry_out("frp/register", said | {"remote_node": "c", "code": "echo"})
-        self.assertEqual((await starts.carry_out("frp/start", {"code": "echo"}))["status"], "ok")
+        await starts.execute("frp/register", said | {"remote_node": "c", "code": "echo"})
+        self.assertEqual((await starts.execute("frp/start", {"code": "echo"}))["status"], "ok")
         visitor = await visit(port, b"hello")
         await self.until(lambda: visitor.got == b"hello")
         visitor.transport.loseConnection()

@@ -205,9 +205,9 @@ class EmbeddedTests(TestCase):
         for closed in (False, True):
             transport.protocol.dataReceived(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
             self.assertEqual(transport.disconnecting, closed)
-            listener.entrance.pages.stop()
+            listener.listener_context.pages.stop()
         transport.protocol.connectionLost(None)
-        self.assertEqual((transport.value().count(b"200 OK"), listener.entrance.open), (2, 0))
+        self.assertEqual((transport.value().count(b"200 OK"), listener.listener_context.open), (2, 0))
 
     def test_wrong_listener_is_reported(self):
         service = self.service()

@@ -41,9 +41,9 @@ class DrainTests(ApiCase):
 
     def setUp(self) -> None:
         super().setUp()
-        DrainOperations(self.desk, self.core.gate)
+        DrainOperations(self.dispatcher, self.core.gate)
         self.use(ApiConfig(this_machine="admin"))
-        self.core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, local=False)
+        self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, local=False)
 
     def operator(self, user: str) -> Guest:
         """Who says that it operates the node, and may."""
@@ -119,7 +119,7 @@ class LoggerTests(ApiCase):
         super().setUp()
         self.clock = Clock()
         self.levels = LogLevelFilter(Log(levels={"relay.core": "warn"}))
-        LoggerOperations(self.desk, self.levels, self.clock, lambda: 1000.0 + self.clock.seconds())
+        LoggerOperations(self.dispatcher, self.levels, self.clock, lambda: 1000.0 + self.clock.seconds())
         self.use(ApiConfig(this_machine="admin"))
 
     def test_log_level_applies_until_reset(self):

@@ -54,7 +54,7 @@ class WorkTests(SynchronousTestCase):
         """Worker 1 asks worker 0, which doubles numbers."""
         self.cluster = MessageCluster(2)
         self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
-        self.first.take("double", int, self.double)
+        self.first.register("double", int, self.double)
         self.heard = Heard()
 
     def double(self, worker: int, number: int, answer: Any) -> None:
@@ -65,7 +65,7 @@ class WorkTests(SynchronousTestCase):
 
     def ask(self, number: int, what: str = "double") -> None:
         """One question."""
-        self.other.ask(0, what, number, int, self.heard)
+        self.other.request(0, what, number, int, self.heard)
 
     def test_replies_and_errors_return_in_order(self) -> None:
         """Answers and errors come back in order; what nobody does is an error, too."""
@@ -108,8 +108,10 @@ class TellingTests(SynchronousTestCase):
         wheel = self.cluster.cores[1].hub.wheel
         self.telling = HistoryFanout(self.cluster.messages[1], self.first, wheel, lambda *row: self.here.append(row))
         self.there: list[int] = []
-        self.other.take("stored", list[Told], lambda _, rows, answer: self.there.extend(row[3].offset for row in rows))
-        self.other.take("missed", None, lambda worker, _, answer: self.there.append(0))
+        self.other.register(
+            "stored", list[Told], lambda _, rows, answer: self.there.extend(row[3].offset for row in rows)
+        )
+        self.other.register("missed", None, lambda worker, _, answer: self.there.append(0))
         self.cluster.guest(2, "ann").send(kinds.SUBSCRIBE, "room")
         self.cluster.settle()
 
@@ -302,26 +304,26 @@ class PageTests(SynchronousTestCase):
         """They are counted for the proxy's clients, and never for the proxy, which would be refused one day."""
         door = Door("relay", "websocket", proxies=Proxies(trusted=("10.0.0.1",)))
         transport = WireTransport()
-        transport.protocol = HandoffReceiver({"test": door.entrance})
+        transport.protocol = HandoffReceiver({"test": door.listener_context})
         transport.protocol.makeConnection(transport)
         head = msgspec.msgpack.encode(
             HandoffHeader("test", "10.0.0.1", 4711, local=False, secure=False, certificate="")
         )
         transport.feed(LENGTH.pack(len(head)) + head + request_head(headers={"X-Forwarded-For": "203.0.113.7"}))
         self.assertIn(b" 101 ", transport.take())
-        self.assertEqual(door.entrance.addresses.counts, {"203.0.113.7": 1})
+        self.assertEqual(door.listener_context.addresses.counts, {"203.0.113.7": 1})
         transport.lose()
-        self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
+        self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
     def test_worker_0_is_not_reached(self) -> None:
         """The clients' connections end, and the log says why, once for many."""
         door, reactor = Door(), MemoryReactorClock()
-        pages = HttpHandoff(door.entrance, reactor, "folder")
+        pages = HttpHandoff(door.listener_context, reactor, "folder")
         with capturedLogs() as lines:
             for _ in range(3):
                 near = WireTransport()
-                door.entrance.arrive("10.0.0.1")
-                pages.serve(PendingConnection(door.entrance, None, "10.0.0.1")).makeConnection(near)
+                door.listener_context.arrive("10.0.0.1")
+                pages.serve(PendingConnection(door.listener_context, None, "10.0.0.1")).makeConnection(near)
                 address, factory, *_ = reactor.unixClients.pop()
                 factory.clientConnectionFailed(None, Failure(FileNotFoundError("no such socket")))
                 self.assertEqual((address, near.ended), ("folder/pages", "lost"))
@@ -330,7 +332,7 @@ class PageTests(SynchronousTestCase):
     def test_a_client_that_takes_nothing(self) -> None:
         """It is cut off a while after worker 0 has closed its side."""
         door = Door()
-        passage, near, far = ClientEnd(b"head", door.entrance), WireTransport(), WireTransport()
+        passage, near, far = ClientEnd(b"head", door.listener_context), WireTransport(), WireTransport()
         passage.makeConnection(near)
         passage.far.makeConnection(far)
         passage.far.connectionLost()

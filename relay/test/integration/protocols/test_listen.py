@@ -128,7 +128,7 @@ class ListenCase(TestCase):
         await service.stop_accepting()
         for connection in self.gate.connections:
             connection.peer.close(kinds.DRAIN)
-        while service.entrance.open:
+        while service.listener_context.open:
             await deferLater(reactor, 0.001)
 
     async def call(self, address: str) -> Caller:
@@ -314,7 +314,7 @@ class LiveTests(ListenCase):
     async def test_configured_again(self):
         """Other limits and options count for connections to come; the socket stays."""
         service = self.start(protocols=("websocket", "relay"))
-        old = service.entrance.listener
+        old = service.listener_context.listener
         changed = msgspec.structs.replace(old, websocket=WebSocket(path="/new"), slow=Slow(policy="latest"))
         limits = Limits(connections_max=1)
         self.assertTrue(service.reconfigure(changed, limits, Timing(), Slow()))
@@ -326,7 +326,7 @@ class LiveTests(ListenCase):
     def test_needs_a_new_socket(self):
         """What belongs to the socket, or to what is spoken on it, is not changed live, and nothing else then."""
         service = self.start()
-        old = service.entrance.listener
+        old = service.listener_context.listener
         for changes in (
             {"address": "tcp:1"},
             {"backlog": 5},
@@ -340,7 +340,7 @@ class LiveTests(ListenCase):
         ):
             changed = msgspec.structs.replace(old, **changes)
             self.assertFalse(service.reconfigure(changed, Limits(connections_max=1), Timing(), Slow()))
-            self.assertEqual((service.entrance.listener, service.entrance.limits), (old, Limits()))
+            self.assertEqual((service.listener_context.listener, service.listener_context.limits), (old, Limits()))
 
     async def test_accept_rate(self):
         """More connections a second than ``accepts_per_s_max`` are closed; the others are served."""
@@ -349,10 +349,10 @@ class LiveTests(ListenCase):
         for caller in callers:
             caller.send(binary_stream(publication()))
         await callers[0].receive(1)
-        while service.entrance.open + service.entrance.refused < 30:
+        while service.listener_context.open + service.listener_context.refused < 30:
             await deferLater(reactor, 0.001)
-        self.assertGreater(service.entrance.refused, 0)
-        self.assertGreaterEqual(service.entrance.open, 3)
+        self.assertGreater(service.listener_context.refused, 0)
+        self.assertGreaterEqual(service.listener_context.open, 3)
 
     async def test_goodbye_is_read(self):
         """A client that goes on sending while it is closed still reads the goodbye: no reset overtakes it."""

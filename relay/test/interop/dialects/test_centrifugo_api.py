@@ -243,10 +243,10 @@ class Garbage(ApiCase):
     def setUp(self) -> None:
         super().setUp()
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), self.core.hub.wheel)
-        self.paths = CentrifugoApi(self.desk, keys, 100_000, self.core.hub.wall)
+        self.paths = CentrifugoApi(self.dispatcher, keys, 100_000, self.core.hub.wall)
         for operation in OPERATIONS.values():
             with contextlib.suppress(AssertionError):
-                self.desk.take(operation, _refuse)
+                self.dispatcher.register(operation, _refuse)
 
 
 class Crowds(ApiCase):
@@ -256,11 +256,11 @@ class Crowds(ApiCase):
         """Each ends that is not to stay, also on later pages."""
         self.patch(api, "PAGE_MAX", 2)
         core = self.core
-        SessionOperations(self.desk, core.hub, core.sessions, Revocations(Path(), core.hub.wall, maybeDeferred))
+        SessionOperations(self.dispatcher, core.hub, core.sessions, Revocations(Path(), core.hub.wall, maybeDeferred))
         names = [core.guest("joe").connection.session.id for _ in range(7)]
         other = core.guest("ann").connection.session.id
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), core.hub.wheel)
-        paths = CentrifugoApi(self.desk, keys, 100_000, core.hub.wall)
+        paths = CentrifugoApi(self.dispatcher, keys, 100_000, core.hub.wall)
         talk = Talk(*paths.routes(), client=HERE, wheel=core.hub.wheel)
         body = json.dumps({"user": "joe", "whitelist": [names[1], names[4]]}).encode()
         talk.transport.feed(

@@ -168,7 +168,7 @@ class LinkedCase(FramedCase):
         self.core.clock.listenTCP = lambda port, links, *_: setattr(self, "links", links)  # type: ignore[attr-defined]
         peer = DuePeer(id="other", address="127.0.0.1:4001", routes=(1,), stateful=(2,))
         config = msgspec.structs.replace(
-            self.core.config, listeners=(self.door.entrance.listener,),
+            self.core.config, listeners=(self.door.listener_context.listener,),
             due_cluster=DueCluster(role=self.role, address="127.0.0.1:4000", peers=(peer,), **section),
         )  # fmt: skip
         self.member = member_of(self.core, config, self.core.clock)

@@ -41,13 +41,13 @@ from relay.wire.kcp import smux
 class Counted(Protocol):
     """Leaves the entrance when it ends."""
 
-    def __init__(self, entrance: ListenerContext, host: str) -> None:
-        self.entrance = entrance
+    def __init__(self, listener_context: ListenerContext, host: str) -> None:
+        self.listener_context = listener_context
         self.host = host
 
     def connectionLost(self, reason: Any = None) -> None:
         """One less."""
-        self.entrance.leave(self.host)
+        self.listener_context.leave(self.host)
 
 
 class Echo(Counted):
@@ -97,8 +97,8 @@ class PlainFactory(ProtocolDetectorFactory):
         host = host_of(addr)
         if not self.admits(host):
             return None
-        self.entrance.arrive(host)
-        made: Any = self.kind(self.entrance, host)
+        self.listener_context.arrive(host)
+        made: Any = self.kind(self.listener_context, host)
         return made  # type: ignore[no-any-return]  # Twisted's Protocol provides it
 
 
@@ -119,11 +119,11 @@ def listen(reactor: Any, settings: Kcp, serve: str = "echo", loss: int = 0) -> K
     listener = Listener(name="kcp", address="udp:127.0.0.1:0", transport="kcp", kcp=settings)
     wheel = TimerWheel(reactor)
     limits = Limits(connections_max=100_000, accepts_per_s_max=100_000)
-    entrance = ListenerContext(
+    listener_context = ListenerContext(
         listener, FakeGate(), Flusher(lambda function: reactor.callLater(0, function)), wheel, reactor,
         limits, Timing(), Slow(),
     )  # fmt: skip
-    factory = PlainFactory(entrance)
+    factory = PlainFactory(listener_context)
     factory.kind = PROTOCOLS[serve]
     port = KcpPort(factory, settings, options_of(settings), cipher_for(settings), reactor, time.monotonic, os.urandom)
     opened = LossySocket(bound_socket(listener.address), reactor, port.receive)

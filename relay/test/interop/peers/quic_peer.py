@@ -43,8 +43,8 @@ CHUNK = bytes(index * 7 >> 3 & 0xFF for index in range(65_536))
 class Flow(Counted):
     """Sends as many bytes as it is asked for, once as many have come as it was told."""
 
-    def __init__(self, entrance: ListenerContext, host: str) -> None:
-        super().__init__(entrance, host)
+    def __init__(self, listener_context: ListenerContext, host: str) -> None:
+        super().__init__(listener_context, host)
         self.head = b""
         self.back = self.coming = 0
         self.paused = False
@@ -91,8 +91,8 @@ PROTOCOLS: dict[str, type[Counted]] = {"echo": Echo, "flow": Flow}
 class PlainFactory(ProtocolDetectorFactory):
     """The real admission, and then a plain protocol."""
 
-    def __init__(self, entrance: ListenerContext, made: type[Counted]) -> None:
-        super().__init__(entrance)
+    def __init__(self, listener_context: ListenerContext, made: type[Counted]) -> None:
+        super().__init__(listener_context)
         self.made = made
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol | None:
@@ -100,8 +100,8 @@ class PlainFactory(ProtocolDetectorFactory):
         host = host_of(addr)
         if not self.admits(host):
             return None
-        self.entrance.arrive(host)
-        return self.made(self.entrance, host)
+        self.listener_context.arrive(host)
+        return self.made(self.listener_context, host)
 
 
 def send_back(connection: Any, message: Message) -> None:
@@ -123,8 +123,12 @@ def listen(reactor: Any, folder: str, serve: str, settings: Quic) -> QuicPort:
     flusher = Flusher(getattr(reactor, "callAtTurnEnd", None) or (lambda function: reactor.callLater(0, function)))
     listener = Listener(address="udp:127.0.0.1:0", transport="quic", tls=tls, quic=settings)
     limits = Limits(connections_max=1_000_000, accepts_per_s_max=1_000_000)
-    entrance = ListenerContext(listener, FakeGate(send_back), flusher, wheel, reactor, limits, Timing(), Slow())
-    factory = ProtocolDetectorFactory(entrance) if serve == "gate" else PlainFactory(entrance, PROTOCOLS[serve])
+    listener_context = ListenerContext(listener, FakeGate(send_back), flusher, wheel, reactor, limits, Timing(), Slow())
+    factory = (
+        ProtocolDetectorFactory(listener_context)
+        if serve == "gate"
+        else PlainFactory(listener_context, PROTOCOLS[serve])
+    )
     configuration = server_configuration(loaded, settings, None)
     port = QuicPort(factory, settings, lambda: configuration, reactor, time.monotonic, os.urandom)
     port.open(DatagramSocket(bound_socket(listener.address), reactor, port.receive))

@@ -33,19 +33,19 @@ OPERATOR = Caller(who="test", realm="default")
 def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:
     """Build a node's admin dispatcher, which also handles requests from other nodes."""
     core = cluster.cores[node]
-    hub, desk = core.hub, AdminDispatcher(cluster.clock)
+    hub, dispatcher = core.hub, AdminDispatcher(cluster.clock)
     everywhere = FanoutCoordinator(hub, config, lambda: cluster.cores)
-    desk.join(everywhere)
-    core.add_collaborators(remote_admin=RemoteRequestHandler(desk))
+    dispatcher.join(everywhere)
+    core.add_collaborators(remote_admin=RemoteRequestHandler(dispatcher))
     asking, memberships = RouterRequester(hub), core.sessions.memberships
     revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.wall, maybeDeferred)
-    SessionOperations(desk, hub, core.sessions, revocations)
-    UserOperations(desk, hub, core.router, memberships)
-    ChannelOperations(desk, hub, core.router, memberships, asking)
-    ProcedureOperations(desk, hub)
-    MessageOperations(desk, hub, core.router, asking)
-    TraceOperations(desk, hub, config, everywhere, cluster.clock.seconds)
-    return desk
+    SessionOperations(dispatcher, hub, core.sessions, revocations)
+    UserOperations(dispatcher, hub, core.router, memberships)
+    ChannelOperations(dispatcher, hub, core.router, memberships, asking)
+    ProcedureOperations(dispatcher, hub)
+    MessageOperations(dispatcher, hub, core.router, asking)
+    TraceOperations(dispatcher, hub, config, everywhere, cluster.clock.seconds)
+    return dispatcher
 
 
 class Desks:
@@ -59,7 +59,7 @@ class Desks:
     def begin(self, at: int, operation: str, /, caller: Caller = OPERATOR, **fields: Any) -> Deferred[Any]:
         """Start an operation on node ``at``, and return a Deferred of its reply."""
         row = OPERATIONS[operation]
-        return Deferred.fromCoroutine(self.by_node[at].carry_out(row, row.request(**fields), caller))
+        return Deferred.fromCoroutine(self.by_node[at].execute(row, row.request(**fields), caller))
 
     def ask(self, at: int, operation: str, /, caller: Caller = OPERATOR, wait_s: float = 0.0, **fields: Any) -> Any:
         """Run an operation on node ``at``, and return its reply."""

@@ -113,10 +113,12 @@ class MessageCluster:
         messages = MessageExchange(
             node, self.boots, f"s{self.boots}", here, transport, core.clock, core.hub.wheel,
             lambda function: core.clock.callLater(0, function),
-            lambda: core.hub.on_occurrence is not None, core.rng.random, self.options,
+            lambda: core.hub.on_lifecycle_event is not None, core.rng.random, self.options,
         )  # fmt: skip
-        transport.receiver = messages.neighbours
-        core.add_collaborators(directory=messages.announcements, remote_nodes=messages.delivery, migrations=here.moves)
+        transport.receiver = messages.peers
+        core.add_collaborators(
+            directory=messages.announcements, remote_nodes=messages.delivery, migrations=here.migrations
+        )
         self.cores[node], self.messages[node], self.transports[node] = core, messages, transport
         messages.start()
 

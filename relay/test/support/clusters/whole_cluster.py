@@ -45,7 +45,7 @@ class WholeCluster:
         exchange = self.messages.messages[node]
         memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
         stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
-        self.leaders[node] = memory.lead(slots, stores.moving_history)
+        self.leaders[node] = memory.lead(slots, stores.transferable_history)
         for each in slots:
             slots.on_leader[-1](each.number)  # these groups were already running
         first = groups.dice.getrandbits(62)

@@ -118,11 +118,11 @@ class Side:
         if not compiled:
             core.gate.lane = None
         listener = Listener(address="tcp:0", protocols=("relay", "websocket"), name="test")
-        entrance = ListenerContext(
+        listener_context = ListenerContext(
             listener, core.gate, core.flusher, core.hub.wheel, core.clock, config.limits, config.timing, config.slow
         )
-        entrance.websockets = AutobahnFactory(entrance)
-        self.factory = ProtocolDetectorFactory(entrance)
+        listener_context.websockets = AutobahnFactory(listener_context)
+        self.factory = ProtocolDetectorFactory(listener_context)
         self.application = Application(core.node, Handlers(running_max=20), core.clock, core.hub.metrics)
         self.application.add(Own(self))
         core.hub.provide(self.application.providers())
@@ -174,7 +174,7 @@ class Side:
                 )
                 for slot, bucket in core.hub.wheel._buckets.items()
             },
-            "storing": (core.histories.waiting_bytes, [each.under_way for each in core.router.behind.lines.values()]),
+            "storing": (core.histories.waiting_bytes, [each.in_flight for each in core.router.behind.lines.values()]),
             "stored": [(each.channel, each.frame, each.at_ms, each.offset) for each in core.durable.appended[-100:]],
             "reading": [each.producerState for each in self.transports],
             "ends": [each.ended for each in self.transports],

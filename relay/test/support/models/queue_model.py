@@ -195,7 +195,7 @@ class Run:
 
     def _is_holder(self, worker: Worker, number: int, leased: bool = False) -> bool:
         """Return whether ``worker`` is the message's latest holder and, with ``leased``, still has a valid lease."""
-        queue = self.core.queues.desk.find("default", "jobs")
+        queue = self.core.queues.registry.find("default", "jobs")
         entry = queue.window.entries.get(number) if queue is not None and queue.window is not None else None
         consumer: Any = entry.consumer if entry is not None else None
         if entry is None or consumer is None or (leased and entry.state != LEASED):
@@ -324,13 +324,13 @@ class Run:
         lost = set(self.known) - self.done - dead
         assert not lost, f"neither acknowledged nor dead: {lost}"
         self._store_all()
-        queue = self.core.queues.desk.find("default", "jobs")
+        queue = self.core.queues.registry.find("default", "jobs")
         assert queue is not None
         assert (queue.waiting, queue.dead, queue.settling, queue.putting) == (0, len(dead), 0, 0), queue.waiting
-        assert self.core.queues.desk.settling == self.core.queues.desk.putting == 0
+        assert self.core.queues.registry.settling == self.core.queues.registry.putting == 0
         window = queue.window
         assert window is not None and not window.entries and not window.gone and not window.bytes
-        assert not window.total and not self.core.queues.desk.memory.bytes
+        assert not window.total and not self.core.queues.registry.memory.bytes
 
 
 def _body(item: Any) -> bytes:

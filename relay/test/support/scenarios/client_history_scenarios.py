@@ -63,14 +63,14 @@ async def a_lost_session_misses_nothing(shell: Shell) -> None:
 async def a_position_counts_what_is_handled(shell: Shell) -> None:
     """Resuming from a saved position replays the events that were still buffered or being handled."""
     ann = await shell.connect(shell.url(), user="ann")
-    began, go_on, finished = shell.future(), shell.future(), shell.future()
+    began, proceed, finished = shell.future(), shell.future(), shell.future()
     handled: list[Any] = []
     inside: list[tuple[int, str] | None] = []
 
     async def handle(event: Event) -> None:
         if event.value == 2:
             began.succeed(None)
-            await go_on
+            await proceed
         handled.append(event.value)
         if event.value == 4:
             finished.succeed(None)
@@ -96,6 +96,6 @@ async def a_position_counts_what_is_handled(shell: Shell) -> None:
             break
     Check.equal(seen, [2, 3, 4])
     Check.equal(next(each[0] for each in inside if each is not None), 0)
-    go_on.succeed(None)
+    proceed.succeed(None)
     await finished
     Check.equal(bob.position("lobby"), (5, place[1]))

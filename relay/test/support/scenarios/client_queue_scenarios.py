@@ -186,11 +186,11 @@ async def closing_with_deliveries(shell: Shell) -> None:
     """A closing client finishes its running handlers, and returns the deliveries that no iterator has taken."""
     client = await shell.connect(shell.url(), user="ann")
     other = await shell.connect(shell.url(), user="bob")
-    began, go_on = shell.future(), shell.future()
+    began, proceed = shell.future(), shell.future()
 
     async def handle(delivery: Delivery) -> None:
         began.succeed(None)
-        await go_on
+        await proceed
 
     await client.consume("quick.closing", handle)
     await other.enqueue("quick.closing", "a")
@@ -203,7 +203,7 @@ async def closing_with_deliveries(shell: Shell) -> None:
     while (await other.queue("quick.left", "info"))["leased"] != 1:
         pass
     closing = client.close()
-    go_on.succeed(None)
+    proceed.succeed(None)
     await closing
     await until_empty(other, "quick.closing")
 
@@ -271,14 +271,14 @@ async def what_waits_in_an_iterator_is_kept(shell: Shell) -> None:
 async def a_lost_session_begins_nothing_again(shell: Shell) -> None:
     """A job that is redelivered after a lost session does not run again, either concurrently or after it finishes."""
     client, other = await shell.connect(shell.url(), user="ann"), await shell.connect(shell.url())
-    began, go_on = shell.future(), shell.future()
+    began, proceed = shell.future(), shell.future()
     begun: list[Any] = []
 
     async def work(delivery: Delivery) -> None:
         begun.append(delivery.value)
         if len(begun) == 2:
             began.succeed(None)
-            await go_on
+            await proceed
 
     await client.consume("patient.lost", work)
     for value in "ab":
@@ -287,7 +287,7 @@ async def a_lost_session_begins_nothing_again(shell: Shell) -> None:
     await shell.node("forget_sessions")
     while (await other.queue("patient.lost", "info"))["leased"] != 1:
         pass
-    go_on.succeed(None)
+    proceed.succeed(None)
     await until_empty(other, "patient.lost")
     Check.equal(begun, ["a", "b"])
 

@@ -111,7 +111,7 @@ class ClientNode:
                 listener, self.reactor, self.gate, self.flusher, self.hub.wheel,
                 self.config.limits, self.config.timing, self.config.slow, pages,
             )  # fmt: skip
-            service.entrance.identity = IDENTITY if listener.secure is not None else b""
+            service.listener_context.identity = IDENTITY if listener.secure is not None else b""
             await service.listen()
         self.gate.listeners(tuple(listeners))
         self.proxy = SwallowingProxy(self.reactor, self.services["tcp"].port())

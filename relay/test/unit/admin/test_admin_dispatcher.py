@@ -79,8 +79,8 @@ class OperationsCase(SynchronousTestCase):
         self.core = Core(Config(auth=Auth(revocations_max=3)))
         self.core.identify = lambda hello, peer: self.checked(hello)
         self.revocations = self.opened()
-        self.desk = AdminDispatcher(self.core.clock)
-        SessionOperations(self.desk, self.core.hub, self.core.sessions, self.revocations)
+        self.dispatcher = AdminDispatcher(self.core.clock)
+        SessionOperations(self.dispatcher, self.core.hub, self.core.sessions, self.revocations)
 
     def opened(self) -> Revocations:
         """The revocations of the folder; threads are not needed here."""
@@ -97,7 +97,7 @@ class OperationsCase(SynchronousTestCase):
 
     def ask(self, operation: Any, request: Any, caller: Caller = OPERATOR) -> Any:
         """The reply; time passes while it takes several turns."""
-        return self.done(self.desk.carry_out(operation, request, caller))
+        return self.done(self.dispatcher.execute(operation, request, caller))
 
     def done(self, awaitable: Awaitable[Any]) -> Any:
         """The result of what may need some turns."""
@@ -108,7 +108,9 @@ class OperationsCase(SynchronousTestCase):
 
     def refused(self, error: type[Exception], operation: Any, request: Any, caller: Caller = OPERATOR) -> str:
         """What an operation is refused with."""
-        failure = self.failureResultOf(Deferred.fromCoroutine(self.desk.carry_out(operation, request, caller)), error)
+        failure = self.failureResultOf(
+            Deferred.fromCoroutine(self.dispatcher.execute(operation, request, caller)), error
+        )
         return str(failure.value)
 
     def guest(self, user: str, address: str = "", **hello: Any) -> Guest:
@@ -189,7 +191,7 @@ class SessionTests(OperationsCase):
         session = self.guest("ann").connection.session
         self.core.hub.sessions.update({f"x-{number:x}": session for number in range(2 * SCAN_BATCH_SIZE)})
         looking = Deferred.fromCoroutine(
-            self.desk.carry_out(operations.LIST_SESSIONS, ListSessions(device="none"), OPERATOR)
+            self.dispatcher.execute(operations.LIST_SESSIONS, ListSessions(device="none"), OPERATOR)
         )
         self.assertNoResult(looking)
         self.core.clock.advance(0)
@@ -308,11 +310,11 @@ class DeskTests(OperationsCase):
     def test_code_in_the_node(self):
         """By name, with plain values."""
         self.guest("ann")
-        node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.desk.ask)
+        node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.dispatcher.ask)
         self.assertEqual(self.successResultOf(node.operate("session.end", {"user": "ann"})).sessions, 1)
         self.assertEqual(self.core.hub.sessions, {}, "also when nobody waits for it")
         for name, request, error in (("x.y", {}, errors.NotFound), ("session.end", {"user": 5}, errors.BadBody)):
-            self.failureResultOf(Deferred.fromCoroutine(self.desk.ask(name, request)), error)
+            self.failureResultOf(Deferred.fromCoroutine(self.dispatcher.ask(name, request)), error)
 
 
 class ProcedureTests(OperationsCase):
@@ -321,9 +323,9 @@ class ProcedureTests(OperationsCase):
     def setUp(self) -> None:
         super().setUp()
         application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
-        add_procedures(application, self.desk)
+        add_procedures(application, self.dispatcher)
         self.core.hub.local.update(application.providers())
-        self.door = self.core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, False)
+        self.door = self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
 
     def ask_as(self, permit: Permit, name: str) -> Message:
         """The answer to a session that may do this."""

@@ -296,9 +296,9 @@ class OlderTests(ClusterCase):
 
     def setUp(self) -> None:
         super().setUp()
-        neighbours = self.cluster.messages[3].neighbours
-        about = neighbours._about
-        self.patch(neighbours, "_about", lambda link: msgspec.structs.replace(about(link), knows=()))
+        peers = self.cluster.messages[3].peers
+        about = peers._about
+        self.patch(peers, "_about", lambda link: msgspec.structs.replace(about(link), knows=()))
         self.cluster.part(3)
         self.cluster.join(3)
         self.cluster.settle(1)

@@ -52,8 +52,8 @@ class ConfigTests(ApiCase):
         rule = ChannelRule(pattern="kept.*", history=ChannelHistory(messages_max=5))
         self.config = Config(auth=Auth(jwt=(ISSUER,)), channels=(rule,))
         self.file = FakeFile()
-        ConfigOperations(self.desk, lambda: settings(self.config), self.file)
-        TokenOperations(self.desk, lambda: self.config.auth.jwt, self.identify, self.core.hub.wall)
+        ConfigOperations(self.dispatcher, lambda: settings(self.config), self.file)
+        TokenOperations(self.dispatcher, lambda: self.config.auth.jwt, self.identify, self.core.hub.wall)
         self.use(ApiConfig(this_machine="admin"))
 
     async def identify(self, token: str) -> Identity:

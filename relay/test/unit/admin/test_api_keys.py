@@ -41,7 +41,7 @@ class WhoTests(ApiCase):
     def test_tried_out(self):
         """A node without a configuration file lets programs on this machine publish, and nothing more."""
         keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, unconfigured=True)
-        self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel)
+        self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel)
         self.json("publish/a", b"x")
         self.problem(403, "session.list", method="GET")
 
@@ -140,7 +140,7 @@ class WhoTests(ApiCase):
     def test_other_keys(self):
         """Keys may be changed while the node runs."""
         keys = ApiKeyAuthenticator(ApiConfig(keys=(key("old"),)), self.core.hub.wheel)
-        self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
         self.json("publish/a", b"x", Authorization="Bearer old")
         keys.configure(ApiConfig(keys=(key("new"),)))
         self.json("publish/a", b"x", Authorization="Bearer new")
@@ -210,7 +210,7 @@ class WhoTests(ApiCase):
 
     def use_keys(self, keys: ApiKeyAuthenticator) -> None:
         """Serve a client elsewhere with these."""
-        self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
 
 
 def identify(authenticator: JwtAuthenticator, token: str) -> Identity:

@@ -52,9 +52,9 @@ class ListTests(ApiCase):
         core = self.core
         folder = Path(tempfile.mkdtemp(prefix="relay"))
         self.addCleanup(shutil.rmtree, folder)
-        SessionOperations(self.desk, core.hub, core.sessions, Revocations(folder, core.hub.wall, maybeDeferred))
-        UserOperations(self.desk, core.hub, core.router, core.sessions.memberships)
-        ProcedureOperations(self.desk, core.hub)
+        SessionOperations(self.dispatcher, core.hub, core.sessions, Revocations(folder, core.hub.wall, maybeDeferred))
+        UserOperations(self.dispatcher, core.hub, core.router, core.sessions.memberships)
+        ProcedureOperations(self.dispatcher, core.hub)
         self.use(ApiConfig(this_machine="read"))
 
     def test_users_are_sorted_and_searched(self):

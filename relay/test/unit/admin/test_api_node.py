@@ -37,7 +37,7 @@ class NodeTests(ApiCase):
         hub.on_refused, gate.on_closed = self.refusals.request, self.refusals.connection
         self.lines = LogBuffer(5, lambda event: True)
         self.node = NodeOperations(
-            self.desk, gate, "n1", lambda: {"web": (WEB, 3)}, lambda: False, self.refusals, self.lines
+            self.dispatcher, gate, "n1", lambda: {"web": (WEB, 3)}, lambda: False, self.refusals, self.lines
         )
         self.use(ApiConfig(this_machine="read"))
 

@@ -25,7 +25,7 @@ class QueueTests(ApiCase):
 
     def setUp(self) -> None:
         super().setUp()
-        QueueOperations(self.desk, self.core.hub, self.core.queues, self.asking)
+        QueueOperations(self.dispatcher, self.core.hub, self.core.queues, self.asking)
         self.use(ApiConfig(this_machine="admin"))
 
     def done(self, path: str, **fields: Any) -> Any:

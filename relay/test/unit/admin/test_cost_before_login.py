@@ -109,8 +109,8 @@ class KeyBeforeBodyTests(ApiCase):
         """Send the headers of a large request, and return the connection and the statuses received so far."""
         keys = self.api.keys
         talk = Talk(
-            *self.api.routes(), *CentrifugoApi(self.desk, keys, 2**21, self.core.hub.wall).routes(),
-            *cable_api.routes(self.desk, keys, 2**21, lambda: True), wheel=self.core.hub.wheel,
+            *self.api.routes(), *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.wall).routes(),
+            *cable_api.routes(self.dispatcher, keys, 2**21, lambda: True), wheel=self.core.hub.wheel,
         )  # fmt: skip
         talk.transport.feed(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode())
         self.core.pass_time(WRONG_KEY_S + 0.2)

@@ -32,7 +32,7 @@ class DerivedCredentialTests(ApiCase):
         super().setUp()
         self.node = Credentials(self.mktemp(), self.core)
         self.node.reload(api=API)
-        self.api = RestApi(self.desk, self.node.keys, 10_000)
+        self.api = RestApi(self.dispatcher, self.node.keys, 10_000)
         self.connect()
 
     def connect(self):
@@ -84,7 +84,7 @@ class DerivedCredentialTests(ApiCase):
             finally:
                 closed.append(caller)
 
-        self.desk.take_stream(traces.FOLLOW, idle)
+        self.dispatcher.register_stream(traces.FOLLOW, idle)
         for credential, end, text in (
             (lambda: token("ann", role="read", jti="one"), lambda: self.node.revoke(token="one"), "revoked"),
             (lambda: token("ann", role="read", exp=now() + 5), lambda: self.core.pass_time(3), "expired"),
@@ -109,8 +109,8 @@ class DerivedCredentialTests(ApiCase):
         async def first(replies):
             return await anext(replies)
 
-        self.desk.take_stream(traces.FOLLOW, idle)
-        service = GrpcAdminService(self.desk, self.node.keys, 10_000, bool, self.core.hub.wheel, {})
+        self.dispatcher.register_stream(traces.FOLLOW, idle)
+        service = GrpcAdminService(self.dispatcher, self.node.keys, 10_000, bool, self.core.hub.wheel, {})
         (follow,) = (each.args[0] for path, each in service.methods.items() if path.endswith("/Trace"))
         for credential, end in (
             (token("ann", role="read", jti="one"), lambda: self.node.revoke(token="one")),

@@ -42,7 +42,7 @@ class TraceTests(ApiCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.traces = TraceOperations(self.desk, self.core.hub, ApiConfig(traces_max=2, traced_per_s_max=20))
+        self.traces = TraceOperations(self.dispatcher, self.core.hub, ApiConfig(traces_max=2, traced_per_s_max=20))
         self.use(ApiConfig(this_machine="operate"))
         self.ann, self.bob = self.core.guest("ann"), self.core.guest("bob")
 

@@ -302,7 +302,7 @@ class SinkTests(SynchronousTestCase):
             world.core.pass_time(70)
             setattr(world.broker, failure, False)
             world.core.pass_time(16)
-        queue = world.core.queues.desk.get("default", "jobs")
+        queue = world.core.queues.registry.get("default", "jobs")
         self.assertEqual((world.broker.values(), queue.waiting, queue.dead), ([b"silent", b"away"], 0, 0))
 
     def test_queue_poison(self):
@@ -311,7 +311,7 @@ class SinkTests(SynchronousTestCase):
         world.broker.refuse = lambda record: RecordRejection("too large", final=True)
         world.core.put(world.guest)
         world.core.pass_time(1)
-        self.assertEqual(world.core.queues.desk.get("default", "jobs").dead, 1)
+        self.assertEqual(world.core.queues.registry.get("default", "jobs").dead, 1)
 
     def test_queue_in_a_cluster(self):
         """The node that leads the queue sends it."""

@@ -61,18 +61,18 @@ class End:
 
 
 class World:
-    """Nodes that have met. ``under_way``: packets in the broker."""
+    """Nodes that have met. ``in_flight``: packets in the broker."""
 
     def __init__(self, count: int = 2, nodes_max: int = 8) -> None:
         self.now = 0.0
-        self.under_way: list[tuple[int, bytes]] = []
+        self.in_flight: list[tuple[int, bytes]] = []
         self.ends = {node: End(self, node, nodes_max) for node in range(1, count + 1)}
         self.settle()
 
     def say(self, to: int, packet: bytes) -> None:
         """To the broker."""
         assert len(packet) <= PACKET_BYTES_MAX
-        self.under_way += [(each, packet) for each in self.ends if to in (ALL, each)]
+        self.in_flight += [(each, packet) for each in self.ends if to in (ALL, each)]
 
     def settle(self) -> None:
         """The broker works, and nodes look a few times."""
@@ -80,14 +80,14 @@ class World:
             for end in self.ends.values():
                 end.links.look()
             for _ in range(100_000):
-                if not self.under_way:
+                if not self.in_flight:
                     break
                 self.deliver(0)
-            assert not self.under_way, "they answer each other for ever"
+            assert not self.in_flight, "they answer each other for ever"
 
     def deliver(self, at: int) -> None:
         """One packet arrives."""
-        to, packet = self.under_way.pop(at)
+        to, packet = self.in_flight.pop(at)
         self.ends[to].links.heard(packet)
 
 
@@ -98,7 +98,7 @@ class LinkTests(SynchronousTestCase):
         """Two nodes send while the broker does what it likes."""
         chance, world = random.Random(seed), World()
         for number in range(300):
-            end, way = world.ends[node := chance.choice((1, 2))], world.under_way
+            end, way = world.ends[node := chance.choice((1, 2))], world.in_flight
             draw = chance.random()
             if draw < 0.25:
                 end.send(3 - node, b"%d" % number * (PIECE_BYTES_MAX // 2 if draw < 0.005 else 1))
@@ -146,8 +146,8 @@ class LinkTests(SynchronousTestCase):
         for _ in range(10):
             one.links.look()
         said = []
-        while world.under_way:
-            said.append(world.under_way[0][1])
+        while world.in_flight:
+            said.append(world.in_flight[0][1])
             world.deliver(0)
         self.assertEqual(sum(each.endswith(b"once") for each in said), 1)
 
@@ -163,7 +163,7 @@ class LinkTests(SynchronousTestCase):
         """Either ends the link."""
         world = World(3)
         world.ends[2].links.leave()
-        while world.under_way:
+        while world.in_flight:
             world.deliver(0)
         self.assertEqual(world.ends[1].up, {3})
         world.now += SILENT_S + 1

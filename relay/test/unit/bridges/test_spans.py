@@ -250,7 +250,7 @@ class SpanTests(ApiCase):
         plugin = type("Plugin", (), {"name": "slow", "before_subscribe": staticmethod(lambda *args: waiting)})()
         self.core.hooks.use([plugin])
         happened: list[str] = []
-        self.core.hub.on_occurrence = lambda occurrence: happened.append(in_trace(occurrence).traceparent)
+        self.core.hub.on_lifecycle_event = lambda occurrence: happened.append(in_trace(occurrence).traceparent)
         self.begin(one_in=0)
         self.bob.send(kinds.SUBSCRIBE, "a", traceparent=SAMPLED)
         self.assertEqual(happened, [])

@@ -315,7 +315,7 @@ class RestartTests(SynchronousTestCase):
         world.take("a1")
         queues = Core().router.queues
         queues.open(world.store)
-        self.assertEqual(queues.desk.queues, {})
+        self.assertEqual(queues.registry.queues, {})
 
     def test_corrupt_event_is_dropped_and_counted(self):
         """What the store gives back damaged is dropped and counted; the others go on."""

@@ -21,7 +21,7 @@ from relay.config import Config
 from relay.config.loader.load import load
 from relay.config.webhooks import OCCURRENCES, Webhook
 from relay.core.lifecycle_events import LifecycleEvent
-from relay.node.assembly import capabilities
+from relay.node.assembly import service_classes
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.checks.config import problems
 from relay.node.core import CoreService as NodeCore
@@ -50,7 +50,7 @@ class TellingTests(SynchronousTestCase):
             metrics=core.hub.metrics,
         )  # fmt: skip
         made.startService()
-        core.hub.on_occurrence = made.take
+        core.hub.on_lifecycle_event = made.take
         return made
 
     def turn(self) -> None:
@@ -188,7 +188,7 @@ class TellingTests(SynchronousTestCase):
         self.core.pass_time(1)
         self.assertEqual((self.agent.asked, round(hook.rests_s)), ([], 99))
         self.assertIn("nobody there", hook.error)
-        hook.hurry()
+        hook.retry_now()
         self.assertEqual((len(self.agent.asked), hook.rests_s), (1, 0))
         self.agent.answer(200)
         self.assertEqual(hook.taken_at, self.core.hub.wall())
@@ -202,7 +202,7 @@ class TellingTests(SynchronousTestCase):
         self.core.pass_time(1)
         self.assertEqual(self.agent.asked, [])
         (hook,) = self.webhooks
-        hook.hurry()
+        hook.retry_now()
         self.assertEqual(len(self.agent.asked), 1)
 
     def test_retry_after(self):
@@ -357,11 +357,11 @@ class ConfigurationTests(SynchronousTestCase):
         """A node tells its webhooks what happens; without any, nothing is listened for; a reload changes that."""
         core = Core()
         config = Config(data=self.mktemp())
-        node = NodeServices(config, core.clock, capabilities(config))
+        node = NodeServices(config, core.clock, service_classes(config))
         hub, calls = node[NodeCore].hub, node[WebhookService]
-        self.assertIsNone(hub.on_occurrence)
+        self.assertIsNone(hub.on_lifecycle_event)
         node.reconfigure(msgspec.structs.replace(config, webhooks=(webhook(),)))
         assert calls.webhooks is not None
-        self.assertEqual(hub.on_occurrence, calls.webhooks.take)
+        self.assertEqual(hub.on_lifecycle_event, calls.webhooks.take)
         node.reconfigure(config)
-        self.assertIsNone(hub.on_occurrence)
+        self.assertIsNone(hub.on_lifecycle_event)

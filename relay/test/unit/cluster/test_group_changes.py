@@ -313,7 +313,7 @@ class DiskTests(SynchronousTestCase):
         for number in range(200):
             cluster.propose(full, bytes([number]) * 30_000)
             cluster.run(0.02)
-            if full.log.no_room is not None and not full.group().leading:
+            if full.log.disk_full is not None and not full.group().leading:
                 break
         other = cluster.until(lambda: next((each for each in others(cluster, full) if each.group().leading), None))
         outcome = cluster.propose(other, b"on")

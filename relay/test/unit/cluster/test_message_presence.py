@@ -147,7 +147,7 @@ class MemberTests(PresenceTestCase):
         def note(occurrence: LifecycleEvent) -> None:
             heard.append((node, occurrence.event))
 
-        cluster.cores[node].hub.on_occurrence = note
+        cluster.cores[node].hub.on_lifecycle_event = note
 
 
 class UserTests(PresenceTestCase):

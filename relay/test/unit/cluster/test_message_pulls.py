@@ -53,7 +53,7 @@ class PullTestCase(MessageTestCase):
         """No node waits for anything."""
         for node, messages in self.all.messages.items():
             self.assertEqual(len(messages.delivery.calls), 0, node)
-            self.assertEqual(messages.delivery.providers.under_way, Counter())
+            self.assertEqual(messages.delivery.providers.in_flight, Counter())
         self.assertEqual((self.session.calls, self.session.asked_bytes), ({}, 0))
 
 

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay import errors
-from relay.cluster.routing.codec import EVENT, TELL
+from relay.cluster.routing.codec import EVENT, TARGETED
 from relay.config import ChannelRule, Config
 from relay.config.auth import Auth, Permit
 from relay.config.history import ChannelHistory
@@ -51,7 +51,7 @@ class PublishTests(MessageTestCase):
         verifyObject(IRemoteNodes, messages.delivery)
         verifyObject(IDirectory, messages.announcements)
         verifyObject(ILocalNode, messages.here)
-        verifyObject(IRaftReceiver, messages.neighbours)
+        verifyObject(IRaftReceiver, messages.peers)
         verifyObject(IRaftTransport, self.all.transports[1])
 
     def test_only_nodes_with_members(self):
@@ -116,7 +116,7 @@ class PublishTests(MessageTestCase):
         cluster.transports[4].link(1)
         cluster.transports[1].link(4)
         cluster.settle()
-        self.assertEqual([each.node for each in cluster.messages[1].neighbours.all], [2, 4])
+        self.assertEqual([each.node for each in cluster.messages[1].peers.all], [2, 4])
         ann, new = cluster.guest(1, "ann"), cluster.guest(4, "new")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
         self.ask(new, kinds.SUBSCRIBE, "a")
@@ -192,7 +192,7 @@ class PushTests(MessageTestCase):
         self.assertEqual((self.bodies(self.bob), self.bodies(self.bob2)), ([b"x"], [b"x"]))
         answer = self.ask(self.ann, kinds.PUSH, "hi", b"x", user="nobody")
         self.assertEqual(answer.get(kinds.ERROR_CODE), errors.NoReceiver.code)
-        self.assertEqual(self.all.transports[1].ops[2, TELL], 1)
+        self.assertEqual(self.all.transports[1].ops[2, TARGETED], 1)
 
     def test_welcomed(self):
         """Who has its welcome is reached from every node."""
@@ -431,7 +431,7 @@ class LinkTests(MessageTestCase):
     def check_directories(self) -> None:
         """What each node knows of each other is what that one has."""
         for messages in self.all.messages.values():
-            for neighbour in messages.neighbours.all:
+            for neighbour in messages.peers.all:
                 theirs = self.all.messages[neighbour.node].interest
                 self.assertEqual(neighbour.known.bits, theirs.bits)
 
@@ -445,7 +445,7 @@ class LinkTests(MessageTestCase):
             ann.send(kinds.PUBLISH, "a", bytes([number]) * 1000, seq=0, flags=kinds.LATEST)
             cluster.settle()
         self.assertIn("link", ann.peer.pauses)
-        self.assertGreater(cluster.messages[1].neighbours.all[0].dropped, 10)
+        self.assertGreater(cluster.messages[1].peers.all[0].dropped, 10)
         seq = ann.send(kinds.PUSH, "hi", bytes(1000), user="bob")
         cluster.settle(0.1)
         answer = ann.answer(seq)

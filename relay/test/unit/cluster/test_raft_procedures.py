@@ -280,7 +280,7 @@ class ProcedureTests(SynchronousTestCase):
         self.application.add(KeyValueProcedures(keys), own=True)
         self.application.add(ClusterProcedures(keys, lambda: {"node": 2}), own=True)
         self.core.hub.local.update(self.application.providers())
-        self.core.hub.doors["$raft"] = SystemProcedureGuard("$raft", local=True)
+        self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=True)
         self.guest = self.member()
 
     def member(self, transport: str = "tcp", **more: Any) -> Guest:
@@ -475,7 +475,7 @@ class ProcedureTests(SynchronousTestCase):
 
     def test_raft_permission_must_be_explicit(self) -> None:
         """With the door shut, only a permission that literally begins with $raft opens it, for what it names."""
-        self.core.hub.doors["$raft"] = SystemProcedureGuard("$raft", local=False)
+        self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=False)
         self.core.permit = EVERYTHING
         self.assertEqual(self.call("status", self.member()), "denied")
         self.core.permit = Permit(call=("$raft.status", "$raft.lease_*", "**"))

@@ -16,11 +16,12 @@ from relay.cluster.routing import sharded_dict as parted_module
 from relay.cluster.routing.codec import (
     ASK,
     EVENT,
-    TELL,
+    TARGETED,
     OriginCache,
     counts_record,
     frame_of,
     have_record,
+    message_record,
     numbered_record,
     read_about,
     read_counts,
@@ -28,7 +29,6 @@ from relay.cluster.routing.codec import (
     read_heard,
     read_number,
     records_of,
-    told_record,
 )
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, InterestCursor, Key, LocalInterest
@@ -61,11 +61,11 @@ class BatchTests(SynchronousTestCase):
         records = []
         for message in sent:
             message.sender = SENDER if stamped else None
-            records.append(told_record(b"r", message, target, number))
+            records.append(message_record(b"r", message, target, number))
         origins = OriginCache()
         found = []
         for op, _, at, end in records_of(frame := frame_of(records)):
-            self.assertEqual(op, TELL if target else EVENT)
+            self.assertEqual(op, TARGETED if target else EVENT)
             back, realm, message, to = origins.read(frame, at, end)
             self.assertEqual((back, realm, to), (number, "r", target))
             found.append(message)
@@ -73,7 +73,7 @@ class BatchTests(SynchronousTestCase):
 
     def test_sender_is_shared(self):
         """The sender of many messages is one object."""
-        record = told_record(b"r", Message(kinds.EVENT, "a", sender=SENDER))
+        record = message_record(b"r", Message(kinds.EVENT, "a", sender=SENDER))
         frame = frame_of([record, record])
         origins = OriginCache()
         one, two = (origins.read(frame, at, end)[2].sender for _, _, at, end in records_of(frame))

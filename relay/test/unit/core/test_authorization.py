@@ -135,7 +135,7 @@ class ExternalAuthorizerTests(SynchronousTestCase):
             ("$direct.call", {"user": "boss"}, ("boss", "direct", {"user": "boss"})),
             ("$config.get", {"name": "db"}, ("config.db", "subscribe", {})),
         ):
-            hub.doors[name.partition(".")[0]] = lambda session, name: None
+            hub.guards[name.partition(".")[0]] = lambda session, name: None
             seq = self.eve.send(kinds.PULL, name, body)
             queries = self.authorizer.answer(lambda uri, name=name: uri == name[1:])
             self.assertEqual(queries, [(name[1:], "call", {}), expected], self.eve.answer(seq).body)

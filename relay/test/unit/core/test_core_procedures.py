@@ -318,7 +318,7 @@ class Local(SynchronousTestCase):
 
     def test_whole_calls(self):
         """A call in parts is refused by handlers, and by procedures of relay's own, before any of it is done."""
-        self.core.hub.doors["$own"] = lambda session, name: None
+        self.core.hub.guards["$own"] = lambda session, name: None
         self.core.hub.local["$own.upper"] = self.upper
         for name in ("upper", "$own.upper"):
             answer = self.ann.answer(self.ann.send(kinds.PULL, name, b"hi", flags=kinds.MORE))

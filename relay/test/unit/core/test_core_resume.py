@@ -146,13 +146,13 @@ class Resuming(SynchronousTestCase):
         device.send([Message(kinds.SUBSCRIBE, "c", seq=1), Message(kinds.REGISTER, "job", seq=2)], None)
         ann.send(kinds.SUBSCRIBE, "c", {"presence": True})
         ann.take()
-        under_way = ann.send(kinds.PULL, "job", b"?")
+        in_flight = ann.send(kinds.PULL, "job", b"?")
         device.read(None)
         welcome = device.break_and_resume(True)
         self.assertEqual((welcome.session, welcome.resumed), (device.welcome.session, True))
         pull = next(m for m in device.arrived if m.kind == kinds.PULL)
         device.send([Message(kinds.REPLY, "", b"!", seq=pull.seq)], None)
-        self.assertEqual(ann.answer(under_way).body, b"!")
+        self.assertEqual(ann.answer(in_flight).body, b"!")
         self.assertEqual([m.kind for m in ann.take()], [kinds.REPLY])
 
     def test_session_ends_after_resume_window(self):

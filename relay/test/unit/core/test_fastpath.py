@@ -281,8 +281,8 @@ class ChangeTests(LaneCase):
     def test_traces(self) -> None:
         """While there is a witness, and no longer."""
         witness = MessageObserver()
-        self.assertEqual(self.after(lambda side: side.core.hub.witnesses.add(witness)), ALL)
-        self.twins.both(lambda side: side.core.hub.witnesses.remove(witness))
+        self.assertEqual(self.after(lambda side: side.core.hub.realm_observers.add(witness)), ALL)
+        self.twins.both(lambda side: side.core.hub.realm_observers.remove(witness))
         self.assertEqual(self.long_ways(), set())
 
     def test_waiting_for_a_store(self) -> None:
@@ -297,10 +297,12 @@ class ChangeTests(LaneCase):
 
     def test_other_nodes(self) -> None:
         """They are asked and told; of a push, whether they have the user."""
-        elsewhere = mock.Mock(grouped=False, **{f"{name}.return_value": 0 for name in ("choose", "find", "publish")})
-        joined = self.after(lambda side: side.core.add_collaborators(remote_nodes=elsewhere))
+        remote_nodes = mock.Mock(grouped=False, **{f"{name}.return_value": 0 for name in ("choose", "find", "publish")})
+        joined = self.after(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.assertEqual(joined, {"pull", "publish"})
-        self.assertEqual([each.call_count for each in (elsewhere.choose, elsewhere.find, elsewhere.publish)], [2] * 3)
+        self.assertEqual(
+            [each.call_count for each in (remote_nodes.choose, remote_nodes.find, remote_nodes.publish)], [2] * 3
+        )
 
     def test_migrating_sessions_use_python_path(self) -> None:
         """Neither from a session that moves nor to one."""

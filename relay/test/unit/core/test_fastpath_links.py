@@ -14,7 +14,7 @@ from unittest import mock
 import msgspec
 
 from relay.cluster.routing import codec
-from relay.cluster.routing.codec import encode, frame_of, plain_record, told_record
+from relay.cluster.routing.codec import encode, frame_of, message_record, plain_record
 from relay.cluster.routing.fastpath import DecodeCache
 from relay.config import Config, Timing
 from relay.core.fastpath import extension, route_cache
@@ -36,7 +36,7 @@ BOB = Target(internode.USER, "bob")
 
 def record(target: Target = BOB, number: int = 0, realm: bytes = b"default", **changes: Any) -> bytes:
     """A push of Eve, as her node writes it."""
-    return told_record(realm, msgspec.structs.replace(TOLD, **changes), encode(target), number)
+    return message_record(realm, msgspec.structs.replace(TOLD, **changes), encode(target), number)
 
 
 class Linked:
@@ -66,7 +66,7 @@ class Linked:
     def state(self) -> object:
         """What has left since this was asked last, and the counters."""
         left, self.left = self.left, []
-        return left, self.exchange.arrivals.failed, [(each.sent, each.dropped) for each in self.exchange.neighbours.all]
+        return left, self.exchange.arrivals.failed, [(each.sent, each.dropped) for each in self.exchange.peers.all]
 
 
 class LinksCase(LaneCase):
@@ -102,7 +102,7 @@ class LinksCase(LaneCase):
 
         def received(side: Side) -> None:
             try:
-                self.nodes[side].exchange.neighbours.received(2, frame_of(list(records)))
+                self.nodes[side].exchange.peers.received(2, frame_of(list(records)))
             except RemoteProtocolError as error:
                 ends.append(str(error))
 
@@ -148,13 +148,13 @@ class LeavingTests(LinksCase):
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
         large = msgspec.structs.replace(AWAY, body=b"1" * 1000)
         self.assertEqual([self.sends(large), self.sends(large, large, large)], [0, 3])
-        delivery, neighbour = self.node.exchange.delivery, self.node.exchange.neighbours.by_node[2]
-        self.assertEqual((delivery.crowding.paced, neighbour.dropped), (1, 1))
+        delivery, neighbour = self.node.exchange.delivery, self.node.exchange.peers.by_node[2]
+        self.assertEqual((delivery.backpressure.paced, neighbour.dropped), (1, 1))
 
     def test_too_large(self) -> None:
         """What the other node would end the link for is not sent."""
         for each in self.nodes.values():
-            each.exchange.neighbours.by_node[2].frame_bytes_max = 500
+            each.exchange.peers.by_node[2].frame_bytes_max = 500
         self.assertEqual(self.sends(msgspec.structs.replace(AWAY, body=b"1" * 500), AWAY), 1)
         self.assertEqual([each.body for each in self.node.eve.take()], [b"hi"])
 
@@ -207,7 +207,7 @@ class ArrivingTests(LinksCase):
             lambda side: setattr(session_of(side, "bob"), "moving", mock.Mock()),
             lambda side: side.transports[self.bob.number].lose(),
             lambda side: side.transports[self.bob.number].producer.pauseProducing(),
-            lambda side: side.core.hub.witnesses.add(MessageObserver()),
+            lambda side: side.core.hub.realm_observers.add(MessageObserver()),
         )
         for change in changes:
             self.meet()
@@ -268,7 +268,7 @@ class SafetyTests(LinksCase):
         """Neither memory nor references."""
         self.meet(resume=False, alone=True)
         ann, bob = (session_of(self.twins.sides[0], user) for user in ("ann", "bob"))
-        held = (ann, bob, ann.sender, ann.sender.binary, ann.realm.users["bob"], ann.hub, ann.hub.elsewhere)
+        held = (ann, bob, ann.sender, ann.sender.binary, ann.realm.users["bob"], ann.hub, ann.hub.remote_nodes)
 
         def measured() -> tuple[int, list[int]]:
             for _ in range(4):

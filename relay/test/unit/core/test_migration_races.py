@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from relay import errors
-from relay.cluster.routing.codec import TELL
+from relay.cluster.routing.codec import TARGETED
 from relay.config import ChannelRule, Config, Limits, Timing
 from relay.config.history import ChannelHistory
 from relay.core.sessions import admission
@@ -204,9 +204,9 @@ class MeanwhileTests(RaceTestCase):
         release = self.hold(3, 2)
         self.knock(2)
         self.all.settle(0.3)
-        told = self.all.transports[2].ops[3, TELL]
+        told = self.all.transports[2].ops[3, TARGETED]
         self.all.settle(1.0)
-        self.assertIn(self.all.transports[2].ops[3, TELL] - told, range(2, 6))
+        self.assertIn(self.all.transports[2].ops[3, TARGETED] - told, range(2, 6))
         release()
         self.assertEqual(self.resumed(self.ann.guest), [True])
 
@@ -223,13 +223,13 @@ class MeanwhileTests(RaceTestCase):
 
     def test_under_way(self):
         """Who waits for the moves of a node waits for those that had begun, and for no later one."""
-        under_way = MigrationBarrier()
-        first, second = under_way.begin(), under_way.begin()
-        over = under_way.over()
-        under_way.begin()
-        under_way.end(second)
+        in_flight = MigrationBarrier()
+        first, second = in_flight.begin(), in_flight.begin()
+        over = in_flight.over()
+        in_flight.begin()
+        in_flight.end(second)
         self.assertNoResult(over)
-        under_way.end(first)
+        in_flight.end(first)
         self.assertEqual(self.successResultOf(over), 1)
 
     def late(self, kind: int, name: str, **more: Any) -> list[Message]:

@@ -130,7 +130,7 @@ class World:
 
     def listen(self, *protocols, **options):
         door = Door(*protocols, **options)
-        door.entrance.gate, door.entrance.wall = self.core.gate, self.core.hub.wall
+        door.listener_context.gate, door.listener_context.wall = self.core.gate, self.core.hub.wall
         self.doors.append(door)
         return door
 
@@ -246,7 +246,7 @@ def tunnel(**wanted):
         application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
         application.add(TunnelProcedures(tunnels), own=True)
         hub.provide(application.providers())
-        hub.doors["$tunnel"] = lambda session, name: None
+        hub.guards["$tunnel"] = lambda session, name: None
         world.case.addCleanup(application.stop)
         eve = core.guest("eve")
         for name, body in (("$tunnel.carrier", b""), ("$tunnel.open", {"number": 1, "wanted": wanted})):
@@ -336,7 +336,7 @@ def majula_link(type_, data, **more):
     def perform(world):
         core, door = world.core, world.listen("majula")
         options = Majula(node="relay", token=majula.TOKEN, permissions=world.permit)
-        CoreAdapter(options, core.hub, door.entrance, lambda name: None, maybeDeferred)
+        CoreAdapter(options, core.hub, door.listener_context, lambda name: None, maybeDeferred)
         majula.Neighbour(SimpleNamespace(core=core, door=door, options=options), "n1").send(type_, data, **more)
         world.settle()
 
@@ -569,11 +569,11 @@ class RoleTests(SynchronousTestCase):
 
     def check(self, name, least):
         operation, dispatcher, ran = OPERATIONS[name], AdminDispatcher(Clock()), set()
-        register = dispatcher.take_stream if operation.follows else dispatcher.take
+        register = dispatcher.register_stream if operation.follows else dispatcher.register
         register(operation, lambda request, caller: succeed(ran.add(caller.who)))
         for role, permissions in PERMISSIONS.items():
             caller = Caller(who=role, permissions=permissions)
-            run = dispatcher.follow if operation.follows else dispatcher.carry_out
+            run = dispatcher.follow if operation.follows else dispatcher.execute
             result = maybeDeferred(run, operation, Request(), caller)
             self.successResultOf(result.addErrback(lambda failure: failure.trap(errors.Denied)))
         self.assertEqual(ran, INCLUDED_IN[least])
@@ -595,7 +595,7 @@ class ApiKeyNameTests(SynchronousTestCase):
         ProcedureOperations(dispatcher, hub)
         caller = Caller(who="key", realm="default", may=permissions_for(permit, ""))
         results, request = [], msgspec.convert(fields, operation.request)
-        Deferred.fromCoroutine(dispatcher.carry_out(operation, request, caller)).addBoth(results.append)
+        Deferred.fromCoroutine(dispatcher.execute(operation, request, caller)).addBoth(results.append)
         for call in world.bob.take(kinds.PULL):
             world.bob.send(kinds.REPLY, seq=call.seq)
         core.turn()

@@ -345,7 +345,7 @@ class OccurrenceTests(SynchronousTestCase):
         """A session's life, in order; what a member tells of itself is there."""
         core = Core()
         happened: list[LifecycleEvent] = []
-        core.hub.on_occurrence = happened.append
+        core.hub.on_lifecycle_event = happened.append
         ann = core.guest("ann", device="phone")
         session = ann.connection.session.id
         ann.send(kinds.SUBSCRIBE, "room.1", {"role": "host", "info": {"mood": "ok"}})

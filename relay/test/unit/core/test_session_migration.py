@@ -33,8 +33,8 @@ from relay.wire.message import Message
 
 def moves(core: Core) -> MigrationManager:
     """Those of a node."""
-    assert core.hub.moves is not None
-    return core.hub.moves
+    assert core.hub.migrations is not None
+    return core.hub.migrations
 
 
 class Traveller:
@@ -565,7 +565,7 @@ class QueueTests(MessageTestCase):
             self.assertEqual(answer.kind, kinds.REPLY, answer.body)
         self.all.settle(20.0)
         self.assertEqual(self.bob.take(kinds.PUSH), [])
-        self.assertEqual([len(each.host._stand_ins) for each in self.queues.nodes.values()], [0, 2, 0])
+        self.assertEqual([len(each.host._proxies) for each in self.queues.nodes.values()], [0, 2, 0])
 
     def test_does_not_come_back(self):
         """What it held goes to others in the end."""

@@ -102,7 +102,7 @@ class Node:
         self.disk = disk
         self.core.sessions.stored.load(disk)
         self.door = Door("patient")
-        self.door.entrance.gate = self.core.gate
+        self.door.listener_context.gate = self.core.gate
 
     def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
         """A connection after its hello."""

@@ -67,7 +67,7 @@ class CableTests(FramedCase):
         for data, answer in ((connect("1"), AUTH_FAILED), (PING, INVALID), (CONNECT + b"\x80\0", ACCEPTED + INVALID)):
             client = self.door.connect()
             self.assertEqual((self.said(client, data), client.ended), (answer, "half"))
-        self.door.entrance.use(Listener(address="tcp:0", protocols=("cable",), cable=Cable(passwords=False)))
+        self.door.listener_context.use(Listener(address="tcp:0", protocols=("cable",), cable=Cable(passwords=False)))
         self.said(self.door.connect(), CONNECT)
         self.assertEqual(seen[-1].password, "")
 
@@ -166,7 +166,7 @@ class CableTests(FramedCase):
         self.assertEqual([len(each) for each, _ in said(2)], [5008])
         port.stopListening()
         self.assertEqual((said(3, connect("x"))[:], said(2, NORMAL)), ([], [(b"closed", 0)]))
-        self.assertEqual(self.door.entrance.open, 0)
+        self.assertEqual(self.door.listener_context.open, 0)
 
     @given(st.integers(0, 7), st.integers(0, 2**34 - 1) | st.sampled_from((1023, 1024, 2**18 - 1, 2**18, 2**26)))
     @runs(200)

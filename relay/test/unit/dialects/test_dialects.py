@@ -142,7 +142,7 @@ class Toy(DialectProtocol):
         """To the client."""
         self.line.write(f"prove {question}\n".encode())
 
-    def last_words(self) -> list[tuple[float, Message]]:
+    def will_messages(self) -> list[tuple[float, Message]]:
         """The last will."""
         return self.wills
 
@@ -165,7 +165,7 @@ class ToyTests(SynchronousTestCase):
         self.addCleanup(registry.ROWS.pop, ROW.name)
         self.core = Core(Config(timing=Timing(resume_window_s=30)))
         self.door = Door("toy", "websocket")
-        self.door.entrance.gate = self.core.gate
+        self.door.listener_context.gate = self.core.gate
 
     def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
         """A connection after its hello."""
@@ -377,8 +377,8 @@ class ToyTests(SynchronousTestCase):
     def test_over_kcp(self) -> None:
         """Whatever carries a stream carries it."""
         world = World()
-        world.entrance.use(msgspec.structs.replace(world.entrance.listener, protocols=("toy",)))
-        world.entrance.gate = self.core.gate
+        world.listener_context.use(msgspec.structs.replace(world.listener_context.listener, protocols=("toy",)))
+        world.listener_context.gate = self.core.gate
         client = KcpClient(world)
         client.say(b"hello phone ann\nsubscribe 1 x\n")
         self.core.guest("bob").send(kinds.PUBLISH, "x", b"y" * 5000)

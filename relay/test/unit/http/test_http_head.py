@@ -25,7 +25,7 @@ class HeadTests(SynchronousTestCase):
         with self.assertRaises(HttpError) as caught:
             head(first, fields, host)
         refused: HttpError = caught.exception
-        self.assertGreater(len(refused.sentence), 20)
+        self.assertGreater(len(refused.message), 20)
         return refused.status
 
     def test_method_target_and_headers_are_parsed(self):

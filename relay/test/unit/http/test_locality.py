@@ -199,7 +199,7 @@ class ListenerTests(SynchronousTestCase):
                 peer = transport.protocol.peer
                 self.assertEqual((peer.address, peer.local), (address, local), headers)
                 transport.lose()
-                self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
+                self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
     def test_unix_socket(self):
         """A proxy's Unix socket makes nobody local."""
@@ -215,10 +215,10 @@ class ListenerTests(SynchronousTestCase):
             for address, status in (("1", 101), ("1", 101), ("1", 403), ("2", 101), ("3", 101), ("9", 403)):
                 transport = self.opened(door, {"X-Forwarded-For": f"203.0.113.{address}", **more}, proxy)
                 self.assertIn(b" %d " % status, transport.take()[:20], address)
-            self.assertEqual(door.entrance.refused, 2)
+            self.assertEqual(door.listener_context.refused, 2)
             for transport in door.transports:
                 transport.lose()
-            self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
+            self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
     def test_metrics_are_local_only(self):
         """``/metrics`` is for this machine: not through nginx's defaults, X-Real-IP alone, or a foreign Host."""
@@ -245,8 +245,8 @@ class ListenerTests(SynchronousTestCase):
         """Other proxies are trusted for connections to come."""
         door = self.door(trusted=())
         self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "127.0.0.1")
-        trusting = self.door().entrance.listener
-        door.entrance.use(trusting)
+        trusting = self.door().listener_context.listener
+        door.listener_context.use(trusting)
         self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "203.0.113.7")
 
     def test_listed_pages(self):

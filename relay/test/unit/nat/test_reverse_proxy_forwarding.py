@@ -99,7 +99,7 @@ class RequestTests(ProxyCase):
         self.assertEqual(status(self.get("/", "Content-Length: 11", method="POST")), 413)
         client = self.get("/", "Transfer-Encoding: chunked", method="POST")
         client.say(b"b\r\n" + b"x" * 11)
-        self.assertEqual((status(client), self.proxy.under_way()), (413, 0))
+        self.assertEqual((status(client), self.proxy.in_flight()), (413, 0))
 
     def test_answer_before_the_body(self):
         """Neither connection is used again: the rest of the body would be the next request."""
@@ -125,7 +125,7 @@ class RequestTests(ProxyCase):
         """The backend is not left to work for nobody."""
         client = self.get()
         client.end()
-        self.assertEqual((self.asked()[1].disconnected, self.proxy.under_way()), (True, 0))
+        self.assertEqual((self.asked()[1].disconnected, self.proxy.in_flight()), (True, 0))
 
 
 class AnswerTests(ProxyCase):
@@ -188,7 +188,7 @@ class AnswerTests(ProxyCase):
             client, wire = self.ask(method=method)
             head = b"HTTP/1.1 %b X\r\nContent-Length: 9\r\n\r\n" % code
             wire.say(head)
-            self.assertEqual((client.take(), self.proxy.under_way()), (head, 0))
+            self.assertEqual((client.take(), self.proxy.in_flight()), (head, 0))
 
     def test_until_closed(self):
         """Such a body goes on in chunks; the last of them only if the backend has closed in order."""
@@ -304,7 +304,7 @@ class UpgradeTests(ProxyCase):
         self.assertEqual((wire.take(), client.take(), self.states()), (b"ping", b"pong", {A: "removed", B: "up"}))
         client.producer.pauseProducing()
         wire.producer.pauseProducing()
-        self.assertEqual((wire.producerState, client.producerState, self.proxy.under_way()), ("paused", "paused", 0))
+        self.assertEqual((wire.producerState, client.producerState, self.proxy.in_flight()), ("paused", "paused", 0))
         client.end()
         self.assertEqual((wire.disconnecting, wire.disconnected, self.states()), (True, False, {B: "up"}))
         self.wait(CLOSE_S + 1)

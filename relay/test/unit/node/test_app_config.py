@@ -53,7 +53,7 @@ class Procedures(SynchronousTestCase):
         self.addCleanup(application.stop)
         application.add(AppConfig(cluster.keys[2], maybeDeferred), own=True)
         self.core.hub.provide(application.providers())
-        self.core.hub.doors["$config"] = SystemProcedureGuard("$config", local=False)
+        self.core.hub.guards["$config"] = SystemProcedureGuard("$config", local=False)
         self.core.permit = Permit(call=("$config.*",), publish=("config.**",), subscribe=("config.**",))
         self.ops = self.core.guest("ops")
 

@@ -404,7 +404,7 @@ class DocumentTests(SynchronousTestCase):
         member = GroupCluster(1)[1]
         text = text_of(ClusterCollector(lambda: member.groups, transport(), member.log, 64))
         messages = MessageCluster(2)
-        text += text_of(MessageCollector(messages.messages[1], messages.cores[1].hub.moves))
+        text += text_of(MessageCollector(messages.messages[1], messages.cores[1].hub.migrations))
         links = messages.transports[1]
         text += text_of(RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, passed_bytes_max=1)))
         named = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}

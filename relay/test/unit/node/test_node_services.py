@@ -16,7 +16,7 @@ from relay.config.mesh import Mesh
 from relay.config.redis import Redis
 from relay.config.rooms import Rooms
 from relay.errors import ConfigError
-from relay.node.assembly import capabilities
+from relay.node.assembly import service_classes
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.sockets import SharedSockets
@@ -101,4 +101,6 @@ class CapabilitiesTests(SynchronousTestCase):
         anything: Any = (None,)
         config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         config = replace(config, due_cluster=anything)
-        self.assertEqual(rows, [each.__name__ for each in capabilities(config, WorkerIdentity(0, 2, SharedSockets(2)))])
+        self.assertEqual(
+            rows, [each.__name__ for each in service_classes(config, WorkerIdentity(0, 2, SharedSockets(2)))]
+        )

@@ -153,7 +153,9 @@ class ServerSentEvents(SynchronousTestCase):
         self.assertEqual(self.node.core.hub.sessions, {})
         for transport in self.node.door.transports:
             transport.lose()
-        self.assertEqual((self.node.door.entrance.open, self.node.door.entrance.addresses.counts), (0, {}))
+        self.assertEqual(
+            (self.node.door.listener_context.open, self.node.door.listener_context.addresses.counts), (0, {})
+        )
 
 
 class OtherForms(SynchronousTestCase):
@@ -197,7 +199,9 @@ class OtherForms(SynchronousTestCase):
         listener.ask("?channel=kept.a&format=poll")
         listener.transport.lose()
         self.assertEqual(len(self.node.core.hub.sessions), 1)
-        self.assertEqual((self.node.door.entrance.open, self.node.door.entrance.addresses.counts), (0, {}))
+        self.assertEqual(
+            (self.node.door.listener_context.open, self.node.door.listener_context.addresses.counts), (0, {})
+        )
 
     def test_polls_behind_a_proxy(self) -> None:
         """Each counts as a connection of the client that the proxy names."""

@@ -74,7 +74,7 @@ class HttpTests(HttpCase):
             self.assertIn(b"the page", self.get(transport))
         transport.feed(GET % b"/" + GET % b"/who")
         self.assertTrue(transport.take().endswith(CLIENT.host.encode()))
-        self.assertEqual(self.door.entrance.open, 1)
+        self.assertEqual(self.door.listener_context.open, 1)
 
     def test_not_found(self):
         """What is not there is 404; what fails is 500, logged here and not told there."""
@@ -91,9 +91,9 @@ class HttpTests(HttpCase):
         transport = self.door.connect()
         self.get(transport)
         self.door.pass_time(4.0)
-        self.assertEqual((transport.ended, self.door.entrance.expired), ("", 0))
+        self.assertEqual((transport.ended, self.door.listener_context.expired), ("", 0))
         transport.lose()
-        self.assertEqual(self.door.entrance.open, 0)
+        self.assertEqual(self.door.listener_context.open, 0)
 
     def test_idle_connection_is_closed(self):
         """A connection without a request for ``idle_timeout_s`` is closed."""
@@ -104,7 +104,7 @@ class HttpTests(HttpCase):
         self.door.pass_time(4.5)
         self.assertEqual(transport.ended, "")
         self.door.pass_time(1.0)
-        self.assertEqual((transport.ended, self.door.entrance.open), ("lost", 0))
+        self.assertEqual((transport.ended, self.door.listener_context.open), ("lost", 0))
 
     def test_slow_second_request(self):
         """A further request byte by byte does not prolong the time."""
@@ -228,9 +228,9 @@ class WebSocketPathTests(HttpCase):
         transport.feed(websocket_frames(publication("one"), publication("two")))
         self.assertEqual(self.door.gate.last.names, ["one", "two"])
         self.door.pass_time(20)
-        self.assertEqual((transport.ended, self.door.entrance.open), ("", 1))
+        self.assertEqual((transport.ended, self.door.listener_context.open), ("", 1))
         transport.lose()
-        self.assertEqual(self.door.entrance.open, 0)
+        self.assertEqual(self.door.listener_context.open, 0)
 
     def test_refused_after_requests(self):
         """There, too, a handshake that is none is an HTTP error."""

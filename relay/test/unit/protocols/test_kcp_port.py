@@ -91,11 +91,12 @@ class World:
         self.wheel.start()
         flusher = Flusher(lambda function: self.clock.callLater(0, function))
         listener = Listener(name="kcp", address="udp:0.0.0.0:4000", transport="kcp", kcp=self.settings)
-        self.entrance = ListenerContext(
+        self.listener_context = ListenerContext(
             listener, self.gate, flusher, self.wheel, self.clock, limits or Limits(), Timing(), Slow()
         )
         self.port = KcpPort(
-            ProtocolDetectorFactory(self.entrance), self.settings, options_of(self.settings), cipher_for(self.settings),
+            ProtocolDetectorFactory(self.listener_context), self.settings, options_of(self.settings),
+            cipher_for(self.settings),
             self.clock, self.clock.seconds, random.Random(1).randbytes,
         )  # fmt: skip
         self.socket = FakeSocket()
@@ -157,7 +158,7 @@ class SessionTests(SynchronousTestCase):
         client.say(binary_stream(publication()))
         world.gate.last.peer.send(b"too late")
         world.pass_time(1)
-        self.assertEqual((len(world.port.sessions), world.entrance.open, len(world.gate.last.ends)), (0, 0, 1))
+        self.assertEqual((len(world.port.sessions), world.listener_context.open, len(world.gate.last.ends)), (0, 0, 1))
 
     def test_handshake_time_out(self):
         """A session that begins a connection and says no more is cut off in time."""
@@ -166,7 +167,9 @@ class SessionTests(SynchronousTestCase):
         client.say(b"\xd2")
         self.assertEqual(len(world.port.sessions), 1)
         world.pass_time(Timing().handshake_timeout_s + 1)
-        self.assertEqual((len(world.port.sessions), world.entrance.expired, world.entrance.open), (0, 1, 0))
+        self.assertEqual(
+            (len(world.port.sessions), world.listener_context.expired, world.listener_context.open), (0, 1, 0)
+        )
 
     def test_idle_session_times_out(self):
         """A session of which nothing comes is over after the idle time-out; until then it has no timer of its own."""
@@ -180,7 +183,7 @@ class SessionTests(SynchronousTestCase):
         self.assertEqual(calls, 2)  # the node's wheel and the port's sweep
         for _ in range(70):
             world.clock.advance(1)
-        self.assertEqual((len(world.port.sessions), world.entrance.open), (0, 0))
+        self.assertEqual((len(world.port.sessions), world.listener_context.open), (0, 0))
         self.assertEqual(len(world.gate.last.ends), 1)
 
     def test_unacknowledged_session_dies(self):
@@ -261,7 +264,7 @@ class DoorTests(SynchronousTestCase):
         world.port.receive(batch)
         world.clock.advance(0)
         self.assertEqual((len(world.port.sessions), world.socket.sent), (0, {}))
-        self.assertEqual((world.port.undecided, world.entrance.unknown), (len(batch), len(batch)))
+        self.assertEqual((world.port.undecided, world.listener_context.unknown), (len(batch), len(batch)))
 
     def test_unproven_limit(self):
         """At most ``unproven_max`` sessions have not shown that they receive; who has makes room."""
@@ -318,7 +321,7 @@ class DoorTests(SynchronousTestCase):
             hosts = [place[0] for place in world.port.sessions]
             # A session of smux counts, and so does each stream: the last has a session, but no stream any more.
             self.assertEqual(hosts, [HOME[0]] * (1 if smuxed else 2) + ["192.0.2.9"])
-            self.assertEqual((world.entrance.open, len(world.gate.connections)), (3, 0 if smuxed else 3))
+            self.assertEqual((world.listener_context.open, len(world.gate.connections)), (3, 0 if smuxed else 3))
 
     def test_new_conversation(self):
         """The same address begins anew: at once where that is authenticated, else only after a silence."""
@@ -403,10 +406,11 @@ class SmuxTests(SynchronousTestCase):
             world.gate.connections[0].peer.close(kinds.NORMAL)
             world.clock.advance(0)
             self.assertIn(("ended", 3, b""), self.push(client, machine))
-            self.assertEqual(world.entrance.open, 3)  # the session, the stream 7, and 3 until its peer ends it, too
+            # The session, the stream 7, and 3 until its peer ends it, too.
+            self.assertEqual(world.listener_context.open, 3)
             machine.finish(3)
             self.push(client, machine)
-            self.assertEqual(world.entrance.open, 2)
+            self.assertEqual(world.listener_context.open, 2)
 
     def test_session_ends(self):
         """All streams end with their session; what is no smux ends it."""
@@ -414,7 +418,7 @@ class SmuxTests(SynchronousTestCase):
         client, _ = self.opened(world, 2, 2)
         client.say(b"\x07" * 8)
         world.clock.advance(0)
-        self.assertEqual((len(world.port.sessions), world.entrance.open), (0, 0))
+        self.assertEqual((len(world.port.sessions), world.listener_context.open), (0, 0))
         self.assertEqual([len(each.ends) for each in world.gate.connections], [1, 1])
 
     def test_keep_alive(self):

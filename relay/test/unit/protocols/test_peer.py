@@ -27,7 +27,7 @@ class PeerCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.door = Door(timing=Timing(close_timeout_s=2.0), slow=Slow(queue_bytes_max=100, stalled_s_max=5.0))
-        self.arrival = PendingConnection(self.door.entrance, CLIENT, CLIENT.host, certificate="device-7")
+        self.arrival = PendingConnection(self.door.listener_context, CLIENT, CLIENT.host, certificate="device-7")
         self.transport = WireTransport(CLIENT)
         self.door.transports.append(self.transport)
 
@@ -81,7 +81,7 @@ class PeerTests(PeerCase):
     def test_loopback_and_unix_sockets_are_local(self):
         """Loopback and Unix sockets are local."""
         for host in ("", "127.0.0.1", "::1"):
-            peer = Peer(PendingConnection(self.door.entrance, LOCAL, host), self.transport, "unix", JsonLines())
+            peer = Peer(PendingConnection(self.door.listener_context, LOCAL, host), self.transport, "unix", JsonLines())
             self.assertTrue(peer.local)
 
     def test_one_write_per_turn(self):
@@ -122,7 +122,7 @@ class PeerTests(PeerCase):
     def test_slow_peer_is_the_cores_business(self):
         """Afterwards the core is told, once, and sends what stands for frames that were left out."""
         door = Door(slow=Slow(policy="drop_oldest", queue_bytes_max=100))
-        peer = Peer(PendingConnection(door.entrance, CLIENT, CLIENT.host), self.transport, "tcp", JsonLines())
+        peer = Peer(PendingConnection(door.listener_context, CLIENT, CLIENT.host), self.transport, "tcp", JsonLines())
         told: list[str] = []
         peer.watch(lambda: told.append("overflowed"), lambda count: b"<%d left out>" % count)
         peer.outbox.pauseProducing()

@@ -183,7 +183,7 @@ class ListenerTests(SynchronousTestCase):
         door.gate.refuse[CLIENT.host] = kinds.UNAUTHORIZED
         transport = door.connect(PROXY_HOST)
         transport.feed(self.HEADER + binary_stream())
-        self.assertEqual((transport.ended, door.gate.connections, door.entrance.refused), ("lost", [], 1))
+        self.assertEqual((transport.ended, door.gate.connections, door.listener_context.refused), ("lost", [], 1))
 
     def test_missing_header(self):
         """Without a header nothing is served, and nobody's address is believed."""
@@ -213,7 +213,7 @@ class ListenerTests(SynchronousTestCase):
         for byte in self.HEADER[:12]:
             transport.feed(bytes([byte]))
             door.pass_time(0.4)
-        self.assertEqual((transport.ended, door.entrance.open), ("aborted", 0))
+        self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
     def test_http_and_websocket(self):
         """Pages and WebSockets see the client, too."""

@@ -50,7 +50,7 @@ class Session(SynchronousTestCase):
         world.settle(2)
         self.assertEqual(len(client.frames), 20)
         self.assertEqual(client.over, ("the peer ended the session's stream", True))
-        self.assertEqual((world.port.connections, world.port.transports, world.entrance.open), ({}, set(), 0))
+        self.assertEqual((world.port.connections, world.port.transports, world.listener_context.open), ({}, set(), 0))
 
     def test_client_closes(self):
         """The core hears at once of a client that leaves, whichever way."""
@@ -103,7 +103,7 @@ class Session(SynchronousTestCase):
         Client(world, AWAY).connect()
         self.assertEqual((len(world.port.transports), world.port.opening), (2, 1))
         world.settle(11)
-        self.assertEqual((world.port.transports, world.port.opening, world.entrance.open), (set(), 0, 0))
+        self.assertEqual((world.port.transports, world.port.opening, world.listener_context.open), (set(), 0, 0))
 
     def test_closed_before_a_word(self):
         """A connection whose client has said nothing can be closed in an orderly way, too."""
@@ -120,7 +120,7 @@ class Session(SynchronousTestCase):
         client = Client(world, alpn="h3").connect()
         self.assertFalse(client.complete)
         self.assertEqual(client.connection.outcome, ("No common ALPN protocols", False))
-        self.assertEqual((world.peers, world.port.transports, world.entrance.open), ([], set(), 0))
+        self.assertEqual((world.peers, world.port.transports, world.listener_context.open), ([], set(), 0))
 
     def test_mqtt_has_its_own_alpn(self):
         """Where the listener names it, a client of MQTT has the session's stream, by an ALPN of its own. What it sends
@@ -278,7 +278,7 @@ class Addresses(SynchronousTestCase):
         world = World(limits=Limits(connections_per_address_max=1))
         self.assertTrue(Client(world).connect().complete)
         self.assertFalse(Client(world, (HOME[0], 2)).connect().complete)
-        self.assertEqual((world.entrance.refused > 0, len(world.port.transports)), (True, 1))
+        self.assertEqual((world.listener_context.refused > 0, len(world.port.transports)), (True, 1))
         world = World(opening_max=2, retry="never")
         for number in range(5):
             client = Client(world, (HOME[0], number + 1))
@@ -336,7 +336,10 @@ class Garbage(SynchronousTestCase):
         world.settle(15)
         for place, went in world.went.items():
             self.assertLessEqual(went, 3 * world.came[place], place)
-        self.assertEqual((world.port.transports, world.entrance.open, world.entrance.addresses.counts), (set(), 0, {}))
+        self.assertEqual(
+            (world.port.transports, world.listener_context.open, world.listener_context.addresses.counts),
+            (set(), 0, {}),
+        )
 
     def test_in_an_open_connection(self):
         """Bits that flip on the way, doubled and lost datagrams change nothing of what is heard."""

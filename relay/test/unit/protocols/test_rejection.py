@@ -53,7 +53,7 @@ class LimitTests(LogCase):
         self.assertEqual((goodbye["name"], goodbye["reconnect"]), ("limit", True))
         self.assertIn("limits.connections_max", goodbye["text"])
         self.assertTrue(said[1].startswith(b"HTTP/1.1 503 "))
-        self.assertEqual((door.entrance.open, door.entrance.told), (1, 0))
+        self.assertEqual((door.listener_context.open, door.listener_context.told), (1, 0))
         (line,) = self.warnings
         self.assertIn("the node has reached its connection limit (limits.connections_max)", line)
         door.clock.advance(1)
@@ -75,7 +75,7 @@ class WrongPortTests(LogCase):
 
     def ask(self, door: Door, web: HttpLocation | None, local: bool = False) -> bytes:
         """The answer to a request."""
-        door.entrance.web = web
+        door.listener_context.web = web
         transport = door.connect(LOCAL) if local else door.connect()
         transport.feed(ASKED)
         self.assertEqual(transport.ended, "lost")

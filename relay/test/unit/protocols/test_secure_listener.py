@@ -35,8 +35,8 @@ OWN = bytes(range(1, 33))
 def door(plain: bool = False, **options: Any) -> Door:
     """A listener with the channel."""
     made = Door(secure=Secure(plain=plain), on_receive=echo, **options)
-    made.entrance.identity = NODE
-    made.entrance.plain = plain
+    made.listener_context.identity = NODE
+    made.listener_context.plain = plain
     return made
 
 
@@ -98,7 +98,7 @@ class Channel(SynchronousTestCase):
             transport.feed(binary_stream(publication()))
             one.turn()
             self.assertEqual(len(one.gate.connections), int(plain))
-            self.assertEqual((transport.ended, one.entrance.unknown), ("", 0) if plain else ("lost", 1))
+            self.assertEqual((transport.ended, one.listener_context.unknown), ("", 0) if plain else ("lost", 1))
 
     def test_inside_only_streams(self):
         """There is no second channel inside, and nothing else that the listener does not speak."""
@@ -122,7 +122,7 @@ class Channel(SynchronousTestCase):
             one = door()
             transport = one.connect()
             transport.feed(PREFACE + data)
-            self.assertEqual((transport.ended, one.entrance.unknown, one.gate.connections), ("lost", 1, []))
+            self.assertEqual((transport.ended, one.listener_context.unknown, one.gate.connections), ("lost", 1, []))
 
     def test_stalled_handshake_times_out(self):
         """Who stops in the middle of the handshake is cut off by the time-out."""
@@ -130,7 +130,7 @@ class Channel(SynchronousTestCase):
         transport = one.connect()
         transport.feed(PREFACE + b"\0")
         one.pass_time(1.1)
-        self.assertEqual((transport.ended, one.entrance.expired), ("aborted", 1))
+        self.assertEqual((transport.ended, one.listener_context.expired), ("aborted", 1))
 
     def test_a_changed_record(self):
         """It ends the connection at once; the core hears of a loss, so that the session may be resumed."""

@@ -88,14 +88,14 @@ class FirstBytesTests(SynchronousTestCase):
         door = Door()
         transport = door.connect()
         transport.feed(b"SSH-2.0-x\r\n")
-        self.assertEqual((transport.ended, door.entrance.unknown, door.gate.connections), ("lost", 1, []))
+        self.assertEqual((transport.ended, door.listener_context.unknown, door.gate.connections), ("lost", 1, []))
 
     def test_http_without_http(self):
         """A protocol that the listener does not have is unknown there; who speaks HTTP is told."""
         door = Door("relay")
         transport = door.connect()
         transport.feed(b"GET / HTTP/1.1\r\n\r\n")
-        self.assertEqual((transport.ended, door.entrance.unknown, door.gate.connections), ("lost", 1, []))
+        self.assertEqual((transport.ended, door.listener_context.unknown, door.gate.connections), ("lost", 1, []))
         self.assertTrue(transport.value().startswith(b"HTTP/1.1 400 "))
 
     def test_after_unknown(self):
@@ -105,7 +105,7 @@ class FirstBytesTests(SynchronousTestCase):
         protocol = transport.protocol
         transport.feed(b"?")
         protocol.dataReceived(binary_stream(*MESSAGES))
-        self.assertEqual((door.entrance.unknown, door.gate.connections, transport.protocol), (1, [], protocol))
+        self.assertEqual((door.listener_context.unknown, door.gate.connections, transport.protocol), (1, [], protocol))
 
     @settings(max_examples=60, deadline=None)
     @given(st.sampled_from([binary_stream, json_lines]), st.lists(st.integers(1, 40), max_size=30))
@@ -144,9 +144,9 @@ class SilenceTests(SynchronousTestCase):
         for _ in range(10_000):
             door.connect()
         door.pass_time(2.5)
-        self.assertEqual((door.entrance.open, door.entrance.expired), (10_000, 0))
+        self.assertEqual((door.listener_context.open, door.listener_context.expired), (10_000, 0))
         door.pass_time(1.0)
-        self.assertEqual((door.entrance.open, door.entrance.expired, len(door.wheel)), (0, 10_000, 0))
+        self.assertEqual((door.listener_context.open, door.listener_context.expired, len(door.wheel)), (0, 10_000, 0))
 
     def test_one_address(self):
         """Connections that have said nothing count for their address, too; one that is gone makes room."""
@@ -157,7 +157,7 @@ class SilenceTests(SynchronousTestCase):
         self.assertIsInstance(door.connect().protocol, RejectionProtocol)
         first.lose()
         door.connect()
-        self.assertEqual((door.entrance.refused, sum(door.entrance.addresses.counts.values())), (1, 3))
+        self.assertEqual((door.listener_context.refused, sum(door.listener_context.addresses.counts.values())), (1, 3))
 
     def test_a_byte_a_second(self):
         """A byte now and then does not prolong the time."""
@@ -166,7 +166,7 @@ class SilenceTests(SynchronousTestCase):
         for byte in kinds.PREFACE:
             transport.feed(bytes([byte]))
             door.pass_time(1.0)
-        self.assertEqual((transport.ended, door.entrance.open), ("aborted", 0))
+        self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
     def test_a_peer_is_the_cores_business(self):
         """As soon as there is a peer, the core watches the time."""
@@ -180,7 +180,7 @@ class SilenceTests(SynchronousTestCase):
         """A connection that ends by itself leaves no timer behind."""
         door = Door()
         door.connect().lose()
-        self.assertEqual((door.entrance.open, len(door.wheel)), (0, 0))
+        self.assertEqual((door.listener_context.open, len(door.wheel)), (0, 0))
 
 
 class AdmissionTests(SynchronousTestCase):
@@ -191,7 +191,10 @@ class AdmissionTests(SynchronousTestCase):
         door = Door()
         door.gate.refuse[CLIENT.host] = kinds.LIMIT
         self.assertIsNone(door.attempt())
-        self.assertEqual((door.gate.asked, door.entrance.refused, door.entrance.open), ([(CLIENT.host, "test")], 1, 0))
+        self.assertEqual(
+            (door.gate.asked, door.listener_context.refused, door.listener_context.open),
+            ([(CLIENT.host, "test")], 1, 0),
+        )
 
     def test_unnamed_listener(self):
         """A listener without a name is known by its address."""
@@ -307,7 +310,7 @@ class ConversationTests(SynchronousTestCase):
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
         transport.lose()
-        self.assertEqual(([clean for _, clean in door.gate.last.ends], door.entrance.open), ([True], 0))
+        self.assertEqual(([clean for _, clean in door.gate.last.ends], door.listener_context.open), ([True], 0))
 
     def test_nothing_left(self):
         """First the object that looked at the first bytes goes, and with the connection everything else."""
@@ -341,7 +344,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(AttributeError)), 1)
         self.assertEqual(transport.ended, "half")
         transport.lose()
-        self.assertEqual(door.entrance.open, 0)
+        self.assertEqual(door.listener_context.open, 0)
 
     def test_our_mistake_at_the_end(self):
         """The same when the core cannot let go of it."""
@@ -350,4 +353,4 @@ class ConversationTests(SynchronousTestCase):
         transport.feed(binary_stream(*MESSAGES))
         door.gate.last.ends = None  # type: ignore[assignment]  # so that hearing of the end fails
         transport.lose()
-        self.assertEqual((len(self.flushLoggedErrors(AttributeError)), door.entrance.open), (1, 0))
+        self.assertEqual((len(self.flushLoggedErrors(AttributeError)), door.listener_context.open), (1, 0))

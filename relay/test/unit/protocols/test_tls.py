@@ -169,7 +169,7 @@ class TlsCase(SynchronousTestCase):
         door = Door(*(protocols or ("relay", "websocket")), tls=options, **more)
         self.contexts = TlsContexts(options, door.clock)
         self.contexts.start()
-        door.entrance.tls = TLSMemoryBIOFactory(self.contexts, False, door.factory, door.clock)
+        door.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, door.factory, door.clock)
         return door
 
 
@@ -275,7 +275,7 @@ class ConnectionTests(TlsCase):
     def test_plain_text_beside_it(self):
         """Where it is allowed, plain text and TLS are told apart on one port."""
         door = self.door()
-        door.entrance.plain = True
+        door.listener_context.plain = True
         door.connect().feed(binary_stream())
         TlsClient(door.connect()).send(binary_stream())
         self.assertEqual([each.peer.transport for each in door.gate.connections], ["tcp", "tls"])
@@ -294,7 +294,7 @@ class ConnectionTests(TlsCase):
             transport.feed(data, step=1000)
             self.assertEqual(transport.ended, "lost")
             transport.settle()
-        self.assertEqual(door.entrance.open, 0)
+        self.assertEqual(door.listener_context.open, 0)
 
     def test_silence_in_the_handshake(self):
         """The handshake time-out counts from the first byte to the first message inside of TLS."""
@@ -303,10 +303,10 @@ class ConnectionTests(TlsCase):
         greeting.feed(b"\x16\x03\x01\x02")
         TlsClient(talking).pump()
         door.pass_time(2.0)
-        self.assertEqual(door.entrance.expired, 0)
+        self.assertEqual(door.listener_context.expired, 0)
         door.pass_time(1.5)
         self.assertEqual([each.ended for each in (silent, greeting, talking)], ["aborted"] * 3)
-        self.assertEqual(door.entrance.open, 0)
+        self.assertEqual(door.listener_context.open, 0)
 
     def test_we_close(self):
         """The last frame arrives, then TLS is closed; who does not answer that is cut off."""
@@ -326,7 +326,9 @@ class ConnectionTests(TlsCase):
                 client.transport.feed(client.tls.bio_read(1000))
                 self.assertEqual(client.transport.ended, "lost")
             door.pass_time(6)
-            self.assertEqual((door.entrance.open, client.transport.ended), (0, "lost" if answers else "aborted"))
+            self.assertEqual(
+                (door.listener_context.open, client.transport.ended), (0, "lost" if answers else "aborted")
+            )
 
     def test_pause_reaches_socket_through_tls(self):
         """A pause reaches the socket through TLS, and so does its end."""

@@ -62,8 +62,8 @@ class Post:
         if secure:
             options["secure"] = Secure(plain=plain)
         self.door = Door(on_receive=on_receive, **options)
-        self.door.entrance.identity = NODE if secure else b""
-        self.door.entrance.plain = plain
+        self.door.listener_context.identity = NODE if secure else b""
+        self.door.listener_context.plain = plain
         self.clock = self.door.clock
         self.clock.advance(100)
         self.wire = Wire()
@@ -102,7 +102,7 @@ class Client:
         self.frames: list[Message] = []
         self.sealer: DatagramSealer | None = None
         self.opener: DatagramOpener | None = None
-        secure = bool(post.door.entrance.identity)
+        secure = bool(post.door.listener_context.identity)
         trust = ClientHandshake(bytes(range(2, 34)), lambda identity: identity == public_identity(NODE), private)
         hello = post.hello(nonce, place, trust.hello if secure else b"")
         (datagram,) = post.give(hello, place)
@@ -198,7 +198,7 @@ class Opening(SynchronousTestCase):
         post = Post(limits=Limits(connections_per_address_max=1))
         Client(post)
         self.assertEqual(post.give(post.hello(b"nonce 02")), [])
-        self.assertEqual((len(post.port.connections), post.door.entrance.refused), (1, 1))
+        self.assertEqual((len(post.port.connections), post.door.listener_context.refused), (1, 1))
 
     def test_who_is_not_admitted_costs_no_signature(self):
         """In the secure channel, too, the limits come before the handshake."""
@@ -234,9 +234,11 @@ class Opening(SynchronousTestCase):
             hello = ClientHandshake(bytes(range(2, 34)), lambda _: True).hello
             answers = post.give(post.hello(b"nonce 0%d" % number, secure=hello))
             self.assertEqual(len(answers), int(number < 2))
-        self.assertEqual((len(post.port.connections), post.door.entrance.open, post.peers), (2, 2, []))
+        self.assertEqual((len(post.port.connections), post.door.listener_context.open, post.peers), (2, 2, []))
         post.door.pass_time(1.1)
-        self.assertEqual((post.port.connections, post.door.entrance.open, post.port._openings.in_handshake), ({}, 0, 0))
+        self.assertEqual(
+            (post.port.connections, post.door.listener_context.open, post.port._openings.in_handshake), ({}, 0, 0)
+        )
 
 
 class Talking(SynchronousTestCase):
@@ -272,7 +274,7 @@ class Talking(SynchronousTestCase):
         post.door.pass_time(4)
         self.assertEqual(post.door.gate.connections[0].ends[0][1], False)
         self.assertEqual(post.port.connections, {})
-        self.assertEqual(post.door.entrance.open, 0)
+        self.assertEqual(post.door.listener_context.open, 0)
 
     def test_what_may_be_lost(self):
         """Unreliable frames go out once, latest ones too; one that does not fit is dropped and counted."""

@@ -144,7 +144,7 @@ class HandshakeTests(SynchronousTestCase):
             transport.feed(request_head(headers=headers))
             self.assertEqual((status_of(transport.take()), transport.ended), (status, "lost"), headers)
             transport.settle()
-            self.assertEqual((listener.entrance.open, listener.entrance.refused), (0, 1))
+            self.assertEqual((listener.listener_context.open, listener.listener_context.refused), (0, 1))
         self.assertEqual(status_of(self.response(request_head().replace(b"GET", b"PUT", 1))), 405)
         self.assertEqual(status_of(self.response(request_head().replace(b"HTTP/1.1", b"HTTP/1.0"))), 505)
 
@@ -166,7 +166,7 @@ class HandshakeTests(SynchronousTestCase):
         for byte in b"GET /ws HTTP":
             transport.feed(bytes([byte]))
             listener.pass_time(0.4)
-        self.assertEqual((transport.ended, listener.entrance.open), ("aborted", 0))
+        self.assertEqual((transport.ended, listener.listener_context.open), ("aborted", 0))
 
     def test_refused_and_still_there(self):
         """One that was refused and does not let the connection close is cut off."""
@@ -251,7 +251,7 @@ class ConversationTests(SynchronousTestCase):
         transport.feed(head[-1:])
         gc.collect()
         self.assertEqual((len(held), held[0]()), (1, None))
-        websockets = self.door.entrance.websockets
+        websockets = self.door.listener_context.websockets
         assert websockets is not None
         self.assertEqual(websockets.countConnections, 0)
 
@@ -430,11 +430,11 @@ class SharedPortTests(SynchronousTestCase):
         """Other options count for connections to come."""
         listener = door()
         opened(listener)
-        old = listener.entrance.listener
+        old = listener.listener_context.listener
         options = WebSocket(path="/new", compression=True)
-        listener.entrance.listener = msgspec.structs.replace(old, websocket=options)
-        assert listener.entrance.websockets is not None
-        listener.entrance.websockets.configure()
+        listener.listener_context.listener = msgspec.structs.replace(old, websocket=options)
+        assert listener.listener_context.websockets is not None
+        listener.listener_context.websockets.configure()
         transport = listener.connect()
         transport.feed(request_head("/new", headers=DEFLATE))
         self.assertIn(b"permessage-deflate", transport.take())
@@ -450,7 +450,7 @@ class GoingAwayTests(SynchronousTestCase):
             watcher = core.guest("eve")
             watcher.send(kinds.SUBSCRIBE, "room", {"presence": True})
             door = Door("relay", "websocket")
-            door.entrance.gate = core.gate
+            door.listener_context.gate = core.gate
             transport = door.connect()
             transport.feed(request_head("/ws", "relay.v1.json"))
             hello = b'{"kind":"hello","body":{"user":"ann","features":["resume"]}}'

@@ -101,7 +101,7 @@ class ExtensionTests(SynchronousTestCase):
         self.door.gate.last.peer.close(kinds.KICKED, "out")
         self.assertEqual((closing(transport), transport.ended), ((4005, "out"), "half"))
         self.door.pass_time(6)
-        self.assertEqual((transport.ended, self.door.entrance.open), ("aborted", 0))
+        self.assertEqual((transport.ended, self.door.listener_context.open), ("aborted", 0))
         self.assertEqual(self.door.gate.last.ends, [("closed: kicked", False)])
 
     def test_client_closes(self):
@@ -111,7 +111,7 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual(closing(transport), (3001, ""))
         transport.lose()
         self.assertEqual(self.door.gate.last.ends, [("the client closed: 3001 done", True)])
-        self.assertEqual(self.door.entrance.open, 0)
+        self.assertEqual(self.door.listener_context.open, 0)
 
     def test_bad_close(self):
         """A close code that must not be sent, and a reason that is no UTF-8, break the protocol."""

@@ -56,7 +56,7 @@ class QueueTests(SynchronousTestCase):
     def test_passed_over(self) -> None:
         """So it is for those that the window has no place for."""
         at = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
-        for number in range(self.core.queues.desk.rule("jobs").window + 2):
+        for number in range(self.core.queues.registry.rule("jobs").window + 2):
             self.core.put(self.ann, body=b"%d" % number, deliver_at=at)
         self.worker.send(kinds.CONSUME, "jobs", {"credits": 10_000})
         self.core.set_clock(HOUR_S + 1)

@@ -79,7 +79,7 @@ class Links(SynchronousTestCase):
         network.run(network.now + 120)
         for side in (0, 1):
             self.assertEqual(network.got[1 - side], [(frame, True) for frame in sent[side]])
-            self.assertEqual((len(network.links[side].under_way), network.links[side].waiting_bytes), (0, 0))
+            self.assertEqual((len(network.links[side].in_flight), network.links[side].waiting_bytes), (0, 0))
             self.assertIsNone(network.links[side].next_timer())
 
     def test_unreliable_frames_are_sent_once(self):
@@ -213,7 +213,7 @@ class Links(SynchronousTestCase):
         network.way_s, network.loss, network.jitter_s = 0.001, 0.0, 0.0
         network.run(network.now + 10)
         self.assertEqual((len(network.got[1]), one.waiting_bytes), (120, 0))
-        self.assertEqual((one.under_way, one._earlier.by_number), ({}, {}))
+        self.assertEqual((one.in_flight, one._earlier.by_number), ({}, {}))
         one.send(b"quick")
         network.run(network.now + 0.1)
         self.assertEqual(network.got[1][-1], (b"quick", True))
@@ -245,7 +245,7 @@ class Links(SynchronousTestCase):
         other.send(b"y")
         content = other.transmit(0.0)[0]
         one.acknowledged(content, 0.0)
-        self.assertEqual((len(one.under_way), one.received.newest), (0, 0))
+        self.assertEqual((len(one.in_flight), one.received.newest), (0, 0))
         self.assertEqual(one.receive(content, 0.0), [(b"y", True)])
         self.assertRaises(RemoteProtocolError, one.acknowledged, b"short", 0.0)
 

@@ -123,7 +123,7 @@ def transcript(case: SynchronousTestCase, data: bytes, short: object, **options:
     """All that client and core see of a connection, and whether Autobahn was asked."""
     asked: list[Any] = []
     door = Door("websocket", **options)
-    factory = door.entrance.websockets
+    factory = door.listener_context.websockets
     assert factory is not None
     made = factory.opening
 
@@ -136,13 +136,18 @@ def transcript(case: SynchronousTestCase, data: bytes, short: object, **options:
     transport = door.connect()
     transport.feed(data)
     door.turn()
-    seen: list[Any] = [transport.take(), transport.ended, door.entrance.refused, type(transport.protocol).__name__]
+    seen: list[Any] = [
+        transport.take(),
+        transport.ended,
+        door.listener_context.refused,
+        type(transport.protocol).__name__,
+    ]
     seen += [
         [each.names, each.peer.transport, each.peer.dialect, each.peer.ended, len(each.errors)]
         for each in door.gate.connections
     ]
     transport.lose()
-    seen += [door.entrance.open, len(door.wheel)]
+    seen += [door.listener_context.open, len(door.wheel)]
     return seen, bool(asked)
 
 

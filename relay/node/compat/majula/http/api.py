@@ -65,17 +65,19 @@ class MajulaApi:
         if path == "ws":
             node = WebSocketBackend(self._operations, caller)
             return upgraded(
-                request, MajulaClientProtocol(arrival_of(request).entrance, node, client, partial(admit, caller))
+                request,
+                MajulaClientProtocol(arrival_of(request).listener_context, node, client, partial(admit, caller))
             )
         if path in ("h", "sub"):
             topic = texts(args, "topic")[0] if path == "sub" else ""
             machine = MajulaSseProtocol(
-                arrival_of(request).entrance, self._operations.config.node, client, topic, partial(admit, caller),
+                arrival_of(request).listener_context, self._operations.config.node, client, topic,
+                partial(admit, caller),
                 head(b"text/event-stream", headers), partial(_whole_refusal, headers),
             )  # fmt: skip
             return streaming_response(request, machine)
         if path in BY_PATH:
-            return answer(await _as_majula(self._operations.carry_out(path, caller, args)), headers=headers)
+            return answer(await _as_majula(self._operations.execute(path, caller, args)), headers=headers)
         at_once = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}
         return answer(await at_once[path](caller, client, args), headers=headers)
 

@@ -24,7 +24,7 @@ from relay import errors
 from relay.admin.auth import CHALLENGE, PERMISSIONS, THIS_MACHINE, TICKET, ApiKeyAuthenticator, session_identity, traced
 from relay.admin.dispatcher import Caller
 from relay.admin.rest import problems
-from relay.admin.rest.csrf import browser_would_tell, from_other_page
+from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.config import Config
 from relay.config.auth import Permit
 from relay.core.auth.chain import anonymous_on
@@ -57,11 +57,11 @@ class ApiAccess:
         if authorization.lower().startswith(b"bearer "):
             found = self._keys.caller(request, client=True)
         elif authorization or request.get(b"x-api-key") or request.client.certificate or _SECRET.search(request.query):
-            found = self._keys.of_back_end(request)
+            found = self._keys.backend_caller(request)
         else:
             found = self._without_key(request)
         caller = found if isinstance(found, Caller) else await found
-        if not caller.token and not _has_key(caller) and not browser_would_tell(request):
+        if not caller.token and not _has_key(caller) and not has_fetch_metadata(request):
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
         return traced(caller, request)
 
@@ -69,7 +69,7 @@ class ApiAccess:
         config = self._config()
         if not request.caller.local:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
-        listener = arrival_of(request).entrance.listener
+        listener = arrival_of(request).listener_context.listener
         anonymous = anonymous_on(config, listener)
         if config.api.this_machine != "auto" or not anonymous.enabled:
             return self._keys.caller(request)
@@ -117,7 +117,7 @@ def answer(value: object, status: int = HTTPStatus.OK, headers: Headers | None =
 
 def refusal(refused: HttpError) -> Response:
     """Build an error response in Majula's format."""
-    return answer({"error": refused.sentence}, refused.status, refused.headers)
+    return answer({"error": refused.message}, refused.status, refused.headers)
 
 
 def refused_for(error: errors.RelayError, headers: Headers) -> HttpError:
@@ -131,13 +131,13 @@ def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler
 
     async def handler(request: Request) -> Response:
         headers = shared(request)
-        if not headers and from_other_page(request):
+        if not headers and is_cross_origin(request):
             sentence = "pages of other origins may use this API by fetch only, if websocket.origins names them"
             raise HttpError(HTTPStatus.FORBIDDEN, sentence)
         try:
             return await serve(request, headers)
         except HttpError as refused:
-            raise HttpError(refused.status, refused.sentence, [*refused.headers, *headers]) from None
+            raise HttpError(refused.status, refused.message, [*refused.headers, *headers]) from None
         except errors.RelayError as error:
             raise refused_for(error, headers) from None
 

@@ -74,14 +74,14 @@ class MajulaOperations:
         self,
         hub: Hub,
         router: Router,
-        desk: AdminDispatcher,
+        dispatcher: AdminDispatcher,
         elections: Callable[[], RaftElections],
         starts: Callable[[], OutboundStreams],
     ) -> None:
         self.hub = hub
         self._starts = starts
         self._router = router
-        self._dispatcher = desk
+        self._dispatcher = dispatcher
         self._requester = RouterRequester(hub)
         self._groups = RaftGroupApi(self._pull, elections, lambda: self.config.node)
 
@@ -94,14 +94,14 @@ class MajulaOperations:
         """Publish ``text`` to a topic, as JSON if it parses as JSON."""
         data = text.encode()
         wanted = messages.Publish(channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text")
-        await self._dispatcher.carry_out(messages.PUBLISH, wanted, caller)
+        await self._dispatcher.execute(messages.PUBLISH, wanted, caller)
 
     async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
         """Send a private message. It is not an error if the client is offline."""
         push = packages.sent(self.config.node, node, client, text, SEQ)
         wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
         try:
-            await self._dispatcher.carry_out(messages.PUSH, wanted, caller)
+            await self._dispatcher.execute(messages.PUSH, wanted, caller)
         except errors.NoReceiver:
             return
 
@@ -116,7 +116,7 @@ class MajulaOperations:
             name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
         )
         try:
-            called = await self._dispatcher.carry_out(messages.CALL, wanted, caller)
+            called = await self._dispatcher.execute(messages.CALL, wanted, caller)
         except errors.NoProvider:
             if own and function in OWN:
                 return await self.built_in(caller, function, args)
@@ -146,7 +146,7 @@ class MajulaOperations:
         """Return random bytes, for the built-in functions."""
         return os.urandom(size)
 
-    async def carry_out(self, path: str, caller: Caller, args: Args) -> Args:
+    async def execute(self, path: str, caller: Caller, args: Args) -> Args:
         """Run one of the node-wide operations in ``BY_PATH``."""
         if path in MISSING:
             raise errors.Unsupported(f"/majula/{path} is not supported; {MISSING[path]}")
@@ -157,12 +157,12 @@ class MajulaOperations:
         role = "admin" if part in STREAMS else "operate"  # as for relay's own tunnel.open
         if role not in caller.permissions or not allows_everything(caller.may, "push"):
             raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
-        caller.check_of_node()
+        caller.require_node_wide()
         if part in STREAMS:
-            said = await self._starts().carry_out(path, args)
+            said = await self._starts().execute(path, args)
             log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=said)
             return said
-        if "$raft" not in self.hub.doors:
+        if "$raft" not in self.hub.guards:
             raise errors.Unsupported(f"/majula/{path} needs a cluster section; see docs/guides/key-value.md")
         return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
 
@@ -171,7 +171,7 @@ class MajulaOperations:
         reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
         pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
         wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
-        page = await self._dispatcher.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
+        page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, wanted, reader)
         known = [each.procedure for each in page.procedures]
         local = (each for each in self.hub.local if each[0] != "$")
         known += [each for each in local if is_allowed(caller.may, "call", "procedure", each)]
@@ -199,7 +199,7 @@ class WebSocketBackend:
         """Run a package's method and pass the outcome to ``done``. Unknown methods are ignored."""
 
         async def result() -> object:
-            said = await self._operations.carry_out(METHODS[method], self._caller, args)
+            said = await self._operations.execute(METHODS[method], self._caller, args)
             return said.get("result", said.get("stats"))
 
         if method in METHODS:

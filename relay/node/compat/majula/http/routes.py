@@ -28,7 +28,7 @@ class MajulaWeb:
         self._node = node
         core = self._core = node[CoreService]
         self._admission = ApiAccess(node[AdminService].api.keys, lambda: node.config)
-        self._operations = MajulaOperations(core.hub, core.router, core.desk, self._elections, self._starts)
+        self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._starts)
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
         """Return the API and signaling routes that ``listener`` enables."""
@@ -36,7 +36,7 @@ class MajulaWeb:
         if MAJULA in listener.protocols and listener.http.api:
             found += MajulaApi(self._operations, self._admission).routes(request_bytes_max)
         if SIGNALING in listener.protocols:
-            found += SignalingApi(self._core.desk, self._admission, self._core.hub.wall).routes()
+            found += SignalingApi(self._core.dispatcher, self._admission, self._core.hub.wall).routes()
         return found
 
     def _elections(self) -> RaftElections:

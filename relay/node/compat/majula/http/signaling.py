@@ -26,8 +26,8 @@ HEALTH_S: Final = 1.0
 class SignalingApi:
     """Serves the signaling endpoints on one listener."""
 
-    def __init__(self, desk: AdminDispatcher, admission: ApiAccess, wall: Callable[[], float]) -> None:
-        self._dispatcher = desk
+    def __init__(self, dispatcher: AdminDispatcher, admission: ApiAccess, wall: Callable[[], float]) -> None:
+        self._dispatcher = dispatcher
         self._admission = admission
         self._wall = wall
         self._seen: dict[tuple[str, str], tuple[str, float]] = {}
@@ -40,23 +40,23 @@ class SignalingApi:
         return [Route("GET", path, guarded(serve), refusal=refusal) for path, serve in paths.items()]
 
     async def _connect(self, request: Request, headers: Headers) -> Response:
-        caller, entrance = await self._admission.caller(request), arrival_of(request).entrance
+        caller, listener_context = await self._admission.caller(request), arrival_of(request).listener_context
 
         def seen(realm: str, node: str, name: str) -> None:
             self._seen.pop((realm, node), None)
             self._seen[realm, node] = name, self._wall()
-            while len(self._seen) > entrance.listener.majula_signaling.nodes_max:
+            while len(self._seen) > listener_context.listener.majula_signaling.nodes_max:
                 del self._seen[next(iter(self._seen))]
 
-        return upgraded(request, Signaling(entrance, partial(admit, caller), seen))
+        return upgraded(request, Signaling(listener_context, partial(admit, caller), seen))
 
     async def _list(self, request: Request, headers: Headers) -> Response:
         caller = reader(await self._admission.caller(request))
-        nodes = await self._nodes(caller, arrival_of(request).entrance.listener.majula_signaling)
+        nodes = await self._nodes(caller, arrival_of(request).listener_context.listener.majula_signaling)
         return answer({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
 
     async def _health(self, request: Request, headers: Headers) -> Response:
-        listener, now = arrival_of(request).entrance.listener, self._wall()
+        listener, now = arrival_of(request).listener_context.listener, self._wall()
         if not 0 <= now - self._counted[0] < HEALTH_S:
             self._counted = now, *self._counted[1:]
             nodes = await self._nodes(Caller(who="the node", realm=listener.realm), listener.majula_signaling)
@@ -70,7 +70,7 @@ class SignalingApi:
         after = ""
         while len(online) < options.nodes_max:
             wanted = sessions.ListSessions(device=NAME, after=after, limit=min(PAGE_MAX, options.nodes_max))
-            page = await self._dispatcher.carry_out(sessions.LIST_SESSIONS, wanted, caller)
+            page = await self._dispatcher.execute(sessions.LIST_SESSIONS, wanted, caller)
             online |= {each.user: each.client for each in page.sessions}
             after = page.next
             if not after:

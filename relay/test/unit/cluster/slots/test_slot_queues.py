@@ -97,7 +97,7 @@ class ThreeNodes(SynchronousTestCase):
 
     def waiting(self, node: int) -> int:
         """How many messages the queue has, as its leader knows."""
-        queue = self.cluster.nodes[node].core.queues.desk.find("default", "jobs")
+        queue = self.cluster.nodes[node].core.queues.registry.find("default", "jobs")
         assert queue is not None
         return queue.waiting
 

@@ -93,16 +93,16 @@ class SlotTests(SynchronousTestCase):
         leader = cluster.leader("c")
         a, b = (node for node in (1, 2, 3) if node != leader)
         cluster.publish(a, "c", b"first")
-        under_way = []
+        in_flight = []
         for n in range(40):
-            under_way += cluster.begin(a, "c", b"a %d" % n)
-            under_way += cluster.begin(b, "c", b"b %d" % n)
+            in_flight += cluster.begin(a, "c", b"a %d" % n)
+            in_flight += cluster.begin(b, "c", b"b %d" % n)
             if n == 20:
                 cluster.kill(leader)
             cluster.groups.run(0.002)
-        cluster.until(lambda: all(each.context for each in under_way))
-        self.assertEqual({each.error for each in under_way}, {None})
-        self.assertEqual({len(each.context) for each in under_way}, {1})
+        cluster.until(lambda: all(each.context for each in in_flight))
+        self.assertEqual({each.error for each in in_flight}, {None})
+        self.assertEqual({len(each.context) for each in in_flight}, {1})
         page = frames_of(cluster.read(a, "c"))
         self.assertEqual(page, frames_of(cluster.read(b, "c")))
         self.assertEqual([offset for offset, _ in page], list(range(1, 82)))
@@ -272,13 +272,13 @@ class FullDiskTests(SynchronousTestCase):
         cluster = self.cluster
         full = cluster.leader("c")
         cluster.publish(full, "c", b"1")
-        (under_way,) = cluster.begin(full, "c", b"2")
+        (in_flight,) = cluster.begin(full, "c", b"2")
         pages: list[HistoryResult] = []
         cluster.nodes[full].history.read(HistoryQuery("r", "c", 2, limit=10), pages.append)
         self.store_full(full)
         cluster.groups.run(1.5)
-        assert under_way.error is not None
-        self.assertEqual((under_way.error.outcome, "disk is full" in str(under_way.error)), ("unknown", True))
+        assert in_flight.error is not None
+        self.assertEqual((in_flight.error.outcome, "disk is full" in str(in_flight.error)), ("unknown", True))
         self.assertEqual([each.number for each in cluster.nodes[full].slots if each.group.leading], [])
         self.assertIsInstance(cluster.publish(full, "c", b"no")[0].error, Full)
         cluster.nodes[full].history.purge("r", "c", lambda error: self.assertIsInstance(error, Full))

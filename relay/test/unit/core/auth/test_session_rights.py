@@ -164,7 +164,7 @@ class IdentityChangeTests(RightsCase):
             def pull(self, session, message, answer):
                 answer.reply(b"first", kinds.RAW, more=True)
 
-        self.core.hub.doors["$own"] = SystemProcedureGuard("$own", local=False)
+        self.core.hub.guards["$own"] = SystemProcedureGuard("$own", local=False)
         self.core.hub.provide({"$own.watch": Watch()})
         guest = self.core.guest(token=token("ann", {"call": ["$own.**"]}))
         seq = guest.send(kinds.PULL, "$own.watch")

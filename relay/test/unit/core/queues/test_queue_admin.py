@@ -118,7 +118,7 @@ class Commands(SynchronousTestCase):
         globalLogPublisher.addObserver(lines.append)
         self.addCleanup(globalLogPublisher.removeObserver, lines.append)
         for number, publish in enumerate((refuse, lambda realm, message: fail(errors.Full("no room"))), 1):
-            core.queues.desk.letters.publish = publish
+            core.queues.registry.letters.publish = publish
             core.put(ann)
             worker.send(kinds.NACK, "jobs", {"dead": True}, offset=number)
             core.pass_time(2)
@@ -139,11 +139,11 @@ class Commands(SynchronousTestCase):
             ("requeue", {"requeued": 0}), ("purge", {"removed": 0}), ("resume", {"paused": False}),
         ):  # fmt: skip
             self.assertEqual(self.core.command(self.ann, op, "nothing"), answer)
-        self.assertEqual(self.core.queues.desk.queues, {})
+        self.assertEqual(self.core.queues.registry.queues, {})
 
     def test_without_store(self):
         """A node that keeps no queues says so."""
-        self.core.queues.desk._store = None
+        self.core.queues.registry._store = None
         for kind, more in (
             (kinds.CONSUME, {}), (kinds.QUEUE_KIND, {"body": {"op": "info"}}), (kinds.PUSH, {"queue": "jobs"}),
         ):  # fmt: skip
@@ -250,7 +250,7 @@ class Targets(SynchronousTestCase):
         core.put(ann)
         self.assertEqual(core.put(ann).kind, kinds.ERROR)
         core.hub.reconfigure(msgspec.structs.replace(core.config, queues=()))
-        core.queues.desk.reconfigure()
+        core.queues.registry.reconfigure()
         self.assertEqual(core.put(ann).kind, kinds.REPLY)
 
     def test_default_permissions(self):

@@ -106,7 +106,7 @@ class Limits(SynchronousTestCase):
             ann.send(kinds.CONSUME, name)
         self.assertEqual(self.error(ann, kinds.CONSUME, "c"), errors.LimitExceeded.code)
         self.assertEqual(self.error(bob, kinds.CONSUME, "a"), errors.LimitExceeded.code)
-        self.assertNotIn(("default", "c"), here.queues.desk.queues)
+        self.assertNotIn(("default", "c"), here.queues.registry.queues)
 
     def test_credits_and_lease(self):
         """Wishes over ``credits_max`` and ``lease_s_max`` are cut to them, and the answer says so."""
@@ -174,7 +174,7 @@ class Limits(SynchronousTestCase):
         for _ in range(20):
             here.put(ann, body=b"x" * 600)
         worker = here.worker(credits=1)
-        window = here.queues.desk.find("default", "jobs").window
+        window = here.queues.registry.find("default", "jobs").window
         for _ in range(5):
             here.put(ann, body=b"x" * 600)
         self.assertEqual(len(here.deliveries(worker)), 1)
@@ -202,7 +202,7 @@ class Limits(SynchronousTestCase):
         for name in ("one", "two"):
             for _ in range(8):
                 here.put(ann, name, b"x" * 600)
-        memory = here.queues.desk.memory
+        memory = here.queues.registry.memory
         greedy = here.worker("one", credits=100)
         here.pass_time(1)
         first = [n for n, _ in here.deliveries(greedy)]

@@ -133,7 +133,7 @@ class Sessions(SynchronousTestCase):
         self.core.command(self.ann, "purge")
         self.core.sessions.end(worker.connection.session, "test")
         self.core.turn()
-        self.assertEqual(self.core.queues.desk.queues, {})
+        self.assertEqual(self.core.queues.registry.queues, {})
         self.assertLessEqual(len(self.core.hub.wheel), timers)
 
     def test_inbox_follows_bound_user(self):

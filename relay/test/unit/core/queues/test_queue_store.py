@@ -69,7 +69,7 @@ class Store(SynchronousTestCase):
         core.pass_time(20)
         _advance(core)
         self.assertEqual(core.deliveries(worker), [])
-        self.assertEqual(core.queues.desk.settling, 0)
+        self.assertEqual(core.queues.registry.settling, 0)
         second = QueueCore(JOBS, store=core.queue_store)
         self.assertEqual(second.command(second.guest("eve"), "info")["waiting"], 0)
         self.flushLoggedErrors()

@@ -69,9 +69,9 @@ class Delivering(SynchronousTestCase):
         self.core = core(window=8)
         self.ann = self.core.guest("ann")
         self.put(*[b"x"] * 30)
-        self.assertIsNone(self.core.queues.desk.find("default", "jobs").window)
+        self.assertIsNone(self.core.queues.registry.find("default", "jobs").window)
         worker = self.core.worker(credits=3)
-        self.assertLessEqual(len(self.core.queues.desk.find("default", "jobs").window.entries), 8 + 3)
+        self.assertLessEqual(len(self.core.queues.registry.find("default", "jobs").window.entries), 8 + 3)
         seen = []
         for _ in range(30):
             new = [n for n, _ in self.core.deliveries(worker)]

@@ -154,7 +154,7 @@ class FarTests(RoomCase):
             self.start(Plain)
             self.player("bob").join(join=False)
             for node in self.nodes:
-                self.clock.callLater(moment / 100 + 0.001, setattr, node, "draining", not node.rooms.host.stages)
+                self.clock.callLater(moment / 100 + 0.001, setattr, node, "draining", not node.rooms.host.runners)
             self.player("ann").join(join=False)
             self.assertEqual(len(self.homes()), 2)
 

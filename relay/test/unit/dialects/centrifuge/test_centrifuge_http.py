@@ -38,7 +38,7 @@ class Node:
         self.core = core or Core(CONFIG)
         site = Site(http_transports.routes(self.core.hub))
         self.door = Door("centrifuge", "websocket", "http", site=site, **options)
-        self.door.entrance.gate = self.core.gate
+        self.door.listener_context.gate = self.core.gate
 
     def turn(self) -> None:
         """The end of a turn of both."""

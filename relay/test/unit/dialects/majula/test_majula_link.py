@@ -160,7 +160,7 @@ class Dialling(MajulaCase):
         """An attempt is given up after the time-out; pauses double up to it, and end with the node."""
         clock = self.relay.door.clock
         runtime = Nowhere(clock)
-        dialler = PeerDialer(self.relay.door.entrance, runtime, "tcp://127.0.0.1:1", 0.5)
+        dialler = PeerDialer(self.relay.door.listener_context, runtime, "tcp://127.0.0.1:1", 0.5)
         dialler.dial()
         for seconds in (0.5, 0.1, 0.5, 0.2, 0.5, 0.4, 0.5, 0.5):
             clock.advance(seconds + 1e-9)

@@ -167,7 +167,7 @@ class Frames(MajulaCase):
 
     def test_too_large(self) -> None:
         """A fragment is refused by its head, and fragments count together; before the register, less is allowed."""
-        self.relay.door.entrance.limits = Limits(frame_bytes_max=2000)
+        self.relay.door.listener_context.limits = Limits(frame_bytes_max=2000)
         self.eve.send(kinds.SUBSCRIBE, "t")
         n2 = Neighbour(self.relay, "n2")
         for size in (2001, 9000, 2000):
@@ -229,7 +229,7 @@ class Registers(MajulaCase):
 
     def test_without_token(self) -> None:
         """There are no links."""
-        self.relay.door.entrance.common.clear()
+        self.relay.door.listener_context.common.clear()
         self.assertIn("majula.token is not set", self.refusal(frames.register("n2", "None", 10**9, 1)))
 
     def test_silent_or_unregistered_link_is_closed(self) -> None:

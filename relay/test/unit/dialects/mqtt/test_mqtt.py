@@ -312,7 +312,7 @@ class Publishing(SynchronousTestCase):
     def test_many_subscriptions(self) -> None:
         """All topics of the server's own are one for the core, and count each."""
         self.node.core.hub.topics["$SYS"] = lambda session, wanted: None
-        self.node.door.entrance.limits = CoreLimits(subscriptions_max=2)
+        self.node.door.listener_context.limits = CoreLimits(subscriptions_max=2)
         client = self.node.connected("a")
         for topic, code in (("$SYS/a", 0), ("$SYS/b", 0), ("$SYS/c", 0x80), ("$SYS/a", 0)):
             client.raw(wire.packet(0x82, b"\0\7", wire.text(topic), b"\0"))

@@ -295,7 +295,7 @@ class LimitTests(unittest.TestCase):
                 self.log.run_once()
                 tail += 1
         self.assertIn("No space left", str(caught.exception))
-        self.assertIn("No space left", self.log.no_room or "")
+        self.assertIn("No space left", self.log.disk_full or "")
         self.assertEqual(self.log.holding_oldest(), [1])
         self.log.submit([GroupWrite(1, compact=tail)])
         drain(self.log)
@@ -447,7 +447,7 @@ class ThreadTests(unittest.TestCase):
         self.written(GroupWrite(1, compact=tail - 1))
         self.files.full = False
         for term in range(1, 10_000):
-            if self.log.no_room is None:
+            if self.log.disk_full is None:
                 break
             self.written(GroupWrite(1, hard_state=HardState(term, 1, tail)))
         for _ in range(30):
