@@ -41,7 +41,7 @@ class Move:
     sessions were about to leave when this one's left."""
 
     node: int
-    moves: MigrationManager
+    migrations: MigrationManager
     arriving: IncomingMigration
     since_s: float
     old: int = 0
