@@ -120,7 +120,7 @@ class Requests(WebCase):
             ("h/majula:n1", None, 400, "linked nodes"), ("h/init", None, 400, "own functions"),
             ("h/root", None, 401, "needs a password"), ("sub?topic=" + "x" * 256, None, 400, "at most 255"),
             ("ws/a", None, 426, "WebSocket"), ("map/list", None, 501, "docs/integrations/reverse-proxy.md"),
-            ("raft/get?api_key=operate", None, 501, "section cluster"), ("elect/join", None, 403, "role operate"),
+            ("raft/get?api_key=operate", None, 501, "cluster section"), ("elect/join", None, 403, "role operate"),
         ):  # fmt: skip
             found = self.ask(f"/majula/{target}", body)
             self.assertEqual((found[0], error in found[1]["error"]), (status, True), (target, found))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -267,7 +268,8 @@ class SocketTests(SynchronousTestCase):
 
     def test_workers_share_one_unix_socket(self) -> None:
         """One socket for all, whose file goes with it."""
-        path = Path(self.mktemp()).absolute()
+        # Trial's own directories can make the path too long for a socket.
+        path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.sock"
         sockets = SharedSockets(2)
         listener = Listener(address=f"unix:{path}:mode=600")
         (other,) = sockets.of(1, [listener]).values()
