@@ -214,7 +214,7 @@ class FastPath:
         else:
             result(session, answer)
         if not answer.done:
-            answer.wait(self._deadline_s(deadline_ms), len(body))
+            answer.wait(self._deadline_s(deadline_ms), len(body), route.name)
 
     def _deadline_s(self, deadline_ms: int) -> float:
         limits = self.config.limits
