@@ -120,7 +120,7 @@ class Hub:
         "on_stored",
         "operators",
         "push_handlers",
-        "realm_observers",
+        "observers",
         "realms",
         "rechecks",
         "remote_nodes",
@@ -158,7 +158,7 @@ class Hub:
         self.push_handlers: dict[str, Callable[[Session, Message], None]] = {}
         """Handlers for pushes to the server, by full ``$`` name. They may raise ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None
-        self.realm_observers = MessageObservers(self)
+        self.observers = MessageObservers(self)
         self.on_accepted: Accepted | None = None
         """Wraps the handling of each incoming message. It must call the handler that it is given."""
         self.wanted: Callable[[Message], bool] | None = None

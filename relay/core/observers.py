@@ -79,30 +79,30 @@ class MessageObservers:
         self._set(tuple(each for each in self._all if each is not observer))
         self._hub.on_sent = tuple(callback for callback in self._hub.on_sent if callback != observer.sent)
 
-    def _set(self, realm_observers: tuple[MessageObserver, ...]) -> None:
-        hub, self._all = self._hub, realm_observers
-        hub.on_accepted = _accept_callback(realm_observers)
-        hub.wanted = realm_observers[0].wants if len(realm_observers) == 1 else None
-        hub.on_stored = _all([each.stored for each in realm_observers])
-        hub.on_delivered = _all([each.delivered for each in realm_observers])
-        hub.hooks.follow(_all([each.hooked for each in realm_observers]))
+    def _set(self, observers: tuple[MessageObserver, ...]) -> None:
+        hub, self._all = self._hub, observers
+        hub.on_accepted = _accept_callback(observers)
+        hub.wanted = observers[0].wants if len(observers) == 1 else None
+        hub.on_stored = _all([each.stored for each in observers])
+        hub.on_delivered = _all([each.delivered for each in observers])
+        hub.hooks.follow(_all([each.hooked for each in observers]))
         if isinstance(hub.remote_nodes, ObservedRemoteNodes):
             hub.remote_nodes = hub.remote_nodes.watched
-        passed = _all([each.passed for each in realm_observers])
+        passed = _all([each.passed for each in observers])
         if passed is not None and hub.remote_nodes is not None:
             watched: Any = ObservedRemoteNodes(hub.remote_nodes, passed)
             hub.remote_nodes = watched
 
 
-def _accept_callback(realm_observers: tuple[MessageObserver, ...]) -> Accepted | None:
+def _accept_callback(observers: tuple[MessageObserver, ...]) -> Accepted | None:
     """Build the ``Hub.on_accepted`` callback, or return None if there are no observers."""
-    if not realm_observers:
+    if not observers:
         return None
 
     def accept(session: Session, message: Message, execute: Callable[[Session, Message], object]) -> None:
         before = CURRENT.get()
         try:
-            for each in realm_observers:
+            for each in observers:
                 each.accepted(session, message)
             execute(session, message)
         finally:

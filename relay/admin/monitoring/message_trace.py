@@ -233,7 +233,7 @@ class MessageTracer(MessageObserver):
             return
         self._budget = self.config.traced_per_s_max
         self._timer = self._hub.wheel.after(TICK_S, self._tick)
-        self._hub.realm_observers.add(self)
+        self._hub.observers.add(self)
 
     def remove_subscriber(self, subscriber: TraceSubscriber) -> None:
         """Remove a subscriber, and stop observing if it was the last."""
@@ -242,7 +242,7 @@ class MessageTracer(MessageObserver):
         self._subscribers.remove(subscriber)
         if self._subscribers:
             return
-        self._hub.realm_observers.remove(self)
+        self._hub.observers.remove(self)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -107,7 +107,7 @@ class SpanRecorder(MessageObserver):
     def begin(self) -> None:
         """Start tracing. Call this after all local procedures have been registered."""
         hub = self._hub
-        hub.realm_observers.add(self)
+        hub.observers.add(self)
         for name, provider in hub.local.items():
             hub.local[name] = TracedProvider(name, provider, self)
         if hub.local_unknown is not None:
@@ -116,7 +116,7 @@ class SpanRecorder(MessageObserver):
     def end(self) -> None:
         """Stop tracing and end all open spans."""
         hub = self._hub
-        hub.realm_observers.remove(self)
+        hub.observers.remove(self)
         for name, provider in hub.local.items():
             if isinstance(provider, TracedProvider):
                 hub.local[name] = provider.provider

@@ -281,8 +281,8 @@ class ChangeTests(LaneCase):
     def test_traces(self) -> None:
         """While there is a witness, and no longer."""
         witness = MessageObserver()
-        self.assertEqual(self.after(lambda side: side.core.hub.realm_observers.add(witness)), ALL)
-        self.twins.both(lambda side: side.core.hub.realm_observers.remove(witness))
+        self.assertEqual(self.after(lambda side: side.core.hub.observers.add(witness)), ALL)
+        self.twins.both(lambda side: side.core.hub.observers.remove(witness))
         self.assertEqual(self.long_ways(), set())
 
     def test_waiting_for_a_store(self) -> None:

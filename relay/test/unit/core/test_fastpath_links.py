@@ -207,7 +207,7 @@ class ArrivingTests(LinksCase):
             lambda side: setattr(session_of(side, "bob"), "moving", mock.Mock()),
             lambda side: side.transports[self.bob.number].lose(),
             lambda side: side.transports[self.bob.number].producer.pauseProducing(),
-            lambda side: side.core.hub.realm_observers.add(MessageObserver()),
+            lambda side: side.core.hub.observers.add(MessageObserver()),
         )
         for change in changes:
             self.meet()
