@@ -4,8 +4,8 @@
 
     100 clients ── ChannelData ──▶ server, on one core ──▶ one echoing peer ──▶ server ──▶ the clients
 
-Every datagram takes its own system call on all sides. The Python load is about as busy as the server, so the target
-applies to packets per second of the server's CPU time.
+Every datagram takes its own system call on all sides. The load generator is written in Python and can be the
+bottleneck, so the throughput target is measured in packets per second of the server's CPU time, not of elapsed time.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def _echo(clients: list[TurnClient], peer: socket.socket, payload: int, seconds:
 
 
 def _measure(name: str, reactor: str, seconds: float, payload: int, allocations: int) -> Iterator[Measurement]:
-    """Measure one server. Targets apply only to relay."""
+    """Measure the server ``name``. Only relay's own results have pass/fail thresholds; coturn's are for comparison."""
     least, most = (PACKETS_PER_S_LEAST / 1000, ALLOCATION_BYTES_MOST) if name == "relay" else (None, None)
     with ExitStack() as stack:
         server, place = stack.enter_context(_server(name, reactor))

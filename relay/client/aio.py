@@ -58,7 +58,7 @@ class _Output:
         self.abort = transport.abort
 
     def write(self, data: bytes) -> None:
-        """Write ``data``, or drop it if the connection has broken and ``connection_lost`` is still to be called."""
+        """Write ``data``, or drop it if the transport is already closing."""
         if not self._transport.is_closing():
             self._transport.write(data)
 

@@ -8,8 +8,8 @@ A delivery is in one of these stages until it is settled:
     LOOSE     none of these; its lease is allowed to expire
 
 Leases are renewed for at most ``held_s_max``. A message can still be redelivered if the server cannot renew leases, the
-event loop stalls or the session is lost. The duplicate is not passed to the application: the work in progress settles
-it, and a recently finished message is acknowledged again.
+event loop stalls or the session is lost. The duplicate is not passed to the application: if the original is still
+being processed, its ack or nack covers both. If the original was recently acknowledged, the ack is sent again.
 """
 
 from __future__ import annotations

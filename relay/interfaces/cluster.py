@@ -227,7 +227,7 @@ class IRooms(Interface):
     """Receives game room traffic from other nodes. ``Hub.rooms`` is None on a node without rooms."""
 
     def told(node: int, realm: str, target: Target, message: Message) -> None:
-        """Handle a one-way message for a local room or session. ``node`` is the sending node's bit."""
+        """Handle a one-way message for a local room or session. ``node`` is the sender, as a one-bit node mask."""
 
     def asked(realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle a request from another node, and pass the response to ``reply``."""

@@ -242,7 +242,7 @@ class ListenerService(Service):
         return maybeDeferred(port.stopListening).addCallback(lambda _: None)
 
     def datagram_port(self) -> DatagramPort:
-        """Create a port for this listener's datagram transport that has no socket yet."""
+        """Create a ``DatagramPort`` for this listener without opening a socket. The caller supplies the socket."""
         endpoint = self._endpoint()
         if not isinstance(endpoint, DatagramEndpoint):
             raise ConfigError(f"listener {self.name}: its protocols can only be served on a port of the node's own")

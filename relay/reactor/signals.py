@@ -16,7 +16,8 @@ from twisted.internet import process
 class Signals:
     """Installs Twisted's signal handlers and a replacement for SIGCHLD.
 
-    ``others`` is the base reactor's handling of SIGINT, SIGTERM and SIGBREAK.
+    Args:
+        others: The Twisted object that installs and uninstalls the handlers for SIGINT, SIGTERM and SIGBREAK.
     """
 
     def __init__(self, others: Any, loop: asyncio.AbstractEventLoop) -> None:

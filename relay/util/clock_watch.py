@@ -43,7 +43,7 @@ class ClockWatch:
         self._next: IDelayedCall | None = None
 
     def now(self) -> float:
-        """Return the Unix time in seconds, based on the latest comparison."""
+        """Return the Unix time in seconds, ignoring any jump of the system clock that has not been detected yet."""
         return self._clock.seconds() + self._ahead_s
 
     def start(self) -> None:

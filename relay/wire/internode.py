@@ -221,7 +221,7 @@ class MessageOrigin:
     """The context of the fan-out message that is currently being handled.
 
     Attributes:
-        node: The bit of the node that sent it, or 0 if there is none.
+        node: The sending node, as a one-bit node mask, or 0 if there is none.
         when_stored: Set during a reactor iteration that changed persistent sessions. It schedules a function to
             run once those changes are durable.
     """

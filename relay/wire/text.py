@@ -3,9 +3,10 @@
 See ``docs/reference/protocol.md`` section 2, "JSON form". Every message has one equivalent in the binary form. An
 inline ``body`` keeps its original bytes.
 
-msgspec accepts duplicate keys, and skips unknown ones without validating their UTF-8. To compensate, non-ASCII input is
-decoded once, and colons are counted. Each top-level pair accounts for one colon plus those in its value, so if the
-pairs that were read account for every colon, none was skipped or overwritten.
+msgspec accepts duplicate keys, and skips unknown ones without validating their UTF-8. This module therefore validates
+the UTF-8 of the whole input itself, and detects duplicate or skipped keys by counting colons. Each top-level pair
+accounts for one colon plus those in its value, so if the pairs that were read account for every colon, none was skipped
+or overwritten.
 """
 
 from __future__ import annotations

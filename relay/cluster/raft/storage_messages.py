@@ -57,7 +57,10 @@ def storage_append(
 
 
 def storage_append_response(r: RaftState, snapshot: Snapshot | None) -> Message:
-    """Build the response for the append thread to deliver once everything now unstable is durable."""
+    """Build the MsgStorageAppendResp that tells this node that its pending entries and ``snapshot`` are on disk.
+
+    The append thread delivers it after the write has been synced.
+    """
     log = r.log
     tail = bool(log.unstable.entries)
     return Message(

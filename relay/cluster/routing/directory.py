@@ -77,7 +77,7 @@ class RealmDirectory:
     def __init__(self) -> None:
         self.members = NameIndex()
         self.groups: PatternTable[tuple[str, int]] = PatternTable()
-        """Maps the pattern of each shared subscription to its name and the bit of a node with subscribers."""
+        """Maps each shared subscription's pattern to its name and a node with subscribers, as a one-bit mask."""
         self.watchers = NameIndex()
         self.occupied: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         self.users: ShardedBitmaskDict[str] = ShardedBitmaskDict()

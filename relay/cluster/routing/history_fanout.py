@@ -105,8 +105,7 @@ class HistoryFanout:
             done()
 
     def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
-        """Call ``function`` once this process knows the subscriptions of ``worker`` up to the interest version
-        ``version``.
+        """Call ``function`` once this process has received the subscription changes of ``worker`` up to ``version``.
 
         ``boot`` identifies the current run of the worker's process, once it is known. The wait also ends if the worker
         restarts, because its version numbers then start again.

@@ -114,7 +114,7 @@ class RemoteNodes:
         return self._directory.groups > 0
 
     def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
-        """Return the shared subscriptions that match the channel ``name``, each with the bits of its nodes."""
+        """Return the shared subscriptions that match the channel ``name``, each with a bitmask of its nodes."""
         table = self._directory.places.get(realm)
         found: dict[str, tuple[int, ...]] = {}
         for group, bit in () if table is None else table.groups.match(name):
@@ -183,7 +183,7 @@ class RemoteNodes:
     def pull(
         self, node: int, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
     ) -> Callable[..., None]:
-        """Send a call to the node with the bit ``node``. ``on_reply`` gets each reply, or None if the node is lost."""
+        """Send a call to ``node``, a one-bit mask. ``on_reply`` gets each reply, or None if the node is lost."""
         (peer,) = self._peers.of(node & -node)
         if peer.busy:
             self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped

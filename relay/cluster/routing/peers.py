@@ -198,7 +198,7 @@ class PeerNodes:
         return found
 
     def owner(self, session: str) -> int:
-        """Return the bit of the usable peer that the session id's prefix names, or 0 if there is none."""
+        """Return the peer named by the session ID's prefix, as a one-bit mask, or 0 if it is unknown or unusable."""
         prefix = session.rpartition("-")[0]
         for each in self.all:
             if prefix and each.about is not None and each.about.prefix == prefix:

@@ -28,7 +28,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 HERE: Final = 0
-"""Represents this node among the bits of the other nodes."""
+"""Represents this node in a node bitmask."""
 TURNS_KNOWN_MAX: Final = 10_000
 """The maximum number of procedures with round-robin state."""
 
@@ -78,7 +78,7 @@ class ProviderSelector:
         return self._best(table, name, 0)[0]
 
     def choose(self, realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
-        """Return the bit of the node to call, or 0 to handle the call locally.
+        """Return the node to call, as a one-bit mask, or 0 to handle the call locally.
 
         Args:
             own: The key, weight and in-flight calls of the best local match, if any.

@@ -78,7 +78,7 @@ class PendingQueries:
 
         Args:
             done: Called once, when every node has answered, been lost or timed out.
-            on_answer: Called with the node's bit and the value, for each value that arrives.
+            on_answer: Called for each value that arrives, with the node (as a one-bit mask) and the value.
             expires: If False, wait for each node until it answers or is lost.
         """
         # The next sweep may be imminent, so it does not count.

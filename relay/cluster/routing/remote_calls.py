@@ -33,7 +33,7 @@ OnReply = Callable[[Message | None], object]
 
 
 class _OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
-    """A call that this node has made. ``node`` is the bit of the providing node."""
+    """A call that this node has made. ``node`` is the providing node, as a one-bit mask."""
 
     node: int
     procedure: str
@@ -44,7 +44,7 @@ class RemoteCalls:
     """Sends this node's calls to peer nodes, and serves theirs.
 
     Args:
-        on_end: Called with the node's bit and the procedure whenever an outgoing call ends, for whatever reason.
+        on_end: Called with the node (as a one-bit mask) and the procedure when an outgoing call ends for any reason.
     """
 
     def __init__(self, local: ILocalNode, batcher: RecordBatcher, on_end: Callable[[int, str], object]) -> None:

@@ -54,8 +54,8 @@ class RemoteHistory:
 
     Args:
         kind: Identifies the history on worker 0.
-        version: Returns this worker's interest version. Worker 0 waits for it before serving a read; otherwise a
-            publication stored just after the page might not be forwarded here.
+        version: Returns the version number of this worker's subscriptions. Worker 0 waits until it has that version
+            before serving a read; otherwise a publication stored just after the page might not be forwarded here.
     """
 
     def __init__(self, kind: str, work: InternalRpc, version: Callable[[], int]) -> None:

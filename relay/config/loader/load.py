@@ -207,7 +207,7 @@ def central_copy(data: str, key: str) -> str:
 
 
 def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[Registry, str] | None:
-    """Return the registry that holds remote configuration and the data directory, or None if there is none.
+    """Return ``(registry settings, data directory)``, or None if remote configuration is not enabled.
 
     Raises ``ConfigError`` if these settings are invalid.
     """

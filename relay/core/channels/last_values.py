@@ -10,8 +10,9 @@ because the audience cannot be stored.
 The table also holds the last values of channels with history, so that patterns find them. Those values are stored with
 the history, so the table neither writes them to disk nor rejects a publication for lack of space.
 
-Every change is numbered. A new subscriber first goes live, and then receives the values that have not changed since.
-Nothing is missed or duplicated, and the table can keep changing while a slow reader consumes a million values.
+Every change is numbered. A new subscriber starts receiving live publications immediately. It is then sent the stored
+values, except those that changed after it subscribed, which it has already received live. Nothing is missed or
+duplicated, and the table can keep changing while a slow reader consumes a million values.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class LastValueCache:
         Raises:
             Full, LimitExceeded: If the value exceeds the size limits. Not raised if ``arrived`` is true, which means
                 that the event came from another node.
-            BadBody, FilterError: If the value could not be sent to subscribers later.
+            BadBody, FilterError: If the event cannot be encoded, or its body filters cannot be reversed.
         """
         now_ms = int(self._hub.wall() * 1000)
         if event.get(kinds.FILTERS) is not None:

@@ -42,7 +42,10 @@ class QueueLoader:
         self._registry = registry
 
     def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int) -> None:
-        """Offer a message to its queue's window, then apply any claim on it and set its timer."""
+        """Offer a message to its queue's window, and set a timer if it is delayed or waiting for a retry.
+
+        If a consumer held the message before a leader change and has claimed it, its lease is restored.
+        """
         window.offer(entry, now_ms)
         if entry.queue.claims:
             consumer = entry.queue.claims.pop(entry.number, None)

@@ -38,7 +38,7 @@ class OutboundRemoteCall(PendingCall):
     """A call from a local session to a provider on another node.
 
     Args:
-        another: Retries the call when the given node has no provider. Returns False if there is no alternative.
+        retry: Retries the call when the given node has no provider. Returns False if there is no alternative.
     """
 
     __slots__ = ("_asked", "_open", "_retry", "_started", "_stop", "_target")

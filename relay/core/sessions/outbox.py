@@ -321,8 +321,8 @@ class Outbox:
         If ``newest`` alone is larger than the queue limit, it is not counted: one such event or push may wait in
         addition to the other frames.
 
-        An eighth of the queue is freed at a time, so that a consistently slow peer causes only occasional scans. If
-        undroppable frames leave less than that free, the outbox overflows.
+        Frames are dropped until the queue is at most 7/8 full, so that a consistently slow peer causes only occasional
+        scans. If too few frames can be dropped to reach that level, the outbox overflows.
         """
         assert self._held is not None
         target_bytes = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8

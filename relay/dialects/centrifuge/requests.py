@@ -31,7 +31,7 @@ class CommandHandler:
     """Handles one client's commands and tracks its subscriptions.
 
     Args:
-        say: Writes a reply to the client.
+        write_reply: Writes a reply to the client.
 
     Attributes:
         asked: Commands that the core has not answered yet, by sequence number.

@@ -32,7 +32,10 @@ def channel_of(topic: str) -> str:
 
 
 def topic_of(channel: str) -> str | None:
-    """Return the topic for a channel, or None. A topic cannot contain ``|``, which ends it in a publication."""
+    """Return the topic for a channel, or None if it has no Majula equivalent.
+
+    A topic cannot contain ``|``, because Majula uses that character to mark the end of the topic in a publication.
+    """
     topic = to_text(channel)
     return topic if "|" not in topic and to_name(topic) == channel else None
 
@@ -60,7 +63,10 @@ def node_of(user: str) -> str | None:
 
 
 def push_of(client: str) -> str:
-    """Return the push name that, sent to a node's user, delivers a P2P message to that node's ``client``."""
+    """Return the push name that addresses the Majula client ``client``.
+
+    To send that client a P2P message, send a push with this name to the user that represents the client's node.
+    """
     return to_name(client)
 
 

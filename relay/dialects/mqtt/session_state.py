@@ -54,7 +54,7 @@ class MqttSessionState:
 
     @property
     def received(self) -> int:
-        """The number of session frames that need not be replayed."""
+        """The number of session frames before the first unacknowledged one. A resume replays the frames after them."""
         return self.window.received
 
     @property
@@ -63,7 +63,10 @@ class MqttSessionState:
         return self.window.seen
 
     def join(self, others: MqttSessionState) -> None:
-        """Merge in the state that the new connection built up before this session was found."""
+        """Merge ``others``, the state of a reconnecting client's new connection, into this resumed session.
+
+        The connection may have recorded subscriptions and incoming QoS 2 packets before the session was found.
+        """
         self.subscriptions.join(others.subscriptions)
         self.taken.update(others.taken)
         self.answers = self.answers or others.answers

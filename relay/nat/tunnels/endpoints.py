@@ -35,7 +35,7 @@ class Ingress(Protocol):
         """Return a new secret for the tunnel's direct UDP path, or b'' if it has none."""
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """Send an external client a datagram that arrived over the multiplexed connection."""
+        """Forward a datagram from the tunnel's multiplexed connection to the external client of ``flow``."""
 
     def close(self) -> None:
         """Stop accepting connections, leaving existing ones open."""
@@ -110,7 +110,7 @@ class TunnelEndpoint:
 
     Args:
         wanted: The first tunnel's request, with the name and host filled in.
-        make_door: Creates the ingress. It may raise ``RelayError``.
+        make_ingress: Creates the ingress. It may raise ``RelayError``.
     """
 
     def __init__(

@@ -83,7 +83,7 @@ class ControlChannel:
     """One end of a control channel, read by the reactor.
 
     Args:
-        heard: Called with each message and its file descriptors.
+        on_message: Called with each message and its file descriptors.
         lost: Called once, when the channel closes.
     """
 

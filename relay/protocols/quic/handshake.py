@@ -1,9 +1,12 @@
 """Accepts QUIC connections, with version negotiation and address validation.
 
     datagram ─┬─ unsupported version ────────────▶ Version Negotiation     no state is stored
-              ├─ too many handshakes, or always ─▶ Retry                   no state is stored
+              ├─ address must be validated ──────▶ Retry                   no state is stored
               ├─ cannot be decrypted ────────────▶ counted as load         no state is stored
               └─▶ an unvalidated connection, subject to the handshake timeout
+
+The ``retry`` setting decides when a client must validate its address first: ``always``, ``never``, or under ``load``,
+which means that too many handshakes are in progress or too many recent datagrams could not be decrypted.
 
 A Retry token is valid for 30 seconds, and only from the address that it was issued to (RFC 9000 section 8.1).
 """

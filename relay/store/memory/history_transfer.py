@@ -67,8 +67,8 @@ class TransferableHistory(MemoryHistory):
     """A ``MemoryHistory`` that can export and import its contents.
 
     Its purge counters start at a random value, so they match those of another history only if they were imported from
-    it. This keeps a client that last saw an empty channel in an unrelated history from being told that it missed
-    nothing.
+    it. A client that last saw an empty channel uses its counter to tell whether it has missed anything. If every
+    history started at 0, a counter from an unrelated history could match and hide a gap.
     """
 
     always_reports_purges = True

@@ -84,7 +84,7 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
 
 
 def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, anew: bool = False) -> int:
-    """Record the lineage and in-use flag, then advance the file's moment and return it.
+    """Record the lineage and in-use flag, then increment the file's generation counter (``moment``) and return it.
 
     If ``anew`` is true, also call ``reset_epochs``. Raises ``sqlite3.Error``.
     """

@@ -54,7 +54,7 @@ It starts at a random value, so that a new file can be distinguished from a lost
 ADVANCE: Final = (
     "INSERT INTO counters VALUES ('moment', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1 RETURNING value"
 )
-"""Increments the file's moment. See ``relay.store.sqlite.rollback_markers``."""
+"""Increments the file's generation counter (``moment``). See ``relay.store.sqlite.rollback_markers``."""
 
 TABLES: Final = (
     "realms", "channel_names", "channels", "publications", "retained", "last_values", "queue_names", "queues",

@@ -150,7 +150,8 @@ class SqliteWriter:
     def tick(self) -> None:
         """Schedule periodic trimming. Called in a transaction every ``store.trim_interval_s``.
 
-        The next transaction that changes anything also advances the file's moment.
+        The next transaction that changes anything also increments the file's generation counter (``moment``), which
+        ``relay.store.sqlite.rollback_markers`` uses to detect that the file was replaced by an older copy.
         """
         self.trimmer.tick()
         self._ticked = True
@@ -210,8 +211,8 @@ class SqliteWriter:
     def _commit(self, *, advancing: bool) -> None:
         """Commit the transaction.
 
-        If ``advancing`` is true, also increment the file's moment. That guarantees a write to the WAL, which SQLite
-        skips for unchanged rows.
+        If ``advancing`` is true, also increment the file's generation counter (``moment``). That guarantees a write to
+        the WAL, which SQLite skips for unchanged rows.
         """
         execute = self._connection.execute
         copier = self.copier

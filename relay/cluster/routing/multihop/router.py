@@ -55,7 +55,8 @@ class MultiHopRouter:
     Args:
         address: Returns the address at which a node is dialled, or '' if it is not dialled.
         passed_bytes_max: Frames of other nodes are dropped when this much is queued for the next link.
-        learnt: Called before paths are chosen, with the nodes that this node or its peers link to directly.
+        learnt: Called each time before paths are recomputed. It receives a ``PathAdvertisement`` for each direct peer
+            and for each of their direct peers, keyed by node number.
     """
 
     def __init__(

@@ -117,7 +117,7 @@ class ShutdownHandover:
             )
 
     def _next(self, session: Session) -> int:
-        """Return the bit of the next node to offer ``session`` to.
+        """Return the next node to offer ``session`` to, as a one-bit mask.
 
         The other workers of this node are avoided, because they are stopping too. If the client finds its session by
         device rather than by ID, the session goes to worker 0 of another node, because only that worker serves such

@@ -63,7 +63,7 @@ class IncomingMigration:
     """Migrates one session from another node to this one.
 
     Args:
-        node: The old node's bit.
+        node: The old node, as a one-bit mask.
         done: Called once, with the session or an error.
     """
 

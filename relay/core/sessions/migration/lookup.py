@@ -1,7 +1,8 @@
 """Finds and fetches the session that a client wants to resume, retrying while it migrates between other nodes.
 
-While a hello is waiting here, its client may give up and resume the session on a new connection, before this node
-notices. A session is therefore never taken from a connection whose hello is newer than the waiting hello.
+A resume request (a hello) can go stale during the search: the client may give up and resume on another connection
+before this node notices. To keep a stale request from taking the session back, a session is never taken from a
+connection that sent a newer hello.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class RecentResumes:
         """
 
     def holds(self, connection: Connection, within_s: float) -> None:
-        """Record a connection that is not being read yet. Its hello must be handled within ``within_s`` seconds."""
+        """Record the arrival time of a connection that is paused until the cluster has started.
+
+        Its hello is later treated as having arrived at this time. The record is deleted after ``within_s`` seconds.
+        """
         self.held[connection] = self._wheel.clock.seconds()
         self._wheel.after(within_s, lambda: self.held.pop(connection))
 
@@ -102,7 +106,12 @@ class SessionLookup:
         self._node = self._passed = 0
 
     def where(self) -> int:
-        """Return the bit of the session's node, -1 if it is migrating to or from here, or 0 if no other node has it."""
+        """Locate the session.
+
+        Returns:
+            A node bitmask that identifies the remote node with the session, 0 if no other node has it, or -1 if it is
+            migrating to or from this node.
+        """
         here = self._migrations.here(self._wanted)
         if here is not None:
             return -1 if here.moving is not None else 0

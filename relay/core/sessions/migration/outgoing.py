@@ -62,7 +62,7 @@ class OutgoingMigration:
     """Migrates one session from this node to another.
 
     Args:
-        node: The new node's bit.
+        node: The new node, as a one-bit mask.
         reply: Sends a migration step to the new node.
     """
 

@@ -65,7 +65,7 @@ class PreviousNode:
     """A migrated session's link to its old node.
 
     Args:
-        node: The old node's bit.
+        node: The old node, as a one-bit mask.
         move: The name of the migration.
         stop: Lets the old node forget the session.
     """

@@ -1,6 +1,7 @@
 """The service that joins relay to a cluster of the "due" game server framework.
 
-It accepts links, registers in etcd and tracks the work state.
+It accepts links from other due instances, registers this node in etcd, and tracks the state that it reports to them:
+``work``, ``busy``, ``hang`` or ``shut``.
 """
 
 from __future__ import annotations
@@ -125,7 +126,7 @@ class DueService(NodeService):
             source.answer(request, link.FAILED)
 
     def unlinked(self, source: IncomingLink) -> None:
-        """Pass the loss of an instance's last link to the gate or node role."""
+        """Notify the gate or node role that the last link from a due instance has closed."""
         self._role.unlinked(source)
 
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:

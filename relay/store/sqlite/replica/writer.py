@@ -96,7 +96,10 @@ class ReplicaIdempotencyKeys(IdempotencyKeys):
 
 
 class UnlimitedSpace(FreeSpace):
-    """A ``FreeSpace`` that never rejects a write. Proposers check ``bytes`` in advance instead."""
+    """A ``FreeSpace`` that never rejects a write, because a committed entry must be applied.
+
+    Instead, a node checks the estimated free space (``bytes``) before it proposes a command.
+    """
 
     def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
         super().__init__(connection, path, file_bytes_max)
