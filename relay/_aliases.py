@@ -240,14 +240,18 @@ RENAMED_CLASSES: Final[dict[str, dict[str, str]]] = {
 MOVED_FUNCTIONS: Final[dict[str, dict[str, str]]] = {
     "relay.config.load": {"check": "relay.node.checks.config"},
 }
-"""For an old path in ``MOVED_MODULES``, maps each function that went to a different module to that module."""
+"""Locates the functions that did not move with the rest of their module.
+
+For an old path in ``MOVED_MODULES``, it maps the name of each such function to the module that now defines it.
+"""
 
 
 class AliasImporter(Loader):
     """Finds and loads the old paths in ``MOVED_MODULES``.
 
     It is last on ``sys.meta_path``, so it costs nothing unless a normal import has failed. An old path becomes a
-    separate module that holds the same objects as the current one, which keeps the old class names out of the latter.
+    separate module that holds the same objects as the current one. This way, the old class names do not appear in the
+    current module.
     """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:

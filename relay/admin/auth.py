@@ -170,10 +170,10 @@ class ApiKeyAuthenticator:
         return key
 
     def _evict_oldest(self, caller: Caller, once: bool) -> None:
-        """If there are too many temporary keys of one kind (tickets or login keys), evict the oldest of that kind.
+        """Evict the oldest temporary key if there are too many.
 
-        The caller's own keys are evicted first. The two kinds are limited separately because anyone with a client token
-        can obtain tickets, and must not be able to log an operator out that way.
+        The caller's own keys are evicted first. Tickets (single-use keys) and login keys have separate limits. Anyone
+        with a client token can obtain tickets, and must not be able to log an operator out that way.
         """
         if len(self._issued) < self._config.logins_max:
             return
@@ -218,7 +218,10 @@ class ApiKeyAuthenticator:
         return identity
 
     async def while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
-        """Yield from ``replies`` until the caller's credentials end, and then raise a ``RelayError`` that says why."""
+        """Yield from ``replies`` for as long as the caller's credentials are valid.
+
+        When they stop being valid, raise a ``RelayError`` that says why.
+        """
         async with aclosing(replies):
             while True:
                 try:
@@ -280,8 +283,8 @@ class ApiKeyAuthenticator:
         """Authenticate a request that subscribes to channels through ``/events``.
 
         Returns:
-            A client token for the core to verify, "" for an anonymous client, or the identity of an API caller with the
-            ``read`` permission.
+            The identity of an API caller that has the ``read`` permission. For an ordinary client, its token, which
+            the core still has to verify. For an anonymous client, "".
 
         Raises:
             HttpError: If the key is invalid or lacks the permission.
@@ -345,7 +348,10 @@ class ApiKeyAuthenticator:
         return self._refuse(address) if known is None else attrs.evolve(known, address=address)
 
     async def _with_token(self, token: str, address: str, client: bool, until: float | None = None) -> Caller:
-        """Identify a caller by a client token that carries an API role. ``until`` is the expiry of its login."""
+        """Identify a caller by a client token that carries an API role.
+
+        If ``until`` is given, the caller's access expires at that time instead of at the token's expiry time.
+        """
         try:
             found = self._identify(token)
             identity = found if isinstance(found, Identity) else await found
@@ -439,7 +445,10 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
 
 
 def _source_of(caller: Caller) -> str:
-    """Return an identifier for the caller's key or certificate that changes whenever its realm or permissions do."""
+    """Return an identifier for the caller's key or certificate.
+
+    The identifier changes whenever the caller's realm or permissions change.
+    """
     return source_name(SOURCE, caller.source, caller.realm, sorted(caller.permissions), caller.may.permit)
 
 

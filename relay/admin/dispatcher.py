@@ -70,7 +70,7 @@ class Caller:
 
     @property
     def node_wide(self) -> bool:
-        """True if the caller may see node-wide data. Node operators have no realm, or are in ``default``."""
+        """True if the caller may see node-wide data, which requires its realm to be "" (all realms) or ``default``."""
         return self.realm in ("", "default")
 
     def require_node_wide(self) -> None:

@@ -31,7 +31,10 @@ GZIP_LEVEL: Final = 1
 """Level 1 shrinks 100 KB of metrics to a tenth in 1 ms. Higher levels save little more."""
 
 DropCounts = Callable[[], Iterable[tuple[str, dict[str, int]]]]
-"""Returns each listener's name and its counts, by reason, of connections dropped before protocol detection."""
+"""Returns each listener's name and the number of connections that it dropped, by reason.
+
+Only connections dropped before protocol detection are counted.
+"""
 
 
 WorkerMetrics = Callable[[], Awaitable[Iterable[Metric]]]

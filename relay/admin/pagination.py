@@ -23,9 +23,9 @@ SortKey = tuple[int, Any]
 
 
 def chosen(pattern: str, search: str) -> Callable[[str], bool]:
-    """Return a predicate for names that match ``pattern`` and contain ``search``, ignoring case in the latter.
+    """Return a predicate for names that match ``pattern`` and contain ``search``.
 
-    An empty string matches every name.
+    The search ignores case. An empty ``pattern`` or ``search`` matches every name.
     """
     part = search.casefold()
 
@@ -56,10 +56,10 @@ async def page(
     rank: Callable[[str], int] | None = None,
     names_of: Callable[[Sequence[Any]], Sequence[str]] = lambda keys: keys,
 ) -> tuple[list[str], str]:
-    """Return the first ``limit`` matching names after the cursor ``after``, and the next cursor ("" on the last page).
+    """Return a page of names and the next cursor, which is "" on the last page.
 
-    Names are sorted alphabetically, or by descending ``rank`` if it is given. A cursor stays valid when names are added
-    or removed.
+    The page holds the first ``limit`` matching names after the cursor ``after``. Names are sorted alphabetically, or by
+    descending ``rank`` if it is given. A cursor stays valid when names are added or removed.
     """
     keys = list(known)
     last = decode_cursor(after, rank is not None)
@@ -95,9 +95,9 @@ def encode_cursor(rank_key: SortKey, name: str, ranked: bool) -> str:
 
 
 def decode_cursor(after: str, ranked: bool, tie: Callable[[str], Any] = str) -> SortKey:
-    """Decode a cursor into a sort key. A malformed cursor sorts after every row with a non-zero rank.
+    """Decode a cursor into a sort key.
 
-    ``tie`` is described in ``relay.admin.schema.base.Pages``.
+    A malformed cursor is treated as having rank 0. ``tie`` converts a name to the value that orders rows of equal rank.
     """
     if not ranked:
         return 0, tie(after)

@@ -50,7 +50,7 @@ BROWSER_CLIENT: Final = "client/browser"
 DEMO: Final = "admin/static"
 CONSOLE_PAGES: Final = "admin/console"
 ALL_PAGES: Final = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
-"""The groups of files in ``STATIC`` that a listener can turn off separately, named after their directories."""
+"""The groups of files in ``STATIC``. Each is named after its directory, and a listener can turn it off."""
 
 SECURITY: Final[Headers] = [
     (b"Content-Security-Policy", b"default-src 'self'; connect-src 'self' ws: wss:; frame-ancestors 'none'"),
@@ -81,7 +81,10 @@ def answer(make: Callable[[], tuple[int, object]]) -> Handler:
 
 
 def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -> Handler | None:
-    """Return ``serve`` restricted as a listener's settings say, or None if it serves no metrics."""
+    """Wrap the metrics handler ``serve`` in the access check that a listener's settings require.
+
+    Return None if the listener serves no metrics.
+    """
     if settings.metrics != "local":
         return serve if settings.metrics == "public" else None
     networks = NetworkFilter(allow=settings.metrics_networks) if settings.metrics_networks else None

@@ -79,7 +79,8 @@ def push(function: F) -> F:
 def unknown(function: F) -> F:
     """Make a method the fallback for names that no route or client provides.
 
-    It covers the names under the class's route name, or all names if that is empty.
+    It covers the names that have the class's route name as their prefix. If the route name is empty, it covers all
+    names.
     """
     marks_of(function).unknown = True
     return function
@@ -265,7 +266,10 @@ class Application:
         return UnknownRoutes(self) if self._unknown else None
 
     def unknown_method(self, name: str, kind: str) -> Method | None:
-        """Return the ``@unknown`` method with the longest prefix of ``name``. ``kind`` is "puller" or "pusher"."""
+        """Return the ``@unknown`` method whose prefix is the longest match for ``name``.
+
+        ``kind`` is "puller" for a call and "pusher" for a push.
+        """
         base = name
         while base:
             base = base.rpartition(".")[0]
@@ -412,7 +416,10 @@ class Application:
         answer: IResponder | None = None,
         failure: Failure | None = None,
     ) -> RelayError:
-        """Return the error to send to the caller. Pass ``failure`` unless ``error`` is currently being handled."""
+        """Return the error to send to the caller.
+
+        ``failure`` supplies the traceback. It may be omitted inside the ``except`` block that caught ``error``.
+        """
         if isinstance(error, RelayError):
             return error
         if isinstance(error, CancelledError):
@@ -433,7 +440,10 @@ def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> N
 
 
 def _direct(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
-    """Build the shortcut that ``IDirectProvider.direct`` describes, for a method that takes no context."""
+    """Build a fast-path function that calls ``method`` with just a body and a codec.
+
+    The method must not take a ``Context``. See ``IDirectProvider.direct``.
+    """
     label, function, call, bare = method.label, method.function, method.arguments.call, method.arguments.bare
     operations, calls = application._operations, application.calls
     ticks, seconds, slow_s = operations.ticks, operations.seconds, operations.slow_s

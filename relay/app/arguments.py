@@ -114,8 +114,8 @@ class ArgumentDecoder:
     def _from_wamp(self, body: bytes) -> bytes:
         """Convert WAMP args and kwargs to JSON for the handler.
 
-        With several parameters, they are merged into one object. A single parameter receives whichever of the two is
-        non-empty, or the whole body if both are.
+        If the handler has several parameters, args and kwargs are merged into one object. If it has only one, that
+        parameter receives whichever of the two is non-empty. If both are non-empty, it receives the whole body.
         """
         given = msgspec.json.decode(body, type=_Wamp)
         if self._several:

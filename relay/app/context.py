@@ -133,8 +133,9 @@ class Context:
 
 
 def check_plain(message: Message) -> None:
-    """Raise ``FilterError`` if the body still has a transfer filter. The core removes filters before it calls a
-    handler.
+    """Raise ``FilterError`` if the body is still encoded by a transfer filter, such as compression.
+
+    The core removes filters before it calls a handler.
     """
     if message.fields is not None and kinds.FILTERS in message.fields:
         raise FilterError("the body has a transfer filter; handlers cannot read it")

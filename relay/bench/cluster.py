@@ -41,7 +41,7 @@ PAYLOAD: Final = 128
 OUTSTANDING: Final = 3000
 """Durable publications in flight, across all clients."""
 DURABLE_CHANNELS: Final = 12
-"""Channels per node's clients; enough to cover every Raft group."""
+"""The number of channels that each load generator publishes to. It is enough to cover every Raft group."""
 PUSH_MORE_US_MAX: Final = 5.0
 PUSH_LATER_MS_MAX: Final = 0.2
 DURABLE_US_MAX: Final = 60.0
@@ -155,7 +155,7 @@ def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Meas
 
 
 def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
-    """Measure durable publishing with three generators, spread over three nodes or all on one."""
+    """Measure durable publishing with three load generators, on one node and on a cluster of three."""
     three = sides["two nodes"]
     found: dict[int, list[Result]] = {1: [], len(three): []}
     for _ in range(rounds):
@@ -191,7 +191,10 @@ def _interest(rounds: int) -> list[Measurement]:
 
 
 def _tell(interest: LocalInterest) -> list[float]:
-    """Transfer ``interest`` to a simulated peer, and return the CPU time of each send and receive step."""
+    """Send the subscriptions in ``interest`` to a simulated peer node.
+
+    Return the CPU time of each send and receive step.
+    """
     telling, known, directory = (
         InterestCursor(interest, 0, 0),
         PeerInterest(1),

@@ -1,5 +1,6 @@
-"""Benchmarks three third-party client protocols (dialects) against relay's own protocol: those of the ``due`` game
-server framework, Teleport and Cable.
+"""Benchmarks three third-party client protocols (dialects) against relay's own protocol.
+
+The dialects are Teleport, Cable and the protocol of the ``due`` game server framework.
 
 The load is identical for all: each connection in turn sends pre-encoded frames and expects the same response bytes
 every time. Three variants run in interleaved rounds: the dialect, relay's protocol on the same node, and relay's
@@ -49,7 +50,8 @@ class DialectScript:
     """The bytes that a client sends in one protocol.
 
     Attributes:
-        frame: Builds a request from (seq, body, user). The response, or that user's delivery, ends with the body.
+        frame: Builds a request from (seq, body, user). The node must answer with a frame that ends with the same
+            body. That frame is either the response or a message delivered to the user.
         greeting: Builds the handshake for a user. The node responds to it.
     """
 

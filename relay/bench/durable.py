@@ -61,7 +61,10 @@ class Round:
 
     @property
     def rate_ratio(self) -> float:
-        """The node's publications per second, divided by the baseline's rows per second at the same batch size."""
+        """The node's publications per second, divided by the baseline's rows per second.
+
+        Both use the same batch size.
+        """
         return self.many.rate / self.bare.rate
 
     @property

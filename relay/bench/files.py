@@ -1,7 +1,7 @@
 """Benchmarks a 2 GiB transfer from ``relay send`` to ``relay receive`` through a node over TCP.
 
-It measures throughput, and how much data is resent when either side is killed. The node uses default limits. Resent
-data is whatever the node read in excess of the file's size, according to the kernel.
+It measures throughput, and how much data is resent when either side is killed. The node uses default limits. The amount
+resent is the number of bytes that the node read, as counted by the kernel, minus the file's size.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ SIZE: Final = 2 * 2**30
 KILLS: Final = 10
 RATE_LEAST: Final = 200.0
 TWICE_MOST: Final = (CHUNK_BYTES + WINDOW_BYTES) / 2**20
-"""The target for MiB resent per kill: the chunk in progress, plus the window in flight after it."""
+"""The most data that may be resent after a process is killed, in MiB.
+
+It allows for the chunk in progress and one window of data in flight.
+"""
 NAME: Final = "file.bin"
 
 
@@ -105,7 +108,10 @@ def _sender(server: Server, at: Path) -> _Run:
 
 @contextlib.contextmanager
 def _pair(server: Server, at: Path) -> Iterator[tuple[list[_Run], list[_Run]]]:
-    """Start a sender and a receiver with an empty directory. Each is wrapped in a list, so it can be replaced."""
+    """Start a sender, and a receiver that writes to an empty directory.
+
+    Each process is wrapped in a list, so that the caller can replace it after killing it.
+    """
     shutil.rmtree(at / "in", ignore_errors=True)
     (at / "in").mkdir()
     with contextlib.ExitStack() as stack:

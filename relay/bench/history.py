@@ -1,13 +1,15 @@
-"""Measures the CPU time that in-memory history adds to a publication, running the core in-process without sockets.
+"""Measures the CPU time that in-memory history adds to a publication. The core runs in-process, without sockets.
 
 ::
 
     decoded frame ─▶ Connection.receive ─▶ router ─▶ channel ─▶ memory store ─▶ encoded for each subscriber
 
-Three cases take turns, a few thousand publications at a time: a node with no history at all (``none``), a channel
-without history on a node that has some (``plain``), and a channel whose history is filled to the default limits
-(``kept``). Differences are taken within each round and the medians reported, because background load slows adjacent
-turns about equally.
+Three cases take turns, a few thousand publications at a time. In ``none``, the node keeps no history at all. In
+``plain``, the channel has no history, but other channels do. In ``kept``, the channel's history is filled to the
+default limits.
+
+Background load slows adjacent turns about equally, so differences are taken within each round. Their medians are
+reported.
 """
 
 from __future__ import annotations

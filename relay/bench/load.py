@@ -85,7 +85,7 @@ class Result:
 
     @property
     def ceiling(self) -> float:
-        """The deliveries per second that would saturate one generator process."""
+        """The delivery rate, per second, at which one generator process would use a whole core."""
         return self.count / self.generator_cpu_s if self.generator_cpu_s else float("inf")
 
     @property
@@ -171,7 +171,7 @@ def run_all(
     progress: Callable[[float, float], None] | None = None,
     marked: Callable[[str], None] | None = None,
 ) -> Result:
-    """Run several generators concurrently and sum their results, using the first one's timing.
+    """Run several generators concurrently and sum their results. The first generator's timing is used for all.
 
     ``pid`` may list several server processes, whose CPU time and memory are then summed.
     """

@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Final
 
 PORTS: Final = range(23_000, 32_000)
-"""The ports that can be reserved. Those from 20,000 to 22,999 are left for tunnels, which nodes bind without taking the
-lock.
+"""The ports that can be reserved.
+
+Ports 20,000 to 22,999 are left for tunnels, because nodes bind tunnel ports without taking the lock.
 """
 
 
@@ -39,7 +40,7 @@ def free_port() -> int:
 
 @functools.cache
 def _state() -> tuple[int, Iterator[int]]:
-    """Return the lock file, in which each port is one byte, and an iterator over the untried ports."""
+    """Return the lock file and an iterator over the untried ports. Each port has one byte of the file as its lock."""
     path = Path(tempfile.gettempdir()) / f"relay-ports-{os.getuid()}.lock"
     locks = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     return locks, iter(random.Random().sample(PORTS, len(PORTS)))

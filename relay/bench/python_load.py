@@ -177,7 +177,7 @@ class Run:
         return found
 
     def pace(self, send: Callable[[int, int], None]) -> None:
-        """Call ``send(number, intended_ns)`` ``rate`` times a second, from now on."""
+        """Call ``send(number, intended_ns)`` repeatedly, at ``rate`` calls per second."""
 
         async def go() -> None:
             began = time.monotonic_ns()

@@ -280,7 +280,10 @@ TARGETS: Final = {"relay": relay_nodes, "relay (log)": log_nodes, "etcd": etcd_n
 def measure(
     outstanding: Sequence[int], payload: int, seconds: float, warmup: float, rounds: int, reactor: str
 ) -> dict[str, Any]:
-    """Measure each target at each concurrency for ``rounds`` rounds. Return medians and the range of rates."""
+    """Measure each cluster at each level of concurrency, ``rounds`` times.
+
+    Return the medians, and the lowest and highest rate.
+    """
     missing: dict[str, str] = {}
     cells: dict[tuple[str, int], list[dict[str, Any]]] = {}
     with contextlib.ExitStack() as stack:

@@ -1,8 +1,9 @@
 """Benchmarks game rooms: the CPU cost of 16 players at 20 steps a second, and input-to-state latency.
 
-For the CPU cost, each player sends 20 inputs a second. For latency, each sends 4 at random times, so that a newer input
-does not mask a lost one. Datagrams are then delayed by 30 ms and dropped with a probability of 3% in each direction. An
-input has arrived once another player receives a state that reflects it or a newer input.
+To measure the CPU cost, each player sends 20 inputs a second. To measure latency, each sends only 4 a second, at random
+times, so that a newer input does not mask a lost one. In the latency run, datagrams are delayed by 30 ms and 3% are
+dropped, in each direction. An input counts as delivered once another player receives a state that includes that input
+or a newer one.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ async def _figures(server: Server, transport: str, seconds: float) -> list[Measu
 
 
 class Game:
-    """Simulates the players. ``delays`` holds each input's latency to each other player, in seconds."""
+    """Simulates the players. ``delays`` holds the seconds that each input took to reach each of the other players."""
 
     def __init__(self) -> None:
         self.delays: list[float] = []

@@ -27,7 +27,10 @@ def is_plain(address: str) -> bool:
 
 
 class SdkLine:
-    """Converts between bytes and messages on one connection, replacing the client library's ``TransportAdapter``."""
+    """Converts between bytes and messages on one connection.
+
+    It takes the place of the client library's ``TransportAdapter``.
+    """
 
     def __init__(self, framing: Framing, opened: Callable[[SdkLine], None], received: Callable[[Message], None],
                  lost: Callable[[str], None]) -> None:  # fmt: skip

@@ -24,7 +24,10 @@ STOP_S: Final = 10.0
 TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 JWT_SECRET: Final = "bench-secret-of-thirty-two-bytes!!"
 ECHO_PLUGIN: Final = "relay.bench.serving:plugin"
-"""The plugin of ``relay.bench.echo_server``, under its former path so that older checkouts can load it too."""
+"""The plugin that ``relay.bench.echo_server`` defines.
+
+This is the module's former path, which older checkouts can load too.
+"""
 
 
 def cores() -> tuple[set[int], set[int]]:

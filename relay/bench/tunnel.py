@@ -4,8 +4,8 @@
 
     wrk ─▶ the node, on its own core ═ TLS ═▶ relay expose ─▶ nginx         the other three share the second core
 
-Each result is the median of the rounds. On two cores the other three processes are the bottleneck, so the benchmark
-also reports the rate that the node could reach by its CPU time alone.
+Each result is the median of the rounds. On two cores, the bottleneck is the core that wrk, ``relay expose`` and nginx
+share. The benchmark therefore also reports the rate per second of the node's CPU time.
 """
 
 from __future__ import annotations
@@ -34,7 +34,11 @@ LOADS: Final = (
     ("requests on 32 kept connections", ("/",), 1e-3, "k/s", 10.0),
     ("requests with a connection each", ("/", "-H", "Connection: close"), 1e-3, "k/s", 3.2),
 )
-"""Each row holds a name, wrk's arguments, the value of one request in the unit, the unit, and relay's target."""
+"""The loads to run.
+
+Each row holds a name, wrk's arguments, a factor that converts requests to the reported unit, that unit, and the rate
+that relay should reach.
+"""
 
 
 class TunnelSetup(NamedTuple):

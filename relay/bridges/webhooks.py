@@ -65,7 +65,7 @@ UNAVAILABLE: Final = frozenset((429, 502, 503, 504))
 REFUSALS_MAX: Final = 12
 """The number of consecutive rejections after which the receiver is considered down.
 
-It is high enough that bisecting a batch of a thousand events to find one bad event does not reach it.
+Finding one bad event by repeatedly halving a batch of a thousand causes fewer rejections than this.
 """
 DELIVERY_ID_DIGITS: Final = 32
 ID_BYTES: Final = 9
@@ -158,7 +158,7 @@ class WebhookSender:
         return not channel or any(matches(pattern, channel) for pattern in config.channels)
 
     def _send(self) -> None:
-        """Start as many requests as allowed. While the receiver is down, that is one after each pause."""
+        """Start as many requests as allowed. While the receiver is down, only one request is sent after each pause."""
         while self._running and self._pause is None:
             if len(self._sending) >= (1 if self._pauses else self.config.parallel_max):
                 return

@@ -1,7 +1,8 @@
 """Generates commands from the admin API's operations, so that ``relay session list`` runs ``session.list``.
 
-Request fields become options, except that the field named after the group is positional, as in ``relay session end
-ID``. A field that clashes with a connection option gets the prefix ``--of-``, as in ``--of-user ann``.
+Request fields become options. A field with the same name as the command group becomes a positional argument instead,
+like ``session`` in ``relay session end ID``. A field that clashes with a connection option gets the prefix ``--of-``,
+as in ``--of-user ann``.
 """
 
 from __future__ import annotations
@@ -88,7 +89,10 @@ def _option(key: str, field: inspect.Field) -> click.Option:
 
 
 def everything(*nouns: click.Group) -> click.Group:
-    """Build ``relay admin`` with all operations except those that send messages, reusing the groups in ``nouns``."""
+    """Build the ``relay admin`` group, which has every operation except those that send messages.
+
+    The command groups in ``nouns`` are reused.
+    """
     about = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
     built = click.Group("admin", help=about)
     built.add_command(trace, "trace")

@@ -1,4 +1,7 @@
-"""Implements the messaging commands on the asyncio client, and connects for the other commands that need a node."""
+"""Implements the messaging commands on the asyncio client.
+
+Other commands also use this module to connect to a node.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +103,7 @@ async def _connected(command: Command, options: Options) -> int:
 
 
 def _secure(options: Options) -> SecureChannel:
-    """Load the client's key and, if a URL uses trust on first use, the file of known server keys."""
+    """Load the client's key. If a URL uses trust on first use, also load the file of known server keys."""
     private = read_identity(Path(options["key"])) if options["key"] else b""
     if not any(f"key={FIRST_USE}" in url for url in options["urls"]):
         return SecureChannel(private=private)

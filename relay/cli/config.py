@@ -123,7 +123,10 @@ def _read_password(from_stdin: bool) -> str:
 
 
 def tree(value: Config) -> Any:
-    """Convert a configuration to plain data, as a file would hold it. Secret references keep only their set field."""
+    """Convert a configuration to plain data, as a file would hold it.
+
+    A reference to a secret is reduced to the one field that is set.
+    """
     return _trimmed(msgspec.to_builtins(value))
 
 

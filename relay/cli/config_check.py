@@ -1,4 +1,7 @@
-"""Implements ``relay config check``: validates the file, conflicts between settings, and the resources they name."""
+"""Implements ``relay config check``.
+
+It validates the file, looks for conflicting settings, and checks the resources that the settings refer to.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ from relay.node.plugins import add_config_directory_to_path, load_plugins
 
 
 def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]]:
-    """Return the configuration's errors and, if there are none, its notes."""
+    """Return the configuration's errors and notes. Notes are warnings, and are collected only if there are no errors.
+    """
     try:
         config, found, places, _ = review(file, environ)
     except ConfigError as error:

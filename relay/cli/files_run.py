@@ -22,9 +22,9 @@ from relay.errors import RelayError
 from relay.wire.files import STORE
 
 POLL_S: Final = 60.0
-"""The poll interval for stored files, in case a notification was lost with a session."""
+"""How often to poll for stored files. A notification about a new file can be lost when a session ends."""
 LINGER_S: Final = 0.1
-"""How long to wait before exiting, so that the last reply reaches its sender."""
+"""How long to wait before exiting, so that the file's sender receives the last reply."""
 
 
 def run_send(options: Options) -> int:

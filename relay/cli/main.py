@@ -93,8 +93,11 @@ SECTIONS: Final = {
         "bench": ("relay.cli.bench:bench", "Measure a node under load."),
     },
 }
-"""The sections of ``relay --help``. Each maps a command's name to its ``module:attribute`` and its summary, which is
-repeated here so that the help imports no command."""
+"""The sections of ``relay --help``.
+
+Each section maps a command's name to its ``module:attribute`` and its summary. The summary is repeated here so that the
+help can be shown without importing any command.
+"""
 COMMANDS: Final = {name: row for section in SECTIONS.values() for name, row in section.items()}
 ALIASES: Final = {"start": "run", "pub": "publish", "sub": "subscribe"}
 """Other names for commands. They are accepted, but not listed or completed."""

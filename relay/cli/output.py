@@ -28,7 +28,7 @@ from relay.util.backoff import Backoff
 PIECE_BYTES: Final = 512
 """A writable pipe accepts this many bytes without blocking (POSIX PIPE_BUF)."""
 TURNS: Final = 20
-"""Poll without sleeping for this many loop iterations, which is enough for a reader that is already waiting."""
+"""The number of loop iterations to poll without sleeping. A reader that is already waiting needs no more."""
 PAUSE_S_MIN: Final = 0.0005
 PAUSE_S_MAX: Final = 0.05
 

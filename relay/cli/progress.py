@@ -46,7 +46,10 @@ def line_of(progress: Progress, rate: float, columns: int) -> str:
 
 
 class ProgressBar:
-    """Redraws one line on standard error if that is a terminal, or with ``as_json`` prints objects to standard output.
+    """Shows the progress of a transfer.
+
+    If standard error is a terminal, it redraws one line there. With ``as_json``, it prints JSON objects to standard
+    output instead.
     """
 
     def __init__(self, as_json: bool, now: Callable[[], float]) -> None:

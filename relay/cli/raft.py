@@ -1,7 +1,7 @@
 """Declares the ``relay raft`` commands, which manage a cluster's Raft membership and its key-value store.
 
-Their implementation is in ``raft_run``. They need permission to call ``$raft.…``, which the default ``cluster.api:
-local`` grants to local clients on a plain stream listener.
+Their implementation is in ``raft_run``. They need permission to call ``$raft.…``. By default (``cluster.api: local``),
+local clients on a plain stream listener have that permission.
 """
 
 from __future__ import annotations

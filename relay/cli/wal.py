@@ -127,7 +127,7 @@ def _list_segments(directory: str) -> list[int]:
 
 
 def _report(directory: str) -> Report:
-    """Scan the log, retrying after a failure if a running node has changed the set of segments."""
+    """Scan the log. If the scan fails because a running node added or removed segments, try again."""
     for _ in range(ATTEMPTS):
         before = _list_segments(directory)
         try:

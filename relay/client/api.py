@@ -283,11 +283,11 @@ class Client(QueueCalls):
         await self._driver.wait(lambda waiter, now: self._core.will(message, waiter, now, timeout_s))
 
     def position(self, channel: str) -> tuple[int, str] | None:
-        """Return the offset and epoch up to which the application has handled a channel with history.
+        """Return how far the application has got in handling a channel's history.
 
-        Save the result and pass it to :meth:`subscribe` as ``since`` to continue later. It excludes events that are
-        buffered or still being handled by a callback or the body of an ``async for`` loop. Inside a callback, save the
-        event's own ``offset`` and ``epoch`` instead.
+        Save the result and pass it to :meth:`subscribe` as ``since`` to continue later. An event does not count while
+        it is buffered, or while a callback or the body of an ``async for`` loop is still handling it. Inside a
+        callback, save the event's own ``offset`` and ``epoch`` instead.
 
         Returns:
             ``(offset, epoch)``, or None if the client has no position in ``channel``.
@@ -482,8 +482,8 @@ class Client(QueueCalls):
     def on_call(self, pattern: str, handler: Handler) -> Callable[[], None]:
         """Handle calls that are addressed to this user or session and whose names match ``pattern``.
 
-        Unlike :meth:`register`, this is local to the client and does not notify the server. ``handler`` works the same
-        way.
+        Unlike :meth:`register`, this is local to the client and does not notify the server. ``handler`` has the same
+        meaning as in :meth:`register`.
 
         Returns:
             A function that removes the handler.

@@ -182,7 +182,8 @@ class FanoutRequest:
     async def ask_again(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
         """Send a separate request to each node.
 
-        Each request is paired with the names of the list rows to return. An empty tuple does not restrict them.
+        ``requests`` holds a request and a tuple of row names for each node. The node returns only those rows of the
+        list. If the tuple is empty, the rows are not restricted.
         """
         waiting = {
             node: self._send(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None

@@ -51,8 +51,8 @@ def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
 def _node_fields(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
     """Return the fields that have to be filled in with a node number.
 
-    A field that holds the number itself is paired with None. A field that contains structs with such a field is paired
-    with the type of those structs.
+    Each field is returned in a pair. The second item is None if the field itself holds the node number. If the number
+    belongs in nested structs, the second item is their type.
     """
     found: list[tuple[str, type[Reply] | None]] = []
     for each in _fields(kind):

@@ -1,12 +1,14 @@
 """Merges one page of a list from each node into a single page.
 
-Every node returns its first rows after the same cursor. Sorted together, the rows are complete up to the earliest point
-at which a node's page ended. A page of 50 therefore costs 50 rows from each node. The next cursor means the same on
-every node, so it stays valid when rows come and go and whichever node receives the next request.
+Every node is sent the same cursor and returns the first rows after it. The rows are sorted together. The merged list
+has no gaps up to the point where the first of the nodes' pages ends. A page of 50 therefore costs 50 rows from each
+node. The next cursor means the same on every node, so any node can answer the next request. It also stays valid when
+rows come and go.
 
-When the list is sorted by a count, a row's position is set by the node with the highest count for it. The displayed
-count is the sum over all nodes, so the row is also fetched by name from each node whose page did not include it. If the
-row ranks before the cursor on one of those nodes, it has already appeared on an earlier page and is skipped.
+A list may be sorted by a count. A row's position then depends on the highest count that any one node has for it, but
+the displayed count is the sum over all nodes. To compute the sum, the row is fetched by name from each node whose page
+did not include it. If the row ranks before the cursor on one of those nodes, it has already appeared on an earlier page
+and is skipped.
 """
 
 from __future__ import annotations
@@ -23,9 +25,10 @@ from relay.admin.schema.base import PAGE_MAX, Pages, Reply
 from relay.errors import RelayError
 
 ROUNDS_MAX: Final = 10
-"""The maximum number of rounds of requests that may return only rows from earlier pages.
+"""The maximum number of request rounds for one page.
 
-After that, the caller gets an empty page and a cursor from which to continue.
+Another round is needed when every row returned has already appeared on an earlier page. At the limit, the caller gets
+an empty page and a cursor from which to continue.
 """
 
 Answers = Mapping[int, Reply | RelayError]

@@ -40,7 +40,10 @@ log = Logger(namespace="relay.admin.errands")
 CHUNK_BYTES: Final = 131_072
 """The maximum size of a reply chunk. Client messages share the link and have to wait for each chunk."""
 REALM: Final = "-"
-"""A placeholder, because links require a realm. The caller's realm is in the request body and may be empty."""
+"""A placeholder realm, because every message between nodes must have one.
+
+The caller's actual realm is in the request body and may be empty.
+"""
 
 OnReply = Callable[[Message], object]
 

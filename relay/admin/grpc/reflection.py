@@ -46,7 +46,7 @@ _SHAPES: Final = (
 def file(version: str) -> File:
     """Return the service definition for one of ``VERSIONS``.
 
-    The original's ``oneof`` is declared as optional fields, which have the same encoding.
+    The official definition uses a ``oneof``. This one uses optional fields instead, which have the same encoding.
     """
     method = Method(METHOD, _REQUEST, _RESPONSE, asks=True, answers=True)
     return File(

@@ -152,7 +152,10 @@ class GrpcAdminService:
 
 
 def _with_deadline(parsed: CallRequest, request: Request) -> CallRequest:
-    """Copy the gRPC timeout into the call's deadline, so that the provider knows how long the caller will wait."""
+    """Use the gRPC timeout as the deadline of a procedure call.
+
+    The procedure's provider then knows how long the caller will wait.
+    """
     timeout = request.get(b"grpc-timeout")
     if timeout is None:
         return parsed

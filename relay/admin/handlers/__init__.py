@@ -1,1 +1,1 @@
-"""Implements the admin operations that ``relay.admin.schema`` declares, under the same file names."""
+"""Implements the admin operations. Each is declared in the module of the same name in ``relay.admin.schema``."""

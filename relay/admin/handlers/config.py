@@ -21,9 +21,10 @@ class ConfigFile(Protocol):
     path: str | None
 
     def changes(self, sent: Sent | None = None) -> Changes:
-        """Return what reloading the file, or ``sent`` instead, would change.
+        """Return the settings that a reload would change.
 
-        Raise a ``ConfigError`` that lists every problem if the configuration is invalid.
+        If ``sent`` is given, it is checked in place of the file. If the configuration is invalid, raise a
+        ``ConfigError`` that lists every problem.
         """
 
     def reload(self) -> Changes:

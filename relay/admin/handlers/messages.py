@@ -56,7 +56,7 @@ Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
 
 
 def _table(*rows: tuple[str, int]) -> Table:
-    """Build a mapping from request attributes to protocol field numbers, including those common to all messages."""
+    """Map a request's attributes to protocol field numbers. The fields common to all messages are included."""
     all_rows = (
         ("metadata", kinds.METADATA), ("ttl_ms", kinds.TTL_MS), ("idempotency_key", kinds.IDEMPOTENCY_KEY), *rows,
     )  # fmt: skip

@@ -142,7 +142,7 @@ class SessionOperations:
         return changed
 
     def _until(self, request: RevokeToken, tokens: list[Identity]) -> int:
-        """Return the Unix time after which the revoked token cannot be valid anyway, or 0 if that is unknown."""
+        """Return the Unix time by which the revoked token will have expired, or 0 if that is unknown."""
         known = [math.ceil(each.valid_until) for each in tokens if each.valid_until is not None]
         if request.expires_at:
             leeway_s = max((each.leeway_s for each in self._hub.config.auth.jwt), default=0)
@@ -171,7 +171,7 @@ class SessionOperations:
     ) -> AsyncIterator[Iterable[Session]]:
         """Yield the matching sessions in batches, letting the reactor run in between.
 
-        If ``newest`` is given, skip sessions that cannot be on that page.
+        ``newest`` is the page being collected, if any. Sessions that cannot be on that page are skipped.
         """
         passed = session_filters.tests(request, caller.realm, self._sessions.connections)
         candidates = self._candidates(request, caller)

@@ -48,9 +48,10 @@ class TraceOperations:
         self._tracer.config = config
 
     def follow(self, request: Follow, caller: Caller) -> AsyncGenerator[Any, None]:
-        """Start streaming traces, or this node's trace fragments if the caller is another node.
+        """Start streaming traces.
 
-        Raise ``LimitExceeded`` if too many traces are running.
+        If the caller is another node, stream only the steps recorded on this node, for the caller to assemble. Raise
+        ``LimitExceeded`` if too many traces are running.
         """
         self._tracer.check()
         if caller.relayed:
@@ -58,7 +59,7 @@ class TraceOperations:
         return self._follow(request, caller)
 
     async def _follow(self, request: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
-        """Yield traces assembled from the fragments of all nodes."""
+        """Yield complete traces, assembled from the steps that each node recorded."""
         hub, coordinator = self._hub, self._coordinator
         subscriber = TraceSubscriber(request, caller, hub)
         if hub.remote_nodes is None or coordinator is None:

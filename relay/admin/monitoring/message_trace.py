@@ -55,8 +55,9 @@ KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, 
 PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
 """The kinds whose body belongs to the application."""
 READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
-"""Read-only frame kinds. They are not traced when they come from the admin API, because the console sends them
-constantly.
+"""Read-only frame kinds.
+
+They are not traced when they come from the admin API, because the console sends them constantly.
 """
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 
@@ -144,11 +145,11 @@ class TraceSubscriber:
         return self._names(message)
 
     def belongs(self, realm: str, message: Message) -> bool:
-        """Return True if a message traced by another node could be part of a matching trace."""
+        """Return True if this subscriber may need a message's local steps to complete another node's trace."""
         return realm == self._realm and self._names(message)
 
     def reaches(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
-        """Return True if a message matches because one of its receivers is the filtered user or session."""
+        """Return True if the filter names a user or session that receives the message, and the message matches."""
         request = self._wanted
         if realm != self._realm or not self._names(message):
             return False
@@ -337,14 +338,14 @@ class MessageTracer(MessageObserver):
         return trace
 
     def _join(self, trace: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
-        """Add the subscribers whose filter matches one of the receivers."""
+        """Attach ``trace`` to each subscriber whose filter matches one of the message's receivers."""
         others = [each for each in self._subscribers if each not in trace.subscribers]
         trace.subscribers += [each for each in others if each.reaches(realm, message, receivers)]
 
     def _trace_unsolicited(
         self, message: Message, receivers: Iterable[Session], realm: str, mark: str
     ) -> MessageTrace | None:
-        """Start a trace for a message that no local client sent, if a subscriber wants it.
+        """Start a trace for a message that did not come from a local client, if a subscriber wants it.
 
         ``mark`` is the trace ID assigned by another node, if any.
         """
@@ -428,7 +429,7 @@ class MessageTracer(MessageObserver):
                 each.put(trace)
 
     def next_fragment(self, subscriber: TraceSubscriber) -> TraceFragment:
-        """Remove a subscriber's oldest buffered trace and return it as a fragment."""
+        """Remove a subscriber's oldest buffered trace, and return it as a fragment (one node's part of a trace)."""
         trace = subscriber.traces.popleft()
         skipped, subscriber.skipped = subscriber.skipped, 0
         marks = (trace.mark,) if trace.nodes or not trace.first else ()

@@ -1,4 +1,4 @@
-"""Assembles the trace of a message from the fragments recorded on several nodes.
+"""Assembles the trace of a message from fragments. A fragment holds the steps that one node recorded.
 
 The node that accepted the message sends the first fragment once the message has been answered. Fragments from other
 nodes are matched to it by trace ID, or by the message's offset in a history or queue.

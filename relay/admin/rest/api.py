@@ -39,7 +39,7 @@ from relay.http.static_memory import file
 
 PREFIX: Final = "/api/v1/"
 SHORT: Final = {PUBLISH.name: "channel", CALL.name: "name"}
-"""The operations that have a short form, and the request field that the path supplies."""
+"""Maps each operation that has a short form to the request field that is taken from the URL path."""
 PARAMETERS_MAX: Final = 100
 TICKET_S: Final = 30.0
 """A ticket's lifetime: long enough to open a connection."""

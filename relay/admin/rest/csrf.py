@@ -18,8 +18,9 @@ def is_cross_origin(request: Request) -> bool:
 
 
 def has_fetch_metadata(request: Request) -> bool:
-    """Return True if a browser would send the headers that ``is_cross_origin`` relies on to this host.
+    """Return True if browsers send fetch metadata headers to this host.
 
-    If it would not, a request from a local address may still have been made by a foreign web page.
+    ``is_cross_origin`` relies on those headers. Without them, even a request from a local address may have been made by
+    a foreign web page.
     """
     return origin.gets_fetch_site(request.get(b"host") or b"")

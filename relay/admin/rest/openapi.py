@@ -77,7 +77,8 @@ def document(short: Mapping[str, str]) -> bytes:
     Streaming operations are omitted, because OpenAPI 3.1 cannot describe them.
 
     Args:
-        short: The operations that have a short form, and the request field that the path supplies.
+        short: The operations that also have a short URL, such as ``publish/CHANNEL``. Each maps to the request field
+            that is taken from the URL path.
     """
     rows = [each for each in OPERATIONS.values() if not each.follows]
     types = [*(each.request for each in rows), *(each.reply for each in rows), Problem, Listener]

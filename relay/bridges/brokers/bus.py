@@ -16,7 +16,7 @@ from relay.config.bridges import Bus as BusConfig
 POLL_INTERVAL_S: Final = 0.5
 CHECK_S: Final = 0.1
 ACKNOWLEDGE_S: Final = 0.01
-"""Delay before acknowledging received data, unless an outgoing frame has acknowledged it by then."""
+"""How long to wait before acknowledging received data. An outgoing frame may acknowledge it sooner."""
 RETRY_S: Final = (0.05, 0.5)
 
 

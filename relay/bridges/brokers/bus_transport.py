@@ -170,7 +170,10 @@ class BusTransport:
     # ---
 
     def _link_for(self, node: int, yours: int, mine: int) -> BusPeer | None:
-        """Find or create the link for a packet with these link numbers. Return None if there are too many peers."""
+        """Find or create the link that a packet's ``mine`` and ``yours`` numbers identify.
+
+        Return None if there are too many peers.
+        """
         link = self._links.get(node)
         if link is not None and yours <= link.yours:
             return link

@@ -55,7 +55,7 @@ async def connect(site: ConnectionParams, protocol: Any, tls: bool = True) -> No
 class WorkerThread:
     """Runs blocking functions one at a time in a dedicated thread.
 
-    It is a daemon thread, because a library may block on a broker for longer than shutdown may take.
+    It is a daemon thread, so that a library that is blocked on a broker cannot delay shutdown.
     """
 
     def __init__(self, reactor: Any, name: str) -> None:
@@ -64,7 +64,10 @@ class WorkerThread:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def call(self, function: Callable[[], T], last: bool = False) -> Deferred[T]:
-        """Run ``function`` in the thread, which then exits if ``last`` is true. Cancelling only stops the wait."""
+        """Run ``function`` in the thread. If ``last`` is true, the thread exits afterwards.
+
+        Cancelling stops the wait for the result, but does not interrupt the function.
+        """
         result: Deferred[T] = Deferred()
         self._work.put((function, result, last))
         if self._thread.ident is None:

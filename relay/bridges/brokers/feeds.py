@@ -1,4 +1,7 @@
-"""The ``Feed`` implementations that supply a sink: an outbox for publications and events, or a relay queue."""
+"""Feeds, which supply the records that a sink writes to a broker.
+
+Publications and events are read from an outbox, and queue messages from a relay queue.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,8 @@ class OutboxFeed:
         self._group: OutboxBatch | None = None
 
     def take(self, record: BrokerRecord, at_ms: int, client: str) -> None:
-        """Store a record until the broker confirms it, charging it to the outbox share of ``client``."""
+        """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox's capacity.
+        """
         self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
     def next(self) -> list[BrokerRecord]:
@@ -57,8 +61,8 @@ class OutboxFeed:
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """Record the results of a batch.
 
-        If a record must be retried, the records that follow it are sent again afterwards to keep their order, even if
-        the broker accepted them.
+        If a record must be retried, the records that follow it are sent again too, even if the broker accepted them.
+        This preserves their order.
         """
         group, self._group = self._group, None
         assert group is not None
@@ -82,9 +86,10 @@ class OutboxFeed:
 
 
 class QueueFeed:
-    """Feeds a sink by consuming a queue, while the broker is connected and this node leads the queue.
+    """Feeds a sink by consuming a queue.
 
-    ``ring`` is called whenever a message arrives.
+    It consumes only while the broker is connected and this node is the queue's leader. ``ring`` is called whenever a
+    message arrives.
     """
 
     def __init__(

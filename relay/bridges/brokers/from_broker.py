@@ -50,9 +50,10 @@ class RecordImporter:
         self._user = Template(config.user, IN_SOURCES)
 
     def take(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
-        """Deliver a record, deduplicating by its ID if ``keyed`` is true.
+        """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
 
-        Return a Deferred if the message has to be stored, otherwise None. Raises, or fails with, ``RelayError``.
+        Return a Deferred if the message has to be stored, otherwise None. Errors are ``RelayError``, and are either
+        raised or reported through the Deferred.
         """
         config = self._config
         facts = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
@@ -105,7 +106,7 @@ class RecordImporter:
         """Derive an idempotency key from the source name and the record ID.
 
         The source name is included because two sources may route the same record to one destination. The result cannot
-        collide with a client's queue key, because those always contain a newline.
+        collide with the key of a message that a client enqueued, because such keys always contain a newline.
         """
         return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
 

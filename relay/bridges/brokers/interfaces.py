@@ -19,7 +19,7 @@ IDLE_S: Final = 1.0
 ALL: Final = 0
 """The broadcast address on a bus."""
 ORIGIN: Final = "relay-origin"
-"""The header that carries the ``group`` of the bridge that wrote a record."""
+"""The header that identifies the bridge that wrote a record. Its value is the bridge's ``group`` setting."""
 ID: Final = "relay-id"
 """The header that carries a record's ID, which stays the same across retries."""
 CONTENT_TYPE: Final = "content-type"
@@ -76,12 +76,12 @@ class ConnectionParams:
 
     @property
     def shared_name(self) -> str:
-        """The route's name in the broker, shared by all nodes."""
+        """The name that all nodes use for this route in the broker."""
         return f"{self.broker.group}-{self.name}"
 
     @property
     def own_name(self) -> str:
-        """The route's name in the broker for this node alone."""
+        """The name that only this node uses for this route in the broker."""
         return f"{self.shared_name}-{self.node}"
 
     @property
@@ -118,7 +118,10 @@ class IWriter(IBrokerConnection):
     """Writes records to a broker, in order per topic and key. Constructed as ``Writer(site, route)``."""
 
     def write(records: Sequence[BrokerRecord]) -> Awaitable[list[RecordRejection | None]]:
-        """Write records, returning None for each one confirmed. An empty batch only checks the connection."""
+        """Write records and return a result for each: None if it was confirmed, or else its rejection.
+
+        An empty batch only checks the connection.
+        """
 
 
 class IBus(IBrokerConnection):
@@ -129,7 +132,7 @@ class IBus(IBrokerConnection):
     """
 
     def say(to: int, packet: bytes) -> None:
-        """Send a packet of up to ``bus_transport.PACKET_BYTES_MAX`` while the bus is open. This never fails."""
+        """Send a packet of up to ``bus_transport.PACKET_BYTES_MAX`` bytes. The bus must be open. This never fails."""
 
     def check() -> None:
         """Raise ``BrokerError`` if the connection is known to be lost."""

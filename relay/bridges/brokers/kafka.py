@@ -284,7 +284,10 @@ class Writer(_Client):
 
 @implementer(IBus)
 class Bus(_Client):
-    """A bus on the single-partition topic ``GROUP-bus``. All nodes tail it, and the key names the recipient."""
+    """A bus on the single-partition topic ``GROUP-bus``.
+
+    Every node reads the whole topic. The key of a record names its recipient.
+    """
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         super().__init__(site)

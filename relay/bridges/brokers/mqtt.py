@@ -75,7 +75,10 @@ class _Connection:
         self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
 
     async def open(self, session: Any) -> None:
-        """Connect. With CONNECT properties in ``session``, resume the previous session; with None, start clean."""
+        """Connect to the broker.
+
+        If ``session`` holds CONNECT properties, resume the previous session. If it is None, start a clean session.
+        """
         client, broker = self.client, self._params.broker
         if broker.username:
             client.username_pw_set(broker.username, str(broker.password))

@@ -59,7 +59,10 @@ def _answer(came: NatsMessage, nobody: str) -> _Answer:
 
 @implementer(IReader)
 class Reader:
-    """Reads through the durable JetStream pull consumer ``GROUP-SOURCE``, or a core queue group of that name."""
+    """Reads from NATS under the name ``GROUP-SOURCE``.
+
+    With JetStream, that is the name of a durable pull consumer. With core NATS, it is the name of a queue group.
+    """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._params = site

@@ -85,7 +85,10 @@ class _Connection(Protocol):
             self._params.reactor.callLater(0.1, self._abort)
 
     def _abort(self) -> None:
-        """Abort if still open, in case the server has stopped reading. Twisted cannot abort a closed TLS transport."""
+        """Abort the connection if it is still open, in case the server has stopped reading.
+
+        The check is needed because Twisted cannot abort a closed TLS transport.
+        """
         line: Any = self.transport
         if line is not None:
             line.abortConnection()
@@ -118,7 +121,11 @@ class _Connection(Protocol):
 
 @implementer(IReader)
 class Reader:
-    """Consumes the queue ``topic`` or, with an exchange, the durable queue ``GROUP-SOURCE`` bound to it."""
+    """Consumes a RabbitMQ queue.
+
+    If an exchange is configured, this is the durable queue ``GROUP-SOURCE``, which is bound to that exchange. Otherwise
+    ``topic`` names the queue.
+    """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._name = site.shared_name

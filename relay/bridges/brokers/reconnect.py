@@ -155,7 +155,10 @@ class Wakeup:
         self._rung = False
 
     def wait(self) -> Deferred[None]:
-        """Return a Deferred that fires once ``ring`` has been called since ``clear``, or after ``IDLE_S``."""
+        """Return a Deferred that fires when there is work to do, or after ``IDLE_S`` at the latest.
+
+        There is work to do if ``ring`` has been called since the last ``clear``.
+        """
         waiting: Deferred[None] = Deferred(lambda _: call.cancel())
         call = self._call = self._clock.callLater(0 if self._rung else IDLE_S, waiting.callback, None)
         return waiting

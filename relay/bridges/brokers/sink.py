@@ -14,7 +14,10 @@ from relay.core.metrics import DeliveryCounts
 WHY_CHARS_MAX: Final = 500
 TOPIC_CHARS_MAX: Final = 1000
 UNSENDABLE: Final = "relay-error"
-"""The header that explains why a record is a dead letter. It is set in advance on records that have no topic."""
+"""The header that explains why a record is a dead letter.
+
+If no topic could be built for a record, the header is already set when the record reaches the sink.
+"""
 _PLAIN: Final = re.compile(r"(?i)(?!nats-|x-|b?cc\Z)[a-z0-9_.-]{1,128}", re.ASCII).fullmatch
 """Matches the header names that are safe to forward.
 
@@ -30,7 +33,11 @@ class Feed(Protocol):
         """Return the next batch, which may be empty."""
 
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
-        """Record each record's rejection (None for success), and whether it went to the dead-letter topic."""
+        """Record the results of a batch.
+
+        Each record has a rejection, which is None on success, and a flag that says whether it went to the dead-letter
+        topic.
+        """
 
     def interrupt(self) -> None:
         """Requeue the in-flight batch after a lost connection, without counting it as a failed attempt."""

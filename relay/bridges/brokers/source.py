@@ -1,8 +1,8 @@
 """Reads messages from a broker into relay, and acknowledges each batch once relay has stored all of it.
 
-A record that fails temporarily (a full or unavailable store) is retried with backoff indefinitely, while the broker
-holds the rest. One that fails permanently (a bad name or size) goes to the dead-letter topic, or is counted and
-dropped.
+A record may fail temporarily, because the store is full or unavailable. It is then retried indefinitely with backoff,
+and later records wait in the broker. A record that fails permanently, because of a bad name or size, goes to the
+dead-letter topic or is counted and dropped.
 """
 
 from __future__ import annotations

@@ -46,7 +46,8 @@ class RecordExporter:
     def published(self, realm: str, event: Message) -> BrokerRecord | None:
         """Convert a publication, or return None if this sink should skip it.
 
-        Publications with a restricted audience are skipped, as are those that came from the destination topic.
+        A publication is skipped if it is meant for only some subscribers, or if it was read from the same topic that it
+        would be written to.
         """
         config = self._config
         if realm != config.realm or event.name.startswith("$") or not names.matches(config.channel, event.name):
@@ -103,7 +104,10 @@ class RecordExporter:
         return record
 
     def _checked(self, topic: str) -> str:
-        """Validate a topic. Brokers reserve the prefixes ``$`` and ``_``, so message data may not supply them."""
+        """Validate a topic.
+
+        Brokers reserve topics that start with ``$`` or ``_``, so such a prefix must not come from a message's data.
+        """
         if topic.startswith(("$", "_")) and self._config.topic.startswith("{"):
             raise errors.BadName(f"the topic {topic!r} is reserved by the broker")
         if not topic.isprintable() or len(topic.encode()) > TOPIC_BYTES_MAX:

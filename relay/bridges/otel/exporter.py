@@ -76,9 +76,9 @@ class Exporter(SpanExporter):
 
 
 class BoundedSpanProcessor(BatchSpanProcessor):
-    """A batch processor that drops and counts spans when its queue is full, calling ``full`` for each.
+    """A batch processor that drops and counts spans when its queue is full.
 
-    The SDK's own processor would log every dropped span.
+    It calls ``full`` for each dropped span. The SDK's own processor would log every one.
     """
 
     def __init__(self, exporter: Exporter, spans_max: int, full: Callable[[], None]) -> None:

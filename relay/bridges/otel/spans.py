@@ -98,7 +98,7 @@ class SpanRecorder(MessageObserver):
         self._gap = self._next_gap()
         """The number of untraced messages to let pass before the next new trace is started."""
         self._open: dict[str, MessageSpan] = {}
-        """Open spans by the ``traceparent`` that their message carries, oldest first."""
+        """The open spans, oldest first. The key is the ``traceparent`` that the span's message carries."""
         self._asked: dict[tuple[Session, int], str] = {}
         """The ``traceparent`` of each span that awaits a response, by session and ``seq``."""
         self._unanswered: deque[str] = deque()
@@ -233,7 +233,10 @@ class SpanRecorder(MessageObserver):
         return (span, _written(place)) if span.is_recording() else None
 
     def posting(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
-        """Start a span for a webhook request, as a child of the first sampled event with links to the others."""
+        """Start a span for a webhook request.
+
+        Its parent is the span of the first sampled event in the request. It has links to the other sampled events.
+        """
         found = dict.fromkeys(msgspec.json.decode(each, type=WebhookTraceContext).traceparent for each in events)
         parents = [each for each in map(read_parent, found) if each is not None and each.sampled]
         if not parents or not self._take_budget():
@@ -255,7 +258,10 @@ class SpanRecorder(MessageObserver):
         return True
 
     def _next_gap(self) -> float:
-        """Pick a random gap that averages ``one_in``, so that periodic traffic is sampled too."""
+        """Choose how many messages to skip before the next trace.
+
+        The number averages ``one_in``. It is random so that periodic traffic is sampled evenly.
+        """
         one_in = self._config.one_in
         return 1 + int(self._random() * (2 * one_in - 1)) if one_in else math.inf
 

@@ -19,7 +19,7 @@ def client_of(user: str, session: str) -> str:
 
 
 def sender_of(message: Message) -> str:
-    """Return the share key of the client that sent ``message``."""
+    """Return the key under which the usage of ``message``'s sender is counted."""
     return "" if message.sender is None else client_of(message.sender.user, message.sender.session)
 
 

@@ -42,9 +42,10 @@ LOAD_MAX: Final = 500
 RELOAD_S: Final = 5.0
 """Delay before retrying a failed read from the store."""
 FAILURES_MAX: Final = 3
-"""The number of failures, other than rejections, after which a batch is split.
+"""The number of failures after which a batch is split. Rejections by the receiver are not counted.
 
-It is split only if other batches were delivered in the meantime, which suggests that one of its events is at fault.
+The batch is split only if other batches were delivered in the meantime, which suggests that one of its events is at
+fault.
 """
 
 
@@ -97,7 +98,7 @@ class OutboxUsage:
         self._counts = counts
 
     def takes(self, entry: OutboxEntry, config: Destination) -> bool:
-        """Return whether ``entry`` fits within the limits and within its client's share of them."""
+        """Return whether ``entry`` fits within both the outbox's limits and its client's share of those limits."""
         return not (
             self._counts.waiting >= config.pending_max
             or self.bytes.held + entry.size > config.pending_bytes_max

@@ -50,11 +50,11 @@ class OutboxEntry:
 
 
 class OutboxBatch(TimerEntry):
-    """The events sent in one request. It is also the timer for their retry.
+    """The events sent in one request. The batch also serves as its own retry timer.
 
     Attributes:
         failures: Failed attempts since the batch was formed.
-        mark: The outbox's count of delivered events at the first failure.
+        mark: The number of events that the outbox had delivered when this batch first failed.
     """
 
     __slots__ = ("_due", "entries", "failures", "mark")
@@ -122,7 +122,7 @@ class OutboxPartitions:
     def cut(self, entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
         """Split a batch's events into two parts that share no partition.
 
-        If all are in one partition, return only the first half and put the rest back.
+        If all the events are in one partition, return only the first half. The rest go back into the partition.
         """
         names = list(dict.fromkeys(each.lane for each in entries))
         if len(names) == 1:

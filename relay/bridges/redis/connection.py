@@ -40,7 +40,10 @@ class RedisCredentials:
 
 
 class OutageLog:
-    """Logs outages of the Redis at ``where``: once when the first connection fails, and once when all recover."""
+    """Logs outages of the Redis server at ``where``.
+
+    Several connections share one log. It reports when the first of them fails, and again when all have recovered.
+    """
 
     def __init__(self, where: str) -> None:
         self.where = where

@@ -6,8 +6,9 @@
                                                      │
     each node ◀── publications in offset order ──────┘
 
-An acknowledged publication is in the primary's memory. A restarted Redis or a promoted replica may have lost some, so
-the server's run ID is part of every epoch. A client that resumes against a different run receives ``recovered: false``.
+An acknowledged publication is only known to be in the primary's memory, so it may be lost if Redis restarts or a
+replica is promoted. To reveal this, the Redis server's run ID is part of every epoch (the ID of a channel's log). A
+client that resumes after the run ID has changed receives ``recovered: false``.
 """
 
 from __future__ import annotations
@@ -151,7 +152,7 @@ class RedisHistory:
         ).addCallbacks(found, failed)  # fmt: skip
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Delete a channel with its epoch, so that the next publication starts a new one."""
+        """Delete a channel's history and its epoch. The next publication starts a new epoch."""
         name = f"{self._names}{realm}\0{channel}"
         self._connection.ask("EVAL", PURGE, 0, name, self._forgotten, _slot(realm, channel)).addCallbacks(
             lambda _: done(None), lambda failure: done(_error_of(failure))

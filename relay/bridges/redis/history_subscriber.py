@@ -24,7 +24,7 @@ Place = tuple[str, str]
 CHANNELS_MAX: Final = 10_000
 """The maximum number of channels whose last delivered offset is remembered.
 
-After a reconnect, any other channel fetches the publications made since the time of the disconnect.
+After a reconnect, a channel without a remembered offset is caught up by time, starting from the disconnect.
 """
 HELD_MAX: Final = 1000
 READS_MAX: Final = 32
@@ -151,5 +151,5 @@ class RedisHistorySubscriber:
 
 
 def _log(epoch: str) -> str:
-    """Return the part of an epoch that identifies the channel's log, which survives a Redis restart."""
+    """Return the part of an epoch that identifies the channel's log. This part stays the same when Redis restarts."""
     return epoch.partition(".")[0]

@@ -1,6 +1,7 @@
-"""Stores users' last-seen times in a shared Redis, as a sorted set per realm, so that they outlive any node.
+"""Stores users' last-seen times in a shared Redis, so that they outlive any node. Each realm has one sorted set.
 
-Each node also writes them to its own store, and falls back to that while Redis is unavailable. The later time wins.
+Each node also writes the times to its own store, which it relies on while Redis is unavailable. If the two disagree,
+the later time wins.
 """
 
 from __future__ import annotations

@@ -308,7 +308,7 @@ class RedisTransport:
             self._receiver.linked(node)
 
     def _unlink(self, node: int, ear: str) -> None:
-        """Take the link down if the peer's inbox is still ``ear``."""
+        """Take the link down, unless the peer's inbox name has changed from ``ear`` in the meantime."""
         peer = self._peers.get(node)
         if peer is not None and peer.ear == ear and peer.up:
             peer.up = False
@@ -317,7 +317,7 @@ class RedisTransport:
                 self._receiver.unlinked(node)
 
     def _look(self) -> None:
-        """Send a heartbeat, reconnect if our own have stopped arriving, and drop silent peers."""
+        """Send a heartbeat and drop silent peers. Reconnect if this node has stopped receiving its own heartbeats."""
         now = self._clock.seconds()
         if now - self._echo_at > self._silent_s:
             for connection in (self._mouth, self._ear.connection):

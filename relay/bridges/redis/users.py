@@ -95,7 +95,10 @@ class RedisUserDirectory:
     # --- passwords --------------------------------------------------------------------------------------------------
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity | None] | None:
-        """Check the password of a hello that names a user. Return None if it has no user, or only a token."""
+        """Check the password in a client's handshake.
+
+        Return None if the handshake names no user, or if its only credential is a token.
+        """
         if not self._config.auth_prefix or not hello.user or (hello.token and not hello.password):
             return None
         if not hello.password:
@@ -166,7 +169,7 @@ class RedisUserDirectory:
             self._take(user, dict(zip(texts[::2], texts[1::2], strict=True)))
 
     def _take(self, user: str, channels: dict[str, str]) -> None:
-        """Update the user's memberships to match ``channels``, leaving those granted by other code alone."""
+        """Update the user's memberships to match ``channels``. Memberships that did not come from Redis are kept."""
         known = self._known.get(user)
         if known is None or known.channels == channels:
             return

@@ -27,7 +27,10 @@ Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchR
 
 ERROR_BODY_BYTES_MAX: Final = 200
 IDLE_TIMEOUT_S: Final = 1.0
-"""Idle timeout. It is shorter than any typical server's, so a server does not close a connection as we reuse it."""
+"""How long an idle connection is kept.
+
+This is shorter than a typical server's timeout, so the server will not close a connection just as it is reused.
+"""
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
 
@@ -74,7 +77,10 @@ class RegistryHttpClient:
 
 
 def blocking(section: Registry) -> Send:
-    """Return a ``Send`` that blocks instead of suspending. It too ignores proxies and does not follow redirects."""
+    """Return a blocking ``Send`` function.
+
+    Like ``RegistryHttpClient``, it ignores proxies and does not follow redirects.
+    """
 
     async def send(method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         texts = {name.decode(): value.decode() for name, value in headers.items()}
@@ -104,7 +110,10 @@ class RegistryServers:
     async def ask(
         self, method: bytes, path: str, headers: dict[bytes, bytes], body: object = None, also: Sequence[int] = ()
     ) -> FetchResponse:
-        """Send ``body`` as JSON and return the response. Raises ``Unavailable`` unless it is 200 or in ``also``."""
+        """Send ``body`` as JSON and return the response.
+
+        Raises ``Unavailable`` unless the status is 200 or is listed in ``also``.
+        """
         url = self._urls[0]
         try:
             answer = await self._send(method, url + path, headers, None if body is None else msgspec.json.encode(body))

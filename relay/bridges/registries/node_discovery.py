@@ -18,7 +18,7 @@ from relay.errors import Unavailable
 from relay.interfaces import IRegistry
 
 RENEWALS: Final = 4
-"""Renewals per ``ttl_s``, so that some can fail without the registration expiring."""
+"""The number of renewals per ``ttl_s``. There are several, so that one failure does not end the registration."""
 
 
 @implementer(IRegistry)

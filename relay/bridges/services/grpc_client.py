@@ -61,7 +61,10 @@ class _Call:
 
 
 class _Draining(H2ConnectionStateMachine):
-    """Ignores GOAWAY, after which h2 would reject all frames, although a draining server still sends responses."""
+    """Makes h2 ignore GOAWAY frames.
+
+    A draining server still sends responses after its GOAWAY, but h2 would reject them.
+    """
 
     def process_input(self, input_: ConnectionInputs) -> list[events.Event]:
         """Process any input except a received GOAWAY."""
@@ -247,8 +250,9 @@ class GrpcServiceClient:
     async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         """Make a call, retrying with backoff while the server declines to process it.
 
-        A server counts a stream until its handler exits, which may be after the response, and many servers recycle
-        connections periodically. Neither means that it is unhealthy.
+        A healthy server may decline for two reasons. It may still count a finished call against its stream limit,
+        because a handler can exit after sending its response. Or it may be replacing the connection, as many servers do
+        periodically.
         """
         backoff = Backoff(AGAIN_S)
         while True:

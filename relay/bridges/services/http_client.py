@@ -1,4 +1,7 @@
-"""Forwards calls as HTTP POST requests. The response body is the reply, and codecs map to media types."""
+"""Forwards calls as HTTP POST requests.
+
+The response body becomes the reply. A message's codec is sent and received as the HTTP media type.
+"""
 
 from __future__ import annotations
 

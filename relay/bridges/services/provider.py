@@ -181,8 +181,9 @@ class ServiceProvider:
 
 
 def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
-    """Build the headers that identify the caller and the trace. Names are percent-encoded, because they may contain any
-    character.
+    """Build the headers that identify the caller and the trace.
+
+    The realm, user and session are percent-encoded, because they may contain any character.
     """
     said = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
     found = {name: quote(value, safe="@:").encode() for name, value in said.items()}
