@@ -32,9 +32,10 @@ ROUNDS_MAX: Final = 10_000
 
 
 class ReadyBatcher:
-    """Runs the marked replicas and flushes their output. It implements ``ReplicaHost`` and ``SnapshotHost``.
+    """Runs the replicas that are marked as having pending work, and flushes their output.
 
-    No more work is done once it has failed or is ``closed``.
+    It implements ``ReplicaHost`` and ``SnapshotHost``. It does no more work after ``fail`` is called or ``closed`` is
+    set.
     """
 
     def __init__(

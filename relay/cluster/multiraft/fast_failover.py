@@ -31,7 +31,7 @@ class FastFailover:
         self.started = 0
 
     def leader_lost(self, node: int, replicas: Iterable[Replica]) -> None:
-        """Start elections in those of ``replicas`` that ``node`` was leading."""
+        """Start an election in each group of ``replicas`` whose leader was ``node``."""
         ticks, options = self._host.ticks, self._host.options
         if ticks - self._last.get(node, -options.election_ticks) < options.election_ticks:
             return

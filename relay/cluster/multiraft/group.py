@@ -209,7 +209,10 @@ class RaftGroup:
             self._change(ConfChange(REMOVE_NODE, node), done)
 
     def take_snapshot(self, done: Done) -> None:
-        """Take a snapshot now, and compact the log up to the older of the two retained snapshots."""
+        """Take a snapshot now, and compact the log.
+
+        Two snapshots are retained. The log is compacted only up to the older one.
+        """
         self._snapshots.taking.take(done)
 
     def _change(self, change: ConfChange, done: Done) -> None:

@@ -93,11 +93,16 @@ class Snapshots(Protocol):
         """Open a snapshot. Raises FileNotFoundError, or the store's own error if it is corrupt."""
 
     def oldest_kept(self, group: int) -> int:
-        """Return the index up to which the log may be compacted, or 0 if there are fewer than two snapshots."""
+        """Return the index up to which the log may be compacted.
+
+        Return 0 if the group has fewer than two snapshots.
+        """
 
 
 Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], object]], object]
-"""``background(work, done)`` runs blocking ``work`` off the reactor thread, then calls ``done(result, error)`` on it.
+"""A function that runs blocking work in the background.
+
+``background(work, done)`` runs ``work`` in another thread, then calls ``done(result, error)`` in the reactor thread.
 Jobs run in submission order, which keeps the chunks of a snapshot in order.
 """
 

@@ -1,8 +1,9 @@
 """Balances Raft leadership across nodes, and transfers it away before shutdown or when the disk is full.
 
 A node's fair share is the number of groups divided by the number of reachable nodes, rounded up. At each check, a node
-that leads more transfers some to fully caught-up voters that lead fewer. A voter that did not keep an earlier transfer
-is tried last, because its disk may be full.
+that leads more than its share hands some groups over. It chooses voters that are fully caught up and lead fewer groups
+than their share. If a voter was given a group earlier but did not remain its leader, it is tried last, because its disk
+may be full.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class LeaderBalancer:
         self._retire_some()
 
     def relieve(self) -> None:
-        """Transfer all leaderships because the log is full, which would otherwise block every write to those groups."""
+        """Hand over every group that this node leads, because its log is full.
+
+        A leader with a full log would block every write to its groups.
+        """
         for number, replica in self._replicas.items():
             if replica.raw.raft.lead_transferee == NONE and self._can_give(replica):
                 self._groups[number].transfer(0, self._handed_over)

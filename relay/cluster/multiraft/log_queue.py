@@ -1,11 +1,13 @@
 """Batches the log writes of all Raft groups into one ordered submission per reactor iteration.
 
-The Raft core relies on its entries being written, so a submission that a full log rejects stays queued. It is retried
-on every tick and whenever a write completes. Meanwhile ``blocked`` is set and the node appends no proposals. A
-follower's queue is bounded by the leader's in-flight window, because it acknowledges nothing.
+The Raft core assumes that its entries will be written. If the log is full and rejects a submission, the submission
+therefore stays queued. It is retried on every tick and whenever a write completes. Meanwhile ``blocked`` is set and the
+node appends no proposals. On a follower the queue is still bounded: the follower acknowledges nothing, so the leader
+stops sending once its in-flight window is full.
 
-A response is released once all earlier writes are durable. A change to the commit index alone need not be durable, so
-it costs no fdatasync: its responses go out with the writes in flight, or immediately if there are none.
+A write may carry Raft responses, which are sent once all earlier writes are durable. A write that changes only the
+commit index need not be durable, so it costs no fdatasync. Its responses are sent when the writes in flight finish, or
+immediately if there are none.
 """
 
 from __future__ import annotations
@@ -57,7 +59,11 @@ class LogQueue:
         return len(self._waiting) > 0
 
     def add(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
-        """Queue ``write``. ``appended`` is called once every ``must_sync`` write up to this one is durable."""
+        """Queue ``write``.
+
+        ``replica.appended`` is called once this write and all earlier ones are durable. It does not wait for writes
+        that were queued without ``must_sync``.
+        """
         waiting = self._waiting
         submission = waiting[-1] if waiting else None
         exclusive = must_sync and bool(message.entries or message.snapshot)

@@ -71,10 +71,11 @@ class MultiRaft:
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def add(self, number: int, machine: IStateMachine, *, voters: tuple[int, ...] = ()) -> RaftGroup:
-        """Add a group, once the writes from :func:`relay.cluster.multiraft.startup.prepare` are durable.
+        """Add a Raft group to this node.
 
-        This blocks while it reads a snapshot. ``voters`` are the configured voters, which are checked against the log.
-        Raises Conflict or ConfigError.
+        The writes from :func:`relay.cluster.multiraft.startup.prepare` must already be durable. This blocks while it
+        reads a snapshot. ``voters`` are the configured voters, which are checked against the log. Raises Conflict or
+        ConfigError.
         """
         if number in self.groups:
             raise Conflict(f"group {number} was already added")
@@ -151,7 +152,7 @@ class MultiRaft:
             turn.fail(error)
 
     def _free_log_space(self) -> None:
-        """Free disk space by snapshotting the groups that pin the oldest log segment."""
+        """Take snapshots of the groups that keep the oldest log segment from being deleted, to free disk space."""
         for number in self.turn.stores.log.holding_oldest():
             if number in self.snapshots:
                 self.snapshots[number].taking.take()

@@ -1,8 +1,8 @@
 """Batches the outgoing Raft messages of all groups into a few frames per peer node.
 
-Each flush sends one frame of votes and acknowledgements, one of heartbeats, one of heartbeat responses, and as few
-frames of appends as ``frame_bytes_max`` allows. The first three are urgent and overtake queued appends and snapshots.
-Appends stay in order with each other, which is all that the Raft core needs.
+Each flush sends up to three urgent frames: one of votes and acknowledgements, one of heartbeats, and one of heartbeat
+responses. These overtake queued appends and snapshots. The appends are packed into as few frames as ``frame_bytes_max``
+allows. They stay in order with each other, which is all that the Raft core needs.
 """
 
 from __future__ import annotations

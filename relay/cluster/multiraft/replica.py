@@ -159,7 +159,7 @@ class Replica:
         self.host.mark(self)
 
     def receive_beat(self, node: int, beat: Heartbeat) -> None:
-        """Handle a heartbeat, and go quiet if it is flagged as the last one."""
+        """Handle a heartbeat. If it is flagged as the last one because the group is idle, stop ticking."""
         raft = self.raw.raft
         if self.quiet:
             if beat.quiet and beat.term == raft.term and node == raft.lead:
@@ -174,7 +174,7 @@ class Replica:
             self._rest()
 
     def receive_beat_back(self, node: int, beat: HeartbeatResponse) -> None:
-        """Handle a heartbeat response. The response to a quiet group's last heartbeat is ignored."""
+        """Handle a heartbeat response, unless it answers the final heartbeat of an idle group."""
         if self.quiet and beat.term <= self.raw.raft.term:
             return
         message = Message(
@@ -183,7 +183,7 @@ class Replica:
         self.receive(message)
 
     def receive_propose(self, node: int, frame: Propose) -> None:
-        """Append commands that another member forwarded to this leader, at most once each."""
+        """Append the commands that another member forwarded to this leader. Duplicates are skipped."""
         if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):
             return
         index = 0

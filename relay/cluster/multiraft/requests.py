@@ -34,7 +34,7 @@ Outcome = tuple[Done, Any, RelayError | None]
 
 OVERWRITTEN: Final = "another leader's entry took its place"
 BOOTS_MAX: Final = 8
-"""How many runs of each node's process are remembered in order to deduplicate the proposals that it forwards."""
+"""The number of process lifetimes to remember per node, for deduplicating forwarded proposals."""
 
 
 class ProposalBlock:
@@ -138,7 +138,10 @@ class Proposals:
         self._outcomes.extend(zip(dones, repeat(None), repeat(error)))
 
     def applied(self, entries: Sequence[Entry], results: Sequence[object]) -> None:
-        """Complete the proposals that the applied ``entries`` decide. ``results`` has one item per entry."""
+        """Complete the proposals whose outcome is known now that ``entries`` have been applied.
+
+        ``results`` has one item per entry.
+        """
         blocks = self._placed
         if not blocks:
             return
@@ -178,13 +181,16 @@ class Proposals:
                 self._placed.appendleft(ProposalBlock(index + 1, block.term, block.dones[count:], block.tick))
 
     def lost(self, node: int) -> None:
-        """Fail the proposals forwarded on the lost link to ``node``, with an unknown outcome."""
+        """Handle the loss of the link to ``node``: proposals forwarded on it fail with an unknown outcome."""
         for number in [each for each, (to, _, _) in self._forwarded.items() if to == node]:
             dones = self._forwarded.pop(number)[1]
             self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))
 
     def led_by(self, leader: int) -> None:
-        """Fail the proposals forwarded to earlier leaders, which may have appended them without responding."""
+        """Fail the proposals that were forwarded to an earlier leader.
+
+        That leader may have appended them without responding.
+        """
         for number in [each for each, (to, _, _) in self._forwarded.items() if to != leader]:
             dones = self._forwarded.pop(number)[1]
             self.fail(dones, Unavailable("the leader was replaced before it answered", outcome="unknown"))
@@ -237,9 +243,10 @@ class PendingReads:
         self.count += 1
 
     def ask(self, tick: int, again_ticks: int) -> bytes | None:
-        """Return the context for a new ReadIndex request, or None if no read is waiting or a request is in flight.
+        """Return the context for a new ReadIndex request.
 
-        A request with no response after ``again_ticks`` is repeated, and includes the reads that arrived since.
+        Return None if no read is waiting, or if a request is already in flight. A request that has no response after
+        ``again_ticks`` is repeated. The repeat also covers the reads that have arrived in the meantime.
         """
         if self._asked:
             if tick - self._asked_tick < again_ticks:
@@ -321,7 +328,10 @@ class PendingConfChanges:
         self._transfers.append((until, node, done))
 
     def applied(self, entry: Entry, members: ConfState | None) -> None:
-        """Complete the changes that ``entry`` decides. ``members`` is the new configuration, if it changed."""
+        """Complete the changes whose outcome is known now that ``entry`` has been applied.
+
+        ``members`` is the new configuration, if it changed.
+        """
         for change in [each for each in self._changes if each[0] <= entry.index]:
             self._changes.remove(change)
             index, term, done = change

@@ -68,10 +68,10 @@ class GroupStartState:
 
 
 def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> list[Any]:
-    """Return the write, if one is needed, that ties the log to this data directory.
+    """Return the write that records in the log which data directory it belongs to, if that write is needed.
 
     Args:
-        incarnation: The directory's 128-bit incarnation.
+        incarnation: The directory's 128-bit ID.
         used: Whether the directory is recorded as having had a log.
 
     Raises:
@@ -93,7 +93,10 @@ def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> 
 
 
 def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
-    """Return the write, if one is needed, that must be durable before :func:`begin`. Raises ConfigError."""
+    """Return the log write that a group needs before it can start, if any. Raises ConfigError.
+
+    The write must be durable before :func:`begin` is called.
+    """
     log = stores.log.group(number)
     hard_state = log.initial_state()[0]
     first, last = log.first_index(), log.last_index()
@@ -147,8 +150,8 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
 def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *, file: Iterable[int]) -> None:
     """Raise ConfigError unless the voters in the configuration ``file`` agree with the log.
 
-    They may match the restored snapshot or the result of any later change, committed or not, because a node that was
-    down does not know what the others decided in the meantime.
+    The configured voters may match the restored snapshot, or the result of any later membership change. Uncommitted
+    changes count too, because a node that was down does not know what the others decided in the meantime.
     """
     wanted = set(file)
     voters = set(conf_state.voters)

@@ -122,7 +122,10 @@ class Changer:
         return self._finish(auto_leave=False)
 
     def enter_joint(self, auto_leave: bool, changes: Iterable[ConfChangeSingle]) -> tuple[Configuration, Members]:
-        """Make the current voters the outgoing half, and apply ``changes`` to the incoming one (thesis 4.3)."""
+        """Enter a joint configuration, in which both the old and the new voters must agree (thesis 4.3).
+
+        The current voters become ``outgoing``, and ``changes`` are applied to ``incoming``.
+        """
         self._begin()
         if self._outgoing:
             raise BadConfChange("config is already joint")
@@ -133,7 +136,10 @@ class Changer:
         return self._finish(auto_leave)
 
     def leave_joint(self) -> tuple[Configuration, Members]:
-        """Drop the outgoing half (C_new), removing the nodes that are no longer voters or learners."""
+        """Leave the joint configuration, keeping only the new voters (C_new in the thesis).
+
+        Nodes that are no longer voters or learners are removed.
+        """
         self._begin()
         if not self._outgoing:
             raise BadConfChange("can't leave a non-joint config")
@@ -148,7 +154,7 @@ class Changer:
         return self._finish(auto_leave=False)
 
     def adopt(self, result: tuple[Configuration, Members]) -> None:
-        """Make a result the starting point of the next change."""
+        """Use the result of one change as the starting point for the next."""
         self.configuration, self.progress = result
 
     def _begin(self) -> None:

@@ -150,7 +150,10 @@ def hup(r: RaftState, campaign_type: str) -> None:
 
 
 def campaign(r: RaftState, campaign_type: str) -> None:
-    """Request votes or pre-votes. This node's own vote also counts only once it is durable (paper 5.2)."""
+    """Request votes or pre-votes from the other voters.
+
+    This node's vote for itself is counted only once it has been written to disk (paper 5.2).
+    """
     if campaign_type == CAMPAIGN_PRE_ELECTION:
         become_pre_candidate(r)
         request, response, term = MSG_PRE_VOTE, MSG_PRE_VOTE_RESP, r.term + 1
@@ -178,9 +181,10 @@ def campaign(r: RaftState, campaign_type: str) -> None:
 
 
 def handle_vote_request(r: RaftState, m: Message) -> None:
-    """Answer MsgVote or MsgPreVote, granting one vote per term and only to an up-to-date log (paper 5.2, 5.4.1).
+    """Answer MsgVote or MsgPreVote (paper 5.2, 5.4.1).
 
-    Learners vote too, because one may have been promoted without knowing it yet, and its vote may be needed.
+    A node grants one vote per term, and only to a candidate whose log is up to date. Learners vote too: a learner may
+    have been promoted without knowing it yet, and its vote may be needed.
     """
     pre_vote = m.type == MSG_PRE_VOTE
     may_vote = (

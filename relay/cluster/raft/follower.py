@@ -27,7 +27,10 @@ from relay.cluster.raft.types import (
 
 
 def handle_append(r: RaftState, m: Message) -> None:
-    """Handle MsgApp: append, commit and acknowledge, or reject it with a hint of where the logs may match."""
+    """Handle MsgApp by appending its entries, advancing the commit index and sending an acknowledgement.
+
+    If the entries do not fit the log, reject them with a hint of where the two logs may match.
+    """
     if r.role == FOLLOWER:  # fast path: _follow, inlined
         r.election_elapsed = 0
         r.lead = m.from_
@@ -63,7 +66,10 @@ def handle_append(r: RaftState, m: Message) -> None:
 
 
 def handle_heartbeat(r: RaftState, m: Message) -> None:
-    """Handle MsgHeartbeat. Its commit index never exceeds what the leader knows this node has."""
+    """Handle MsgHeartbeat.
+
+    Its commit index is safe to adopt, because the leader caps it at the last entry that this node is known to have.
+    """
     _follow(r, m)
     r.log.commit_to(m.commit)
     r.messages.append(Message(MSG_HEARTBEAT_RESP, m.from_, r.id, r.term, 0, 0, (), 0, NONE, False, 0, m.context))

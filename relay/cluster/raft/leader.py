@@ -143,7 +143,10 @@ def handle_unreachable(r: RaftState, m: Message) -> None:
 
 
 def handle_transfer(r: RaftState, m: Message) -> None:
-    """Handle MsgTransferLeader: bring ``from_`` up to date, then ask it to campaign (thesis 3.10)."""
+    """Handle MsgTransferLeader (thesis 3.10).
+
+    The message's ``from_`` field names the next leader. That node is brought up to date, and then asked to campaign.
+    """
     pr = _progress(r, m)
     if pr is None:
         return

@@ -1,12 +1,12 @@
-"""The Raft log: the stored entries, the unstable tail, and the commit and apply positions.
+"""The Raft log: the stored entries, the entries not yet on disk ("unstable"), and the commit and apply positions.
 
 ::
 
     ── compacted ──┃── applied ── applying ── committed ──────── last
                 first_index
 
-Entries are only appended, possibly replacing a conflicting tail that is not committed. Two logs with the same term at
-an index are identical up to it, so one comparison decides whether an append fits (paper 5.3).
+Entries are only appended, possibly replacing a conflicting tail that is not committed. If two logs have the same term
+at an index, they are identical up to that index. One comparison therefore decides whether an append fits (paper 5.3).
 """
 
 from __future__ import annotations
@@ -228,7 +228,10 @@ class RaftLog:
         return term > self.last_term or (term == self.last_term and index >= self.last_index)
 
     def slice(self, low: int, high: int, size_max: int) -> tuple[Entry, ...]:
-        """Return entries ``low`` to ``high - 1``, within ``size_max`` bytes but at least one. Raises ``Compacted``."""
+        """Return entries ``low`` to ``high - 1``. Raises ``Compacted``.
+
+        The result is limited to ``size_max`` bytes, but the first entry is included even if it is larger.
+        """
         unstable = self.unstable
         offset = unstable.offset
         if low >= offset:
@@ -257,9 +260,10 @@ class RaftLog:
 
 
 def find_conflict_by_term(log: RaftLog, index: int, term: int) -> tuple[int, int]:
-    """Return the index and term of the last entry that is not above ``index`` and ``term``. The term is 0 if unknown.
+    """Find the last entry whose index is at most ``index`` and whose term is at most ``term``.
 
-    Two diverging logs may still match there, so both sides use this to skip whole terms (paper 5.3, end).
+    Return its index and term. The term is 0 if it is unknown. This entry is the latest point at which two diverging
+    logs may still match. Leader and follower both use it to skip whole terms (paper 5.3, end).
     """
     while index > 0:
         try:
@@ -285,7 +289,7 @@ def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entr
 
 
 def _find_conflict(log: RaftLog, logger: Logger, entries: tuple[Entry, ...]) -> int:
-    """Return the index of the first of ``entries`` that the log does not have, or 0 if it has all."""
+    """Return the index of the first entry in ``entries`` that the log lacks, or 0 if it lacks none."""
     for entry in entries:
         if not log.matches(entry.term, entry.index):
             if entry.index <= log.last_index:

@@ -140,7 +140,10 @@ def storage_applied(r: RaftState, index: int, count: int, size: int) -> None:
 
 
 def _judge_term(r: RaftState, m: Message) -> bool:
-    """Adopt a message's later term, or reject an earlier one. Return True if the message needs no more handling."""
+    """Compare a message's term with this node's. Return True if the message needs no more handling.
+
+    The node adopts a later term, and rejects a message from an earlier one.
+    """
     if m.term < r.term:
         _refuse_past(r, m)
         return True

@@ -1,8 +1,9 @@
 """Installs Raft configurations on a running node, from snapshots and from applied membership changes.
 
-A change takes effect when its entry is *applied*, whereas thesis 4.1 uses the moment it is appended. This is safe as
-long as only one change is in progress and no node campaigns with a committed change unapplied. ``pending_conf_index``
-and ``election.hup`` enforce that.
+A change takes effect when its entry is *applied*. In section 4.1 of the Raft thesis, it takes effect when it is
+appended. The difference is safe under two conditions. First, only one change may be in progress, which
+``pending_conf_index`` enforces. Second, a node must apply all committed changes before it campaigns, which
+``election.hup`` enforces.
 """
 
 from __future__ import annotations

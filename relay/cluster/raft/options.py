@@ -44,8 +44,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     The same limit applies separately to reads that wait for the first commit of the term.
     """
     check_quorum: bool = False
-    """Make a leader step down after ``election_tick`` without an active quorum, and make nodes with an active leader
-    ignore vote requests (thesis 6.2, 4.2.3).
+    """Whether to check that a leader is still in contact with a quorum (thesis 6.2, 4.2.3).
+
+    A leader steps down after ``election_tick`` ticks without an active quorum. Nodes that have an active leader ignore
+    vote requests.
     """
     pre_vote: bool = False
     """Run a pre-vote before campaigning, so that a node that was partitioned cannot depose the leader (thesis 9.6)."""

@@ -61,7 +61,7 @@ class Ready(msgspec.Struct, gc=False):
     """The work that the caller must do next. With asynchronous storage writes, only messages and states matter."""
 
     messages: list[Message]
-    """The messages to send, in order for each recipient if the transport can do that."""
+    """The messages to send. If the transport can, it should deliver them to each recipient in order."""
     must_sync: bool = False
     """An fsync is needed: entries, term or vote changed. A commit index alone need not be durable."""
     entries: tuple[Entry, ...] = ()
@@ -118,7 +118,10 @@ class RawNode:
             step(r, Message(MSG_PROP, from_=r.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2 | None) -> None:
-        """Propose a membership change, or None to leave a joint configuration. A refused one becomes an empty entry."""
+        """Propose a membership change. Pass None to leave a joint configuration.
+
+        If the leader refuses the change, it appends an empty entry instead.
+        """
         kind, data = encode_conf_change(change)
         step(self.raft, Message(MSG_PROP, entries=(Entry(kind, data=data),)))
 
@@ -250,7 +253,10 @@ class RawNode:
             r.log.accept_applying(ready.committed_entries[-1].index, entries_size(ready.committed_entries), False)
 
     def _hold_back(self, ready: Ready) -> None:
-        """For synchronous writes, add the responses to the Ready, and hold this node's own for ``advance``."""
+        """Add the responses for other nodes to the Ready, when storage writes are synchronous.
+
+        Responses that this node addressed to itself are saved until ``advance`` is called.
+        """
         r = self.raft
         log = r.log
         if r.messages_after_append:

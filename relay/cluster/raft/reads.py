@@ -9,10 +9,11 @@ from relay.cluster.raft.types import MSG_READ_INDEX_RESP, NONE, READ_ONLY_SAFE, 
 
 
 def handle_read_index(r: RaftState, m: Message) -> None:
-    """Handle MsgReadIndex on the leader, holding it until an entry of this term is committed.
+    """Handle MsgReadIndex on the leader. The read waits until an entry of the current term is committed.
 
-    Before that, the commit index may be lower than what an earlier leader acknowledged (thesis 6.4, step 1). This
-    applies even to a single voter, because voters that were removed may have committed more than it knows.
+    Until then, the commit index may be lower than what an earlier leader acknowledged (thesis 6.4, step 1). Even a
+    single voter must wait, because voters that have since been removed may have committed entries without its
+    knowledge.
     """
     if committed_in_term(r):
         _confirm(r, m)

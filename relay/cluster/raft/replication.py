@@ -116,7 +116,10 @@ def count_applied(r: RaftState, size: int) -> None:
 
 
 def _count_uncommitted(r: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Add to the uncommitted payload, or return False if over the limit. An empty or first payload always fits."""
+    """Add to the count of uncommitted bytes. Return False instead if that would exceed the limit.
+
+    An empty payload is always accepted, and so is any payload while nothing is uncommitted.
+    """
     size = payloads_size(entries)
     total = r.uncommitted_size + size
     if r.uncommitted_size > 0 and size > 0 and total > r.options.uncommitted_size_max:

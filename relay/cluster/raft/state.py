@@ -139,7 +139,10 @@ class RaftState:
         return configuration.conf_state()
 
     def quorum_match(self) -> int:
-        """Return the highest index known to be on a quorum of both halves (paper 5.3)."""
+        """Return the highest index that a quorum is known to have (paper 5.3).
+
+        A joint configuration needs a majority of both the old and the new voters.
+        """
         if self._outgoing_progress:
             return min(_median_match(self._incoming_progress), _median_match(self._outgoing_progress))
         return _median_match(self._incoming_progress)

@@ -20,9 +20,10 @@ class Storage(Protocol):
         """Return the last saved state, which is empty for a new node. Called once, at start-up."""
 
     def entries(self, low: int, high: int, size_max: int) -> Sequence[Entry]:
-        """Return entries ``low`` to ``high - 1``, within ``size_max`` bytes but at least one.
+        """Return entries ``low`` to ``high - 1``.
 
-        Raises :class:`Compacted` or :class:`Unavailable`.
+        The result is limited to ``size_max`` bytes, but the first entry is included even if it is larger. Raises
+        :class:`Compacted` or :class:`Unavailable`.
         """
 
     def term(self, index: int) -> int:

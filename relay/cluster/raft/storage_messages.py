@@ -36,7 +36,10 @@ from relay.cluster.raft.types import (
 def storage_append(
     r: RaftState, entries: tuple[Entry, ...], hard_state: HardState | None, snapshot: Snapshot | None
 ) -> Message | None:
-    """Build the MsgStorageAppend for a Ready, or return None. It need not be durable unless it has responses."""
+    """Build the MsgStorageAppend for a Ready, or return None if none is needed.
+
+    The write has to be synced to disk only if the message carries responses.
+    """
     waiting = tuple(r.messages_after_append)
     if not (entries or hard_state or snapshot or waiting):
         return None
@@ -57,9 +60,10 @@ def storage_append(
 
 
 def storage_append_response(r: RaftState, snapshot: Snapshot | None) -> Message:
-    """Build the MsgStorageAppendResp that tells this node that its pending entries and ``snapshot`` are on disk.
+    """Build the MsgStorageAppendResp for a write.
 
-    The append thread delivers it after the write has been synced.
+    It tells this node that the pending entries and ``snapshot`` are on disk. The append thread delivers it after the
+    write has been synced.
     """
     log = r.log
     tail = bool(log.unstable.entries)

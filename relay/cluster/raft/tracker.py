@@ -168,7 +168,10 @@ class Progress:
             raise RaftInvariantError(f"sending append in unhandled state {PROGRESS_NAMES[self.state]}")
 
     def can_bump_commit(self, index: int) -> bool:
-        """Return whether sending ``index`` could advance the node's commit index, given the entries sent to it."""
+        """Return whether sending ``index`` as the commit index could advance the follower's own.
+
+        The follower can commit only the entries that have been sent to it.
+        """
         return index > self.sent_commit and self.sent_commit < self.next - 1
 
     def maybe_update(self, index: int) -> bool:

@@ -53,7 +53,10 @@ class Unstable:
             self.snapshot_in_progress = True
 
     def stable_to(self, term: int, index: int) -> None:
-        """Discard the entries up to ``(term, index)``. They must be durable, with no pending write to replace them."""
+        """Discard the entries up to ``(term, index)``, which are now durable.
+
+        The caller must ensure that no pending write will replace them.
+        """
         if index < self.offset:
             if self.snapshot is not None and self.snapshot.index == index:
                 say(self._logger, INFO, "entry at index %d matched unstable snapshot; ignoring", index)

@@ -1,7 +1,8 @@
 """Batches outgoing records, sending one frame to each peer node at the end of a reactor iteration.
 
-Interest changes are placed before the messages of the same iteration, so a peer that gets a message from a new
-subscriber can already route a reply to it. They are sent in small steps, and only while the link is not congested.
+A node also tells its peers which channels, users and procedures it has. This is called its *interest*. Interest changes
+are placed before the messages of the same iteration, so a peer that gets a message from a new subscriber can already
+route a reply. Interest changes are sent in small steps, and only while the link is not congested.
 """
 
 from __future__ import annotations

@@ -78,7 +78,7 @@ ERROR: Final = 1
 RESET: Final = 1
 """Marks a HAVE record that replaces all earlier interest."""
 BEGIN: Final = 1
-"""Marks a INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
+"""Marks an INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
 
 ORIGINS_KNOWN_MAX: Final = 20_000
 """The size of the sender cache, which is cleared when it is full."""
@@ -126,9 +126,10 @@ def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
 
 
 def message_record(realm: bytes, message: Message, target: bytes = b"", number: int = 0, op: int = 0) -> bytes:
-    """Encode a record that carries a client message. ``op`` defaults to TARGETED with a ``target``, and EVENT without.
+    """Encode a record that carries a client message.
 
-    Raises ``BadName`` or ``BadBody`` if the message cannot be encoded.
+    ``op`` defaults to TARGETED if there is a ``target``, and to EVENT otherwise. Raises ``BadName`` or ``BadBody`` if
+    the message cannot be encoded.
     """
     sender = message.sender
     origin = bytes((len(realm),)) + realm
@@ -268,7 +269,7 @@ def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str
 class InterestAck(msgspec.Struct, array_like=True, frozen=True):
     """Acknowledges a peer's interest (its channels, users and procedures) up to ``version``.
 
-    The acknowledgement applies only to the run of the peer's process, and the link, that it names.
+    The acknowledgement names one run of the peer's process and one link. It is not valid for any other.
     """
 
     boot: int
@@ -303,7 +304,7 @@ def plain_record(op: int, content: object, flags: int = 0) -> bytes:
 
 
 def read_heard(frame: bytes, at: int, end: int) -> InterestAck:
-    """Decode a INTEREST_ACK record. Raises ``RemoteProtocolError``."""
+    """Decode an INTEREST_ACK record. Raises ``RemoteProtocolError``."""
     return _read(_INTEREST_ACK, frame, at, end)
 
 

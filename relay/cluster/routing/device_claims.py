@@ -1,10 +1,11 @@
 """Ensures that each device of a user has at most one session across all nodes.
 
-Before a session starts, its node sends a claim to all other nodes, which close any session they have for that device.
-With ``duplicate_device: refuse``, they report whether that session is connected instead.
+Before a session starts, its node sends a *claim* to all other nodes, saying that the device is connecting there. Those
+nodes close any session that they have for the device. With ``duplicate_device: refuse``, they keep the session and
+report whether it is connected.
 
-If two nodes claim a device at the same time, each sees the other's claim before either session starts, and the node
-with the higher number wins. If both have a session after a partition, the newer session wins (see ``exchange``).
+If two nodes claim a device at the same time, each sees the other's claim before either session starts. The node with
+the higher number wins. If both have a session after a partition, the newer session wins (see ``exchange``).
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class DeviceClaims:
     def begin(self, device: Device, refuse: bool, done: Callable[[Over], object]) -> None:
         """Claim ``device``, and call ``done(over)`` once the other nodes have responded or the wait times out.
 
-        The claim is held until ``over()`` is called, which returns an error if the session must not start.
+        The caller must call ``over()`` to release the claim. ``over()`` returns an error if the session must not start.
         """
 
         def over() -> errors.RelayError | None:

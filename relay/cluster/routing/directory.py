@@ -38,7 +38,10 @@ class PeerInterest:
         self.filling = False
         self.bits: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         self.stale: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
-        """Entries from before the current full copy that the peer has not announced again. ``sweep`` removes them."""
+        """Entries that the peer announced earlier, but has not repeated since it began resending everything.
+
+        ``sweep`` removes them.
+        """
 
 
 class NameIndex:
@@ -77,7 +80,10 @@ class RealmDirectory:
     def __init__(self) -> None:
         self.members = NameIndex()
         self.groups: PatternTable[tuple[str, int]] = PatternTable()
-        """Maps each shared subscription's pattern to its name and a node with subscribers, as a one-bit mask."""
+        """The shared subscriptions on other nodes, by pattern.
+
+        Each value holds the subscription's name, and a one-bit mask for a node that has subscribers.
+        """
         self.watchers = NameIndex()
         self.occupied: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         self.users: ShardedBitmaskDict[str] = ShardedBitmaskDict()

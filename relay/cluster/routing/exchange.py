@@ -90,7 +90,7 @@ class MessageExchange:
         )
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
-        """Register callbacks for when a node becomes unusable, and when it first appears or returns."""
+        """Register callbacks for two events: a peer node becomes unusable, or a peer appears or returns."""
         self._on_lost.append(lost)
         self._on_back.append(back)
 
@@ -127,7 +127,9 @@ class MessageExchange:
     # --- PeerObserver -------------------------------------------------------------------------------------------------
 
     def told(self) -> None:
-        """Wake the callers that wait for peers to acknowledge this node's interest."""
+        """Wake the callers that are waiting for peers to acknowledge changes to this node's channels, users or
+        procedures.
+        """
         self.announcements.heard()
 
     def forgotten(self, peer: PeerNode) -> None:
@@ -145,7 +147,8 @@ class MessageExchange:
     def back(self, peer: PeerNode) -> None:
         """Resynchronize with a node that has appeared or returned.
 
-        Local presence watchers get the differences. If a device has a session on both nodes, the newer one wins.
+        Local presence watchers are notified of the joins and leaves that they missed. If a device has a session on both
+        nodes, the newer session wins.
         """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))

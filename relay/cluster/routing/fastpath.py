@@ -28,7 +28,10 @@ T = TypeVar("T")
 
 
 class DecodeCache(dict[bytes, T | None]):
-    """Caches the results of ``read`` by input bytes, and is cleared when full. Malformed input yields None."""
+    """A cache of the results of ``read``, keyed by the input bytes.
+
+    The cache is cleared when it is full. Looking up malformed input returns None.
+    """
 
     def __init__(self, read: Callable[[bytes], T | None]) -> None:
         self._read = read

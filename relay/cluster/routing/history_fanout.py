@@ -71,7 +71,10 @@ class HistoryFanout:
             done()
 
     def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
-        """Forward a publication stored by the cluster. There is no backpressure, so a lagging worker misses it."""
+        """Forward a publication that the cluster has stored.
+
+        There is no backpressure here, so a worker that is lagging misses the publication.
+        """
         peers = self._peers
         nodes = peers.usable if publication.retained else self._directory.members(realm, channel)
         for peer in peers.of(nodes & peers.usable):
@@ -105,10 +108,11 @@ class HistoryFanout:
             done()
 
     def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
-        """Call ``function`` once this process has received the subscription changes of ``worker`` up to ``version``.
+        """Call ``function`` once this process is up to date with the subscriptions of ``worker``.
 
-        ``boot`` identifies the current run of the worker's process, once it is known. The wait also ends if the worker
-        restarts, because its version numbers then start again.
+        Each worker numbers its subscription changes, and ``version`` is the number to wait for. ``boot`` identifies the
+        current run of the worker's process, once it is known. The wait also ends if the worker restarts, because its
+        numbering then starts again.
         """
         peer = self._peers.by_node.get(self._work.node_of(worker))
         if peer is None or peer.known.version >= version or (boot and peer.known.boot != boot):

@@ -293,7 +293,7 @@ class InboundDispatcher:
 
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:
-    """Build a record that repeats this node's claim on a device."""
+    """Build a record that tells a peer again that a device is connecting to this node (see ``device_claims``)."""
     return message_record(realm.encode(), message, encode(Target(internode.DEVICE, device.name, device.device)))
 
 

@@ -81,7 +81,10 @@ class LocalInterest:
         return True
 
     def since(self, version: int, limit: int) -> tuple[int, list[Change]]:
-        """Return the version reached and the changes, for up to ``limit`` journal entries after ``version``."""
+        """Return the changes after ``version``, reading at most ``limit`` journal entries.
+
+        The result is a pair: the version reached, and the changes.
+        """
         at = version - self.oldest
         keys = dict.fromkeys(self._journal[at : at + limit])
         return min(version + limit, self.version), self.now(keys)
@@ -93,7 +96,9 @@ class LocalInterest:
 
 
 class InterestCursor:
-    """Tracks how much of this node's interest was sent to one peer, starting from the peer's ``boot`` and ``version``.
+    """Tracks how much of this node's interest has been sent to one peer.
+
+    ``boot`` and ``version`` come from the peer, and identify the copy that it already has.
     """
 
     __slots__ = ("_all", "_begun", "_interest", "told")
@@ -111,7 +116,10 @@ class InterestCursor:
         return self._begun and self._all is None and self.told == self._interest.version
 
     def next(self, limit: int = STEP) -> tuple[int, list[Change], bool]:
-        """Return the next step: the version (0 if more follows), the changes, and whether the peer must reset first."""
+        """Return the next batch of changes to send, as ``(version, changes, reset)``.
+
+        ``version`` is 0 if more batches follow. If ``reset`` is true, the peer must discard its old copy first.
+        """
         interest = self._interest
         self._begun = True
         reset = False

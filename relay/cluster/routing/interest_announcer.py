@@ -1,6 +1,7 @@
 """Announces this node's interest (its channels, users and procedures) to peers, and waits for their acknowledgements.
 
-Callers wait until every usable peer has acknowledged a change, or for at most ``told_s``.
+Each change increments a version number. A caller can wait until every reachable peer has acknowledged that version. The
+wait lasts at most ``told_s`` seconds.
 """
 
 from __future__ import annotations
@@ -86,9 +87,10 @@ class InterestAnnouncer:
         self._wheel.add(waiting, self._peers.options.told_s)
 
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
-        """Announce ``user`` to the peers before a new session of that user starts, and then call ``function(over)``.
+        """Announce ``user`` to the peers in advance, before a new session of that user starts.
 
-        The caller calls ``over()`` when it no longer needs this advance announcement.
+        ``function(over)`` is called once the peers have acknowledged the announcement, or the wait times out. The
+        caller must call ``over()`` when it no longer needs the announcement.
         """
         key = (USER, realm, user)
         self._expected[key] += 1
@@ -106,7 +108,7 @@ class InterestAnnouncer:
         self.when_told(begin)
 
     def heard(self) -> None:
-        """Run the waiting callbacks whose version all usable peers have acknowledged."""
+        """Run each waiting callback once all reachable peers have acknowledged its version."""
         waiting = self._waiting
         if not waiting:
             return

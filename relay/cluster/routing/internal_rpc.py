@@ -101,7 +101,7 @@ class InternalRpc:
         self._send(who, numbered_record(self._request_op, 0, (what, content)))
 
     def notify_all(self, count: int, what: str, content: object) -> None:
-        """Send a request without a response to each of ``count`` workers, except this one."""
+        """Notify the other workers, without waiting for responses. ``count`` is the total number of workers."""
         for worker in range(count):
             if worker != self._own:
                 self.notify(worker, what, content)

@@ -212,8 +212,8 @@ class RemoteNodes:
     def ask(self, question: internode.PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
         """Send a presence query, and return the number of nodes from which results will come.
 
-        Unless that is 0, ``done`` is called with a function that returns the results, and the number of nodes that did
-        not respond.
+        If that number is 0, ``done`` is never called. Otherwise ``done`` receives two arguments: a function that
+        returns the results, and the number of nodes that did not respond.
         """
         nodes = self._peers.usable
         if question.what == internode.MEMBERS:
@@ -279,7 +279,11 @@ class RemoteNodes:
     def expect(
         self, realm: str, user: str, device: str, refuse: bool, function: Callable[[errors.RelayError | None], object]
     ) -> None:
-        """Announce a new session of ``user`` and claim its device, then call ``function`` with an error or None."""
+        """Prepare the other nodes for a new session of ``user``.
+
+        This announces the user, and ensures that the device has no session elsewhere (see ``device_claims``). It then
+        calls ``function`` with an error if the session must not start, or with None.
+        """
         announced: list[Callable[[], None]] = []
         claimed: list[Over] = []
 
@@ -314,14 +318,18 @@ class RemoteNodes:
             self.when_told(partial(self.comparisons.unheard, self._announcements.version, realm, name))
 
     def occupied(self, realm: str, name: str, occupied: bool) -> bool:
-        """Announce that a channel got its first local member or lost its last. Return False if it has remote ones."""
+        """Announce that a channel got its first local member or lost its last.
+
+        Return False if the channel has members on other nodes.
+        """
         self._announcements.set((CHANNEL, realm, name), OCCUPIED, occupied)
         return not self._directory.occupied(realm, name)
 
     @property
     def reports(self) -> bool:
-        """Whether this node should report cluster-wide events. Of the nodes that report events, the lowest-numbered
-        does so.
+        """Whether this node should report cluster-wide events.
+
+        The task falls to the lowest-numbered node that has event reporting enabled.
         """
         others = self._peers.of(self._peers.usable)
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)

@@ -120,7 +120,7 @@ class PeerNode:
 
     @property
     def known_so_far(self) -> InterestAck:
-        """The acknowledgement of the peer's interest that this node has received so far."""
+        """An acknowledgement of all the interest changes that this node has received from the peer."""
         return InterestAck(self.known.boot, self.known.version, 0 if self.about is None else self.about.link)
 
 
@@ -131,7 +131,7 @@ class PeerObserver(Protocol):
     """Is notified when the state of a peer node changes."""
 
     def told(self) -> None:
-        """The version of this node's interest that all peers have acknowledged may have advanced."""
+        """Called when a peer may have acknowledged more of this node's interest changes."""
 
     def gone(self, peer: PeerNode) -> None:
         """A peer is no longer usable."""
@@ -198,7 +198,10 @@ class PeerNodes:
         return found
 
     def owner(self, session: str) -> int:
-        """Return the peer named by the session ID's prefix, as a one-bit mask, or 0 if it is unknown or unusable."""
+        """Return the peer that issued a session ID, as a one-bit mask.
+
+        The peer is identified by the ID's prefix. Return 0 if that peer is unknown or unusable.
+        """
         prefix = session.rpartition("-")[0]
         for each in self.all:
             if prefix and each.about is not None and each.about.prefix == prefix:
@@ -250,7 +253,10 @@ class PeerNodes:
     # --- interest exchange ----------------------------------------------------------------------------------------
 
     def info_received(self, peer: PeerNode, about: PeerInfo) -> None:
-        """Handle a peer's introduction, and reply with the version from which to resume sending its interest."""
+        """Handle a peer's introduction.
+
+        The reply tells the peer which version of its interest this node already has, so that it can resume from there.
+        """
         if peer.about is None or (about.boot, about.link) != (peer.about.boot, peer.about.link):
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
             # requests, and whatever it sent while it had no link. Its INTEREST_ACK follows at once and makes it usable

@@ -1,11 +1,11 @@
 """Resynchronizes remote presence when join or leave events may have been missed.
 
-A node is queried again for a watched channel's members when it returns, when it was too slow to answer a watcher's list
-request, or when it was too slow to acknowledge the watch. ``RemotePresence.compare`` then reports the differences to
-the watchers.
+This node asks a peer again for the members of a watched channel in three cases: the peer has returned, it was too slow
+to answer a watcher's request for the member list, or it was too slow to acknowledge the watch.
+``RemotePresence.compare`` then reports the differences to the watchers.
 
-These queries have no deadline: either the link delivers the response, or it is lost and the node is queried again on
-its return. At most one query per node and channel is in flight. Requests made meanwhile are merged into one follow-up.
+These queries have no deadline. If the link is lost before the response arrives, the peer is queried again when it
+returns. At most one query per node and channel is in flight. Requests made meanwhile are merged into one follow-up.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from relay.wire import internode
 
 
 class PresenceResync:
-    """Tracks the resynchronization queries in flight. Nodes are identified by their bits."""
+    """Tracks the resynchronization queries in flight. Each node is identified by a one-bit mask."""
 
     def __init__(self, peers: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
         self._peers = peers
@@ -47,7 +47,10 @@ class PresenceResync:
                 peers.post.send(each, numbered_record(ASK, number, asked))
 
     def unheard(self, version: int, realm: str, name: str) -> None:
-        """Query the nodes that have not acknowledged ``version``, because they may not have reported joins."""
+        """Query the nodes that have not yet acknowledged a watch, because they may not have reported joins.
+
+        ``version`` is the number of the announcement in which this node told them about the watch.
+        """
         self.begin(sum(each.known.bit for each in self._peers.all if each.acked_version < version), realm, name)
 
     def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:

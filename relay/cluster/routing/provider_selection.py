@@ -34,12 +34,15 @@ TURNS_KNOWN_MAX: Final = 10_000
 
 
 def value_of(providers: int, policy: str) -> int:
-    """Pack a procedure's provider count and policy into an interest value, which is 0 if there are no providers."""
+    """Pack a procedure's provider count and policy into the integer that is announced to other nodes.
+
+    The result is 0 if there are no providers.
+    """
     return providers << 8 | POLICIES.index(policy) if providers else 0
 
 
 def policy_of(there: dict[int, int]) -> str:
-    """Unpack the policy from the nodes' interest values. An unknown policy is treated as ``round_robin``."""
+    """Unpack the policy from the integers built by ``value_of``. An unknown policy is treated as ``round_robin``."""
     number = next(iter(there.values())) & 0xFF
     return POLICIES[number] if number < len(POLICIES) else "round_robin"
 
@@ -71,7 +74,7 @@ class ProviderSelector:
         return any(each.node > self._node for each in self._peers.of(there))
 
     def key_of(self, realm: str, name: str) -> str:
-        """Return the procedure key under which ``in_flight`` counts a call to ``name``."""
+        """Return the procedure key (the registered name or pattern) that ``in_flight`` uses for a call to ``name``."""
         table = self._directory.places.get(realm)
         if table is None or not len(table.provider_patterns):
             return name

@@ -18,7 +18,10 @@ from relay.util.timer_wheel import TimerWheel
 OnAnswer = Callable[[int, Any], object]
 
 SWEEPS_PER_TIMEOUT: Final = 5
-"""Deadlines are counted in sweeps, so that starting a query does not have to read the clock."""
+"""The number of periodic checks (sweeps) per timeout.
+
+Deadlines are counted in sweeps, so that starting a query does not have to read the clock.
+"""
 
 
 class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
@@ -89,7 +92,10 @@ class PendingQueries:
             self._wheel.after(self._sweep_s, self._sweep)
 
     def counted(self, bit: int, number: int, addressed: int, reached: int) -> None:
-        """Record how many sessions the message addressed on the node ``bit``, and how many it reached."""
+        """Record a node's answer: how many sessions the message addressed there, and how many it reached.
+
+        ``bit`` identifies the node, as a one-bit mask.
+        """
         query = self._pending.get(number)
         if query is not None and query.waiting & bit:
             query.addressed += addressed

@@ -54,8 +54,9 @@ class RemoteHistory:
 
     Args:
         kind: Identifies the history on worker 0.
-        version: Returns the version number of this worker's subscriptions. Worker 0 waits until it has that version
-            before serving a read; otherwise a publication stored just after the page might not be forwarded here.
+        version: Returns the number of this worker's latest subscription change. Worker 0 serves a read only
+            after it has received that change. Otherwise it might not forward a publication that is stored just
+            after the read.
     """
 
     def __init__(self, kind: str, work: InternalRpc, version: Callable[[], int]) -> None:
@@ -131,7 +132,8 @@ class HistoryServer:
 
     Args:
         fan_out: Delivers a stored batch to all subscribers. The publisher gets its response afterwards.
-        when_known: Calls a function once a process's interest is known up to the given version.
+        when_known: Calls a function once another process's subscription changes have arrived, up to a given
+            version number.
     """
 
     def __init__(
@@ -169,7 +171,10 @@ class HistoryServer:
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 
     def far_read(self, who: int, wanted: tuple[int, HistoryQuery], answer: Answer) -> None:
-        """Handle a read request, once the requester's interest is known up to the version that it sent."""
+        """Handle a read request from another process.
+
+        The read waits until the subscription changes that the requester made before it have arrived.
+        """
         version, part = wanted
 
         def found(page: HistoryResult) -> None:

@@ -1,7 +1,8 @@
 """A local cache of the members on other nodes, for channels whose presence is watched on this node.
 
-A node sends member lists and ``joined`` and ``left`` events in one order, so the cache always equals a list plus all
-later events. A watcher whose list is built after some of those events therefore misses none.
+A node sends its member lists and its ``joined`` and ``left`` events in a single ordered stream. The cache is therefore
+always the last list with all later events applied. A new watcher gets its list from the cache, so it misses no event
+that arrived while it was waiting.
 
 When a node dies, this module generates the ``left`` events for its members. Beyond ``members_max``, members are only
 counted.

@@ -29,7 +29,7 @@ LATE_S: Final = 0.1
 A longer gap between polls means that this node was too busy to receive, which must not count against its peers.
 """
 SLOW_TIMES: Final = 3
-"""Peers that are sending data get this multiple of the timeout for silent ones."""
+"""The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
 
 
 @implementer(IStartupSync)
@@ -54,7 +54,10 @@ class StartupSync:
         self._next: IDelayedCall | None = None
 
     def begin(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
-        """Wait until every node in ``expected()`` is usable, or the missing ones are silent for ``within_s``."""
+        """Wait until messages can be exchanged with every node in ``expected()``.
+
+        The wait also ends once the missing nodes have been silent for ``within_s`` seconds.
+        """
         self.over = False
         self._looked_s = self._clock.seconds()
         self._look(expected, within_s)

@@ -89,7 +89,7 @@ class ReceiverCallbacks:
 
 
 def _compare(upper: IRaftReceiver, before: Table, after: Table) -> None:
-    """Report the ways that have ended or started to ``upper``."""
+    """Notify ``upper`` of each virtual link that has ended or started."""
     for process, (way, _) in before.items():
         if process not in after or after[process][0] != way:
             upper.unlinked(process)
@@ -122,7 +122,9 @@ class PrimaryWorkerTransport:
         self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
         self._ways: dict[int, tuple[int, int, int]] = {}
-        """For each remote process: its way number, and the link and incarnation that the way depends on."""
+        """The virtual link to each remote process: its number, and the node link and process incarnation that it
+        depends on.
+        """
         self._told: Table = {}
         self._crew: Table = {}
         self._next: IDelayedCall | None = None

@@ -1,7 +1,8 @@
 """Splits a batch of items into one command per Raft group, or several if they are large.
 
-A batch is reported only after all earlier batches that share a group with it, even if one of those is waiting for a
-slower group. This matters because queue messages and shared subscription events are delivered in the order reported.
+Batches that share a group complete in the order in which they were sent. A batch waits for an earlier one even if the
+earlier one is held up by a different, slower group. This matters because queue messages and shared subscription events
+are delivered in the order in which their batches complete.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class CommandBatcher(Generic[Item]):
 
 
 def _report(ended: _Batch) -> None:
-    """Report the finished batches that are now first in all of their groups' queues."""
+    """Complete each finished batch that is no longer waiting for an earlier batch in any of its groups."""
     due = [line[0] for line in ended.lines]
     while due:
         batch = due.pop()

@@ -1,8 +1,8 @@
-"""Keeps a node with a full disk from blocking others, and keeps idle Raft groups from pinning the shared log.
+"""Handles a full disk, and frees the space that idle Raft groups occupy in the log.
 
-The log deletes its segments oldest first. A group takes snapshots only as its log grows, so an idle group would prevent
-the segment with its entries, and all later segments, from being deleted. ``make_room`` appends a no-op entry to such a
-group and then takes a snapshot.
+All groups share one log, which deletes its segments oldest first. A group takes snapshots only when it gets new
+entries. An idle group would therefore keep its segment, and all later segments, from ever being deleted. ``make_room``
+appends a no-op entry to such a group and then takes a snapshot.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The interface of the store behind each slot group, implemented in ``relay.store.sqlite.replica.store``."""
+"""The interface of the store to which a Raft group applies its log, for the shards (slots) that the group owns.
+
+It is implemented in ``relay.store.sqlite.replica.store``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ class AppliedEntry(Protocol):
 
     @property
     def taken(self) -> bool:
-        """Whether the command was executed, because it was the next in its proposer's sequence."""
+        """Whether the command was executed. It is skipped unless it is the next one in the proposing node's sequence.
+        """
 
     @property
     def batch(self) -> Sequence[Any]:
@@ -42,7 +46,10 @@ class ReplicaLastValueStore(Protocol):
 
 
 class ReplicaSessionStore(Protocol):
-    """The replicated persistent sessions of one group. Reads see the entries applied before the call."""
+    """The replicated persistent sessions of one group.
+
+    A session's *holder* is the process that serves it. Reads see the entries applied before the call.
+    """
 
     def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
         """List all processes that hold a session."""
@@ -56,7 +63,7 @@ class ReplicaSessionStore(Protocol):
     def read(
         self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
     ) -> None:
-        """Read those of the given sessions that ``holder`` holds."""
+        """Read the given sessions, skipping any that ``holder`` does not hold."""
 
 
 class ReplicaStore(Protocol):
@@ -123,4 +130,7 @@ class ReplicaStore(Protocol):
         """Yield the copy in chunks."""
 
     def restore(self, chunks: Iterable[bytes], applied: int, done: Callable[[], object]) -> int:
-        """Replace the store with a snapshot, unless that is older than ``applied``. Return the snapshot's index."""
+        """Replace the store with a snapshot, and return the snapshot's index.
+
+        The store is left unchanged if the snapshot is older than ``applied``.
+        """

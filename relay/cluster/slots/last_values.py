@@ -74,7 +74,10 @@ class SlotLastValues:
         return ()
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Replicate a batch of values. Expired ones are only deleted locally, because that needs no agreement."""
+        """Replicate a batch of values.
+
+        Expired values are deleted locally instead, because the nodes need not agree on that.
+        """
         if self._early is not None:
             self._early.update({(each.realm, each.channel): each for each in batch})
             done(Unavailable("the cluster has not started yet: last values are stored when it has"))

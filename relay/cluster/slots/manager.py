@@ -55,7 +55,7 @@ voters may join.
 IDLE_LOOKS: Final = 60
 """The number of maintenance checks between scans for idle channels."""
 ROOM_LOOKS: Final = 10
-"""The number of maintenance checks between checks of the log's size."""
+"""The size of the log is checked once in this many maintenance checks."""
 LOOK_S: Final = 1.0
 """The interval between maintenance checks of the disk, membership and idempotency keys."""
 AGAIN_S: Final = 1.0
@@ -139,7 +139,10 @@ class SlotGroup:
         self.group.read_index(read)
 
     def refuse(self, why: str) -> None:
-        """Fail pending and new requests with ``why`` because the disk is full, or accept them again if it is ''."""
+        """Fail pending and new requests with the message ``why``, because the disk is full.
+
+        Pass an empty string to accept requests again.
+        """
         self.line.refuse(why)
         if why:
             waiting, self._catching_up = self._catching_up, {}

@@ -1,4 +1,7 @@
-"""Keeps the membership of every slot group the same as that of Raft group 1, changing one node at a time."""
+"""Copies membership changes from Raft group 1 to the groups that store the shards (slots).
+
+Each group changes by one node at a time.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ FIRST: Final = 1
 
 
 def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
-    """Make the pending membership changes, one at a time, in each of the given groups that this node leads."""
+    """Bring the membership of the given groups in line with group 1, one change at a time.
+
+    Groups that this node does not lead are skipped.
+    """
     first = groups.groups[FIRST].status()
     if first.outgoing or not first.voters:
         return

@@ -34,9 +34,9 @@ FIRST_WAIT_S: Final = 10.0
 ANSWER_S: Final = 5.0
 """The timeout for a leader's response."""
 FORMER_S: Final = 1.0
-"""The shorter response timeout that applies once the leader that got the request is replaced or unreachable."""
+"""The shorter response timeout that applies if the leader is replaced, or becomes unreachable, during a request."""
 STARTING: Final = 0
-"""The group number of every name until the slot map is known."""
+"""The placeholder group number that is used until this node knows which Raft group owns each name."""
 
 
 class LeaderLookup(Protocol):
@@ -235,7 +235,10 @@ class LeaderHostedHistory:
         return bool(peer and peer.known.bit & peers.usable and peer.about and LED in peer.about.knows)
 
     def _when_begun(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
-        """Call ``proceed`` once the slot map is known, because a node accepts clients before then."""
+        """Call ``proceed`` once this node knows which Raft group owns each name.
+
+        A node starts accepting clients before it knows that.
+        """
         if not self._early and self._leaders.group("", "") != STARTING:
             proceed()
             return

@@ -87,7 +87,7 @@ class GroupHistoryState:
         """The time of the last append."""
 
     def close(self) -> None:
-        """Stop serving, and retry the waiting requests, which rejects those for an old term."""
+        """Stop serving, and retry the waiting requests. Requests for an old term are rejected when they are retried."""
         self.open = None
         self.release()
 
@@ -142,7 +142,10 @@ class MemoryLeader:
                 each.store.sweep()
 
     def greet(self, node: int) -> None:
-        """Send the served terms to a returning node, whose copies may be obsolete."""
+        """Tell a returning node the last term in which each group's histories were served.
+
+        The node's own copies may be obsolete.
+        """
         for group, each in self.held.items():
             if each.served:
                 self._work.notify(node, "serves", (group, each.served))
@@ -169,7 +172,10 @@ class MemoryLeader:
         return slot is not None and slot.group.leading and slot.group.term == term >= self._of(group).elected
 
     def _serve(self, do: Callable[..., None], node: int, asked: tuple[int, int, Any], answer: Answer) -> None:
-        """Run a request, queue it until the handover ends, or reject it if this node does not lead in its term."""
+        """Run a request, or queue it while a handover is in progress.
+
+        The request is rejected unless this node is the leader in the term that the request names.
+        """
         group, term, content = asked
         if not self._leads(group, term):
             answer(None, Conflict(NOT_LEADING))

@@ -73,7 +73,10 @@ class MemoryNode:
         return self.leader
 
     def settle(self, then: Callable[[], object]) -> None:
-        """Call ``then`` after a round trip to every peer, which flushes earlier messages, or after ``SETTLE_S``."""
+        """Call ``then`` once every peer has received the messages sent so far.
+
+        This takes a round trip to each peer. The wait lasts at most ``SETTLE_S``.
+        """
         nodes = self._members()
         left = len(nodes) + 1
 

@@ -1,10 +1,11 @@
 """Moves persistent sessions to a live node when the process that held them is lost.
 
-Once a holder has been unreachable for ``GONE_S``, each Raft group's leader adopts its sessions in batches. If a client
-reconnects sooner, its node catches up with the log and adopts that session immediately.
+A session's *holder* is the process that serves it. Once a holder has been unreachable for ``GONE_S``, the leader of
+each Raft group adopts that holder's sessions in batches. If a client reconnects sooner, the node that it connects to
+catches up with the log and adopts the session immediately.
 
-The log order resolves competing adoptions. A node that was only partitioned learns from the log that it has lost its
-sessions.
+If two nodes try to adopt a session, the order of the log decides. A node that was only partitioned learns from the log
+that it has lost its sessions.
 """
 
 from __future__ import annotations
@@ -177,7 +178,10 @@ class OrphanAdopter:
     # --- adoption for a reconnecting client -------------------------------------------------------------------------
 
     def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Find a device's session, adopting it if orphaned. Without a majority, only the local replica is checked."""
+        """Find a device's session, and adopt it if its holder is lost.
+
+        If a majority of the Raft group is unreachable, only the local replica is checked.
+        """
         try:
             slot = slot_of(self._slots, device)
         except RelayError as error:

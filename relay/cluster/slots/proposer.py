@@ -112,7 +112,10 @@ class OrderedProposer:
         self._give_up("this node was far behind the others", unknown=True)
 
     def refuse(self, why: str) -> None:
-        """Fail pending and new commands with ``why`` because the disk is full, or accept them again if it is ''."""
+        """Fail pending and new commands with the message ``why``, because the disk is full.
+
+        Pass an empty string to accept commands again.
+        """
         self.refusal = why
         if why and self._sent:
             self._give_up(why, unknown=True)
@@ -151,7 +154,10 @@ class OrderedProposer:
                 self._propose(number)
 
     def _give_up(self, why: str, *, unknown: bool = False) -> None:
-        """Fail all pending commands and start a new sequence. Those in flight may still run, up to the first gap."""
+        """Fail all pending commands and start a new sequence.
+
+        Commands that are already in flight may still be executed, until one of them is lost.
+        """
         if self._again is not None:
             self._again.cancel()
             self._again = None

@@ -106,7 +106,7 @@ class LedQueues:
                 self.happened(each)
 
     def happened(self, what: QueuePut | QueueSettlement | Pause) -> None:
-        """Report a change that came from elsewhere to the runner of a local queue."""
+        """Notify the ``QueueRunner`` of a change that another node made to a queue that runs here."""
         if type(what) is Pause:
             self._runs.paused(what.realm, what.queue, what.paused)
         elif type(what) is QueuePut and what.error is None and not what.repeated:

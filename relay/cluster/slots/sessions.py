@@ -1,9 +1,9 @@
-"""Replicates persistent sessions through the Raft group that their device hashes to.
+"""Replicates persistent sessions through Raft. A hash of the session's device selects the Raft group.
 
 Changes are split into commands by group, and batches complete in the order in which they were submitted.
 
-Each session has a *holder*: the process that serves it, identified by the prefix of its session IDs.
-``orphaned_sessions`` finds a new holder when that process is lost.
+Each session has a *holder*, which is the process that serves it. A holder is identified by the prefix of the session
+IDs that it issues. ``orphaned_sessions`` finds a new holder when that process is lost.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ class _Batch:
 
 
 class _Commands:
-    """Packs one group's changes into commands of about ``limit`` bytes, with each frame stored once per command."""
+    """Packs one group's changes into commands of about ``limit`` bytes.
+
+    A frame that several sessions share is stored only once per command.
+    """
 
     def __init__(self, holder: str, limit: int, frame_bytes_max: int) -> None:
         self.all = [UpdateSessions(holder, [], [])]
@@ -101,7 +104,8 @@ class SlotSessions:
 
     Args:
         holder: Identifies this process as a holder of sessions.
-        own: The node's local session store from before it used the cluster's, whose sessions are migrated.
+        own: The local session store that the node used before it replicated sessions. Its sessions are migrated
+            to this store.
     """
 
     def __init__(

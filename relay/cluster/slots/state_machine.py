@@ -1,4 +1,7 @@
-"""The Raft state machine of a slot group, which applies entries to the replica store and emits their events."""
+"""The state machine of a Raft group that stores shards (slots).
+
+It applies log entries to the local replica store, and emits the resulting events.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ except for retained messages.
 
 @implementer(IFileBackedStateMachine)
 class SlotMachine:
-    """Adapts a ``ReplicaStore`` to Raft. ``told`` gets publications in offset order, and ``on_applied`` every entry."""
+    """Adapts a ``ReplicaStore`` to Raft.
+
+    ``told`` is called with each publication, in offset order. ``on_applied`` is called with every entry.
+    """
 
     def __init__(self, view: ReplicaStore, told: Told, now_s: Callable[[], float]) -> None:
         self.view = view

@@ -29,9 +29,10 @@ LEVEL: Final = "__"
 
 
 def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, str]:
-    """Apply the ``RELAY_*`` variables to ``tree``, and return the variable name for each path that was set.
+    """Apply the ``RELAY_*`` variables to ``tree``.
 
-    Raises ``ConfigError`` if a variable names no setting. Invalid values are detected later, during validation.
+    Return a mapping from each path that was set to the name of the variable that set it. Raises ``ConfigError`` if a
+    variable names no setting. Invalid values are detected later, during validation.
     """
     named = []
     for variable, value in environ.items():
@@ -146,7 +147,7 @@ def _parsed(text: str) -> Tree:
 
 
 def variable_at(overrides: Mapping[Path, str], place: Path) -> str | None:
-    """Return the variable that set this path or a section containing it, or None."""
+    """Return the name of the variable that set this path, or that set an enclosing section. Return None if none did."""
     for length in range(len(place), 0, -1):
         if place[:length] in overrides:
             return overrides[place[:length]]

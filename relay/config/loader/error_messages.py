@@ -112,10 +112,11 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
 
 
 def follows(sentence: str, place: Path) -> bool:
-    """Return whether a cross-setting error may have been caused by the placeholder that ``mend`` inserted.
+    """Return whether an error may be a side effect of a placeholder value that ``mend`` inserted.
 
-    Any error that mentions the placeholder's section counts, with one exception: an error about a listener's address
-    counts only if the placeholder replaced that listener's address, port or host.
+    This concerns errors from the checks that compare several settings. Any error that mentions the placeholder's
+    section counts, except for errors about a listener's address. Those count only if the placeholder replaced that
+    listener's address, port or host.
     """
     section = _section(place)
     apart = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)
@@ -123,7 +124,10 @@ def follows(sentence: str, place: Path) -> bool:
 
 
 def sourced(sentence: str, source: Callable[[Path], str]) -> str:
-    """Prefix a cross-setting error with the origin of the setting that it starts with."""
+    """Prefix an error message with the file location or environment variable that it concerns.
+
+    The message comes from a check that compares several settings, and starts with the name of a setting.
+    """
     found = _SETTING.match(sentence)
     steps = [] if found is None else _STEP.findall(f".{found[0]}")
     return f"{source(tuple(int(index) if index else name for name, index in steps))}: {sentence}"

@@ -134,8 +134,9 @@ def review(
         sent: Configuration text to read instead of the file.
 
     Returns:
-        The configuration with valid placeholders for invalid values, the error messages, the paths of the invalid
-        values, and a function that gives the origin of the value at a path.
+        Four items. The first is the configuration, in which valid placeholders replace the invalid values. The
+        second is the error messages, and the third is the paths of the invalid values. The last is a function that
+        reports where the value at a path was set.
     """
     sentences: list[str] = []
     tree, source = _whole(path, environ, sentences, sent)
@@ -385,7 +386,10 @@ def mask_secrets(config: Config) -> Config:
 def _with_secrets(
     value: Any, path: Path, use: Callable[[Any, Path], object], other: Callable[[Any], object] = lambda value: value
 ) -> Any:
-    """Return ``value`` with each secret replaced by ``use(secret, path)``, and other settings by ``other(value)``."""
+    """Return a transformed copy of ``value``.
+
+    Each secret is replaced by ``use(secret, path)``, and every other setting by ``other(value)``.
+    """
     if isinstance(value, tuple):
         return tuple(_with_secrets(each, (*path, index), use, other) for index, each in enumerate(value))
     if not isinstance(value, msgspec.Struct):

@@ -27,7 +27,7 @@ _PLAINLY: Final = (
     ("the indentation of this line does not fit the lines above it", "expected <block end>"),
     ("a colon is not possible here; check the indentation, or put the text in quotes", "mapping values are"),
 )
-"""Plain explanations of PyYAML's most common errors, each with the PyYAML text that it replaces."""
+"""Pairs each of PyYAML's most common error messages with a plain explanation to show instead."""
 
 Tree = Any
 """Parsed data that has not been validated yet."""
@@ -153,7 +153,10 @@ def said(error: yaml.MarkedYAMLError, text: str) -> str:
 
 
 def _tabbed(text: str) -> dict[int, str]:
-    """Return the lines that are indented with tabs, corrected to spaces, by zero-based line number."""
+    """Find the lines that are indented with tabs.
+
+    Return a mapping from the zero-based line number to the line with spaces instead of tabs.
+    """
     found = {}
     for number, line in enumerate(text.splitlines()):
         indentation = line[: len(line) - len(line.lstrip())]

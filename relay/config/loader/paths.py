@@ -39,7 +39,10 @@ Section = TypeVar("Section", bound=msgspec.Struct)
 
 
 def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
-    """Expand ``path``, falling back to ``folder`` if it exists only there. Raises ``ConfigError``."""
+    """Expand ``path``. Raises ``ConfigError``.
+
+    If the file exists only relative to the directory ``folder``, return its path in that directory.
+    """
     if not path or "\0" in path or os.path.lexists(path):
         return path
 

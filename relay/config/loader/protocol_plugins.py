@@ -1,7 +1,7 @@
 """Registers the wire protocols that other packages provide.
 
-A package names a ``DialectSpec``, or a sequence of them, in an entry point of the group ``relay.protocols``. The entry
-point's name is the name to list in a listener's ``protocols``.
+A package declares an entry point in the group ``relay.protocols``. The entry point refers to a ``DialectSpec``, or to a
+sequence of them. To enable the protocol, users add the entry point's name to a listener's ``protocols``.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ GROUP: Final = "relay.protocols"
 
 
 def register_protocols(config: Config) -> None:
-    """Load the plugins for the protocols that ``config`` names and the registry lacks. Others are never imported.
+    """Load a plugin for each protocol in ``config`` that is not registered yet.
+
+    Plugins that the configuration does not use are never imported.
 
     Raises:
-        ConfigError: If such a plugin cannot be imported or is invalid.
+        ConfigError: If a required plugin cannot be imported or is invalid.
     """
     missing = {name for listener in config.listeners for name in listener.protocols} - set(registry.protocols())
     if not missing:

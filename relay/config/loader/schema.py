@@ -21,7 +21,10 @@ from relay.config.types import WHOLE_MAX, SecretRef
 Path = tuple[str | int, ...]
 
 SAMPLES: Final = ("x", "/", "0" * 64, f"sha256${'0' * 64}", f"{'A' * 43}=")
-"""Sample strings. One of them must match the pattern of each required setting and list entry."""
+"""Candidate strings for ``sample``.
+
+If a required setting or a list entry has a pattern, at least one of these strings must match it.
+"""
 
 NAMES_LISTED_MAX: Final = 12
 """Maximum number of valid names to list when none is close to the misspelled one."""

@@ -151,7 +151,10 @@ def _address(listener: dict[str, Any]) -> str:
 
 
 def without_parts(listener: dict[str, Any]) -> None:
-    """Replace a listener's separate host and port with a placeholder address, so that they cause only one error."""
+    """Replace a listener's ``host`` and ``port`` settings, which are not valid, with a placeholder address.
+
+    The mistake is then reported as one error instead of several.
+    """
     for name in (*PORTS, *HOSTS):
         listener.pop(name, None)
     listener.setdefault("address", "tcp:0")

@@ -24,7 +24,7 @@ from relay.interfaces import IFileBackedStateMachine
 
 
 class SnapshotHost(ReplicaHost, Protocol):
-    """The node-wide services and transfer counts that snapshots need in addition to ``ReplicaHost``."""
+    """Extends ``ReplicaHost`` with what snapshots need: logging, and the number of transfers in progress."""
 
     sending: int
     receiving: int
@@ -98,7 +98,10 @@ class SnapshotBuilder:
         return True
 
     def to_send(self) -> Snapshot:
-        """Return the newest snapshot if it includes all members. Otherwise start one and raise SnapshotUnavailable."""
+        """Return the newest snapshot, to be sent to another member.
+
+        If its configuration lacks a current member, start taking a new snapshot and raise SnapshotUnavailable.
+        """
         available = self.available
         members = self._replica.raw.raft.progress
         if available is not None:

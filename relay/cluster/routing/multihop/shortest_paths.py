@@ -14,7 +14,10 @@ from typing import Final, NamedTuple
 from relay.cluster.routing.multihop.codec import PathAdvertisement
 
 SAMPLES: Final = 10
-"""A link's cost is the shortest of this many round trips, so that a briefly busy node does not look distant."""
+"""The number of round-trip samples per link.
+
+The link's cost is the shortest of them, so that a briefly busy node does not look distant.
+"""
 DOUBTED_LOOKS: Final = 3
 """A link that is silent for this many polls is no longer advertised."""
 SILENT_LOOKS: Final = 6
@@ -91,7 +94,10 @@ class HopPeer:
         return min(self.samples, default=0)
 
     def carries(self, looks: int) -> bool:
-        """Return whether the direct link is up, and neither direction has been silent for ``looks`` polls."""
+        """Return whether the direct link is working.
+
+        It must be up, and neither direction may have been silent for ``looks`` polls.
+        """
         return self.stands and (not self.samples or max(self.silent, self.deaf) < looks)
 
 
