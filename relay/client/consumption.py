@@ -29,8 +29,8 @@ REASON_CHARS_MAX: Final = 200
 class Delivery(Event):
     """A message delivered from a queue.
 
-    Settle it once with :meth:`ack` or :meth:`nack`, or use it as an async context manager, which acknowledges it on
-    success and returns it to the queue on an exception.
+    Settle it once with :meth:`ack` or :meth:`nack`, or use it in an ``async with`` block. The block acknowledges the
+    message on success, and returns it to the queue on an exception.
     """
 
     __slots__ = ("_consumption", "generation", "settled", "since", "stage", "until")
@@ -115,8 +115,9 @@ class Delivery(Event):
     async def renew(self) -> None:
         """Renew the message's lease (ack timeout).
 
-        The client does this automatically while a handler runs, inside ``async with``, and until an iterator requests
-        the next message. Call it for messages that you settle later than that.
+        The client renews the lease automatically while a handler runs or an ``async with`` block is active. For a
+        message from an iterator, it does so until you request the next message. Call this method if you settle a
+        message later than that.
 
         Raises:
             NotFound: If another consumer has the message.
@@ -291,7 +292,8 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 class _Loop:
     """The iterator of one ``async for`` loop.
 
-    The consumer holds only a weak reference to it, and knows that the loop has exited when that reference is dead.
+    The consumer holds only a weak reference to this object. When the reference dies, the consumer knows that the loop
+    has exited.
     """
 
     __slots__ = ("__weakref__", "_consumption")

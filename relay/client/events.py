@@ -19,7 +19,9 @@ from relay.wire.message import Message
 
 
 class Targets(Extras, total=False):
-    """Keyword arguments that address a push or a call. By default it goes to the procedure with the message's name.
+    """Keyword arguments that choose the recipient of a push or a call.
+
+    By default, a message goes to the procedure that has the same name as the message.
 
     Attributes:
         user: Send to this user.

@@ -136,7 +136,10 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     operates: bool = False
     """Marks an operator's client, which a node admits even while it is draining."""
     unacked_bytes_max: int = 1_048_576
-    """The size of the resume buffer. Further frames wait for acknowledgements, so a resume never lacks a frame."""
+    """The size of the resume buffer, which holds sent frames until the server acknowledges them.
+
+    When it is full, further frames wait, so that no frame needed to resume the session is discarded.
+    """
     queue_frames_max: int = 10_000
     """The limit on frames waiting in the send queue. Beyond it, sending raises ``Full``."""
     queue_bytes_max: int = 8_388_608
@@ -158,7 +161,7 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     addresses_max: int = 32
     """The limit on known server addresses, including those that the server advertises."""
     filters: tuple[str, ...] = ()
-    """The transfer filters that this client can decode, so that the server need not decode them for it."""
+    """The transfer filters that this client can decode. The server need not decode bodies that use these filters."""
     tls: TlsFiles = TlsFiles()
     secure: SecureChannel = msgspec.field(default_factory=SecureChannel)
     kcp: KcpSettings = KcpSettings()

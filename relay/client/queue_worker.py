@@ -29,7 +29,7 @@ Worker = Callable[["Delivery"], Any]
 
 
 class QueueWorker:
-    """Runs the handler of one consumer. ``behind`` holds the messages that wait for a slow synchronous handler."""
+    """Runs the handler of one consumer. Messages wait in ``behind`` after a synchronous handler has been slow."""
 
     def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
         self._driver = driver

@@ -55,7 +55,8 @@ class SnapshotBuffer:
         return True
 
     def time(self, now: float) -> float:
-        """Estimate the timestamp, on the room's clock, of an update that would arrive at the local time ``now``."""
+        """Estimate the room's time. The result is the timestamp of an update that would arrive at local time ``now``.
+        """
         return now - self._lag
 
     def around(self, time: float) -> tuple[State, State, float]:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 CONFIRM_S: Final = 0.1
 """The minimum interval between snapshot acknowledgements."""
 LOOK_S: Final = 0.25
-"""The poll interval for resending unprocessed input and for rejoining after a new session."""
+"""How often to check whether input must be resent, or the room must be rejoined in a new session."""
 AGAIN_S: Final = 0.01
 LOSSY: Final = ("udp", "quic")
 """On these transports, each input is sent a second time after ``AGAIN_S``."""
@@ -75,9 +75,10 @@ class Rooms:
     async def join_or_create(
         self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
     ) -> JoinedRoom:
-        """Join the fullest room that matches ``room`` and ``properties`` and has a free seat, or else create one.
+        """Join a matching room, or create one if none has a free seat.
 
-        ``room`` is a room name or a pattern.
+        ``room`` is a room name or a pattern. Of the rooms that match it and ``properties``, the fullest one with a free
+        seat is chosen.
         """
         return await self._join(JoinCriteria(room, create=True, properties=properties or {}), more)
 
@@ -112,7 +113,10 @@ class Rooms:
         return msgspec.json.decode(reply.body, type=list[RoomListing])
 
     async def seat(self, criteria: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
-        """Request a seat, wrap it with ``seated``, and deliver the updates that arrived before the response."""
+        """Request a seat, and call ``seated`` to create the ``JoinedRoom``.
+
+        Updates that arrived before the response are then delivered to it.
+        """
         self._pending_joins += 1
         try:
             joined = seated(msgspec.json.decode((await self.pull(rooms.JOIN, criteria)).body, type=Seat))

@@ -1,4 +1,7 @@
-"""The event loop interface that ``relay.client.aio`` and ``relay.client.tx`` implement, and an event built on it."""
+"""The client's interface to an event loop, and a one-shot event that works on any loop.
+
+``relay.client.aio`` implements the interface for asyncio, and ``relay.client.tx`` for Twisted.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The application's handles for subscriptions, reply streams, push streams and registrations.
 
-The client's protocol core does no I/O and does not call these objects itself. It tells the driver which of their
-``succeed``, ``fail``, ``progress``, ``deliver`` and ``end`` methods to call. Each iterator buffers at most
-``events_max`` messages.
+The client's protocol core does no I/O and does not call these objects itself. The driver, which runs the core on an
+event loop, calls their ``succeed``, ``fail``, ``progress``, ``deliver`` and ``end`` methods on its behalf. Each
+iterator buffers at most ``events_max`` messages.
 """
 
 from __future__ import annotations

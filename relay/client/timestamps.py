@@ -19,9 +19,9 @@ def ms_of(name: str, at: int | datetime) -> int:
 
 
 def set_due(fields: dict[str, Any]) -> None:
-    """Normalize ``deliver_at`` or ``delay_s`` in ``fields`` to ``deliver_at`` in ms. Raises ``BadBody``.
+    """Set ``fields["deliver_at"]`` to a Unix time in ms, if ``fields`` has ``deliver_at`` or ``delay_s``.
 
-    A delay is measured on this host's clock.
+    A delay is measured on this host's clock. Raises ``BadBody`` for invalid values.
     """
     delay_s = fields.pop("delay_s", None)
     at = fields.get("deliver_at")

@@ -1,10 +1,10 @@
 """Finds events that the application has not handled yet, so that ``Client.position`` does not count them.
 
 An event is handled when its callback returns, or when the awaitable that the callback returned completes. In an ``async
-for`` loop it is handled when the loop requests the next event, and with ``anext`` immediately.
+for`` loop, it is handled when the loop requests the next event. An event read with ``anext`` is handled immediately.
 
-Nothing is recorded per event. Position queries are rare, so they inspect the buffers instead. An event in a buffer that
-the application has discarded no longer counts as unhandled.
+Nothing is recorded per event. Position queries are rare, so they inspect the buffers instead. If the application
+discards a buffer, the events in it no longer count as unhandled.
 """
 
 from __future__ import annotations
@@ -68,10 +68,10 @@ class UnhandledEvents:
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
     ) -> Position | None:
-        """Adjust the position ``found``, which counts all received events, to count only the handled ones.
+        """Move the position ``found`` back, so that it counts only handled events instead of all received ones.
 
-        The result is just before the first event that is buffered by ``listeners`` or still waiting in the effect
-        ``queue``.
+        The result is just before the first unhandled event. That event is either buffered by one of ``listeners``, or
+        still waiting for delivery in ``queue``.
         """
         waiting = [each.waiting(name) for each in (*listeners, *self.ended)]
         messages = [each for each in waiting if each is not None]

@@ -12,12 +12,12 @@ cluster directory::
     used         The log has been written to. If it is empty now, it was deleted.
     founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
 
-All parent directories are synced before the file is first written, because a power failure that loses a directory entry
-also loses its contents.
+All parent directories are synced before the file is first written. Otherwise a power failure could lose one of those
+directories, and the file with it.
 
 **Bootstrap.** A configured voter with an empty directory does not participate until it has completed a handshake with
-all other configured voters. If its disk was wiped, a node that knew it refuses it. If all are new, they record each
-other and the cluster starts.
+all other configured voters. If the directory is empty because the disk was wiped, any node that knew the old
+incarnation refuses the handshake. If all the voters are new, they record each other and the cluster starts.
 """
 
 from __future__ import annotations

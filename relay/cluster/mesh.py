@@ -103,7 +103,10 @@ class Mesh:
 
 
 def link_options(room: int, frame_bytes_max: int, nodes_max: int) -> LinkOptions:
-    """Return link options for ``nodes_max`` nodes plus some pending handshakes, with ``room`` bytes per queue."""
+    """Return the link options for a mesh of up to ``nodes_max`` nodes.
+
+    The limit on links leaves space for some pending handshakes. ``room`` is the size of each send queue in bytes.
+    """
     return LinkOptions(
         frame_bytes_max=frame_bytes_max, lane_bytes_max=(room,) * LANES, links_max=nodes_max + 2 * WAITING_MAX
     )

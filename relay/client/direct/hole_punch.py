@@ -53,7 +53,10 @@ class Signal(msgspec.Struct, frozen=True):
 
 
 class PunchSignaling(Protocol):
-    """The services that an attempt needs from the node. ``seen`` is described at ``PunchPlan``."""
+    """The services that a hole punching attempt needs from the node.
+
+    ``seen`` is the other client's address as the node sees it, or "" to forbid guessing ports.
+    """
 
     calling: bool
     seen: str

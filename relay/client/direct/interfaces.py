@@ -33,7 +33,10 @@ class AttemptResult(msgspec.Struct, frozen=True):
 
 
 class DirectPath(Protocol):
-    """An attempt to open a direct path, and then the path itself. It does not call its owner after ``close``."""
+    """A direct connection to the other client, including the attempt to open it.
+
+    After ``close``, it makes no more calls to its ``PathOwner``.
+    """
 
     def start(self) -> None:
         """Start the attempt."""

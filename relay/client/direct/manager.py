@@ -27,11 +27,17 @@ if TYPE_CHECKING:
     from relay.client.api import Pulling
 
 EARLY_MAX: Final = 8192
-"""The maximum number of notifications buffered for invitations whose response has not been processed yet."""
+"""The maximum number of early notifications to buffer.
+
+A notification is early if it arrives before the client has processed the response to its invitation.
+"""
 
 
 class ConversationManager:
-    """Owns one client's conversations. The core delivers ``$direct.*`` pushes to it, and calls ``end`` on close."""
+    """Owns one client's conversations.
+
+    The client's protocol core passes ``$direct.*`` pushes to this object, and calls ``end`` when the client closes.
+    """
 
     def __init__(self, driver: Driver, pull: Pulling) -> None:
         self._driver = driver

@@ -28,7 +28,10 @@ from relay.wire.message import Message
 AGAIN_S: Final = (0.5, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0, 120.0, 300.0)
 """The delay before the next attempt, indexed by the number of consecutive failures."""
 REPEAT_S: Final = 1.0
-"""The retry delay after the node temporarily rejects a batch, and the interval for polling the session ID."""
+"""The retry delay after the node temporarily rejects a batch of records.
+
+This is also how often the conversation checks whether the client has a new session.
+"""
 ATTEMPTS_KEPT: Final = 16
 HASTE_S: Final = 4.0
 """The callee rejects a caller that starts ``ATTEMPTS_KEPT`` attempts within this many seconds.
@@ -57,7 +60,7 @@ class PathSelector:
     """Sends a conversation's frames on the best available path.
 
     Args:
-        make: Creates a direct path attempt, or None if only the relayed path can be used.
+        make: A factory for direct path attempts. It is None if only the relayed path can be used.
 
     Attributes:
         attempts: The results of recent attempts.
@@ -240,7 +243,7 @@ class PathSelector:
     def _watch(self) -> None:
         """Check periodically whether the client has a new session, and if so stop using the relayed path.
 
-        The relayed path ends with the old session, and the node has no way to report that to the new session.
+        The relayed path belongs to the old session and ends with it. The node cannot notify the new session of this.
         """
         if self._session_now() == self._session:
             self._timers.after("watch", REPEAT_S, self._watch)

@@ -15,12 +15,12 @@ from relay.wire.message import Message
 WINDOW_BYTES: Final = 393_216
 """The size of the send window.
 
-By default, the node buffers 1 MiB for each receiver. The window fits in that even if all of it is retransmitted.
+By default, the node buffers 1 MiB for each receiver. That is enough for a full window and a retransmission of it.
 """
 BATCH_BYTES: Final = 131_072
 BATCHES_MAX: Final = 4
 LINE_BYTES: Final = 33
-"""The maximum overhead of a record, excluding its frame."""
+"""The maximum number of bytes that a record adds to the frame that it carries."""
 ENVELOPE_BYTES: Final = 512
 """The space reserved for the frame that carries a batch."""
 
@@ -36,7 +36,7 @@ class ReplyWaiter:
 
 
 def ask(driver: Driver, message: Message, done: Callable[[RelayError | None], object] = lambda _: None) -> None:
-    """Send a request to the node immediately, without creating a task, so that it keeps its order."""
+    """Send a request to the node immediately. No task is created, so requests are sent in the order of the calls."""
     try:
         driver.run(lambda now: driver.core.requests.ask(message, ReplyWaiter(done), now))
     except RelayError as error:
@@ -76,7 +76,10 @@ class RelayedPath:
         self._lines.clear()
 
     def flush(self, everything: bool = False) -> None:
-        """Send the buffered records, with at most ``BATCHES_MAX`` batches in flight unless ``everything`` is true."""
+        """Send the buffered records in batches.
+
+        Sending stops when ``BATCHES_MAX`` batches are in flight, unless ``everything`` is true.
+        """
         lines, most = self._lines, min(BATCH_BYTES, self.frame_bytes_max)
         while lines and (everything or self._batches < BATCHES_MAX):
             batch = [lines.popleft()]

@@ -1,4 +1,7 @@
-"""Requests that direct path attempts make to the node: STUN and TURN servers, the next method, and results."""
+"""Makes the requests to the node that are needed to open a direct path between two clients.
+
+They fetch the STUN and TURN servers, ask which hole punching method to try, and report whether it worked.
+"""
 
 from __future__ import annotations
 

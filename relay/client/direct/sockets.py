@@ -19,7 +19,7 @@ READS_MAX: Final = 256
 """The maximum number of datagrams read per readiness event."""
 DATAGRAM_BYTES_MAX: Final = 2048
 SPARE_DESCRIPTORS: Final = 32
-"""The number of file descriptors released for the application if the sockets exhaust them."""
+"""How many sockets to close again if the process runs out of file descriptors, so that the application has some."""
 STUN_PORT: Final = 3478
 _MAPPED: Final = "::ffff:"
 
@@ -33,7 +33,10 @@ class Sockets:
         self._open: dict[int, tuple[socket.socket, Task]] = {}
 
     def add(self, count: int) -> range:
-        """Open ``count`` more sockets, or fewer if descriptors run out. Raises ``OSError`` if not even one is open."""
+        """Open ``count`` more sockets, or fewer if file descriptors run out.
+
+        Raises ``OSError`` if the set's first socket cannot be opened, or if opening fails for any other reason.
+        """
         first = len(self._open)
         for number in range(first, first + count):
             try:
@@ -105,8 +108,8 @@ class Sockets:
 async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[str]) -> list[Place]:
     """Resolve ``stun:HOST:PORT`` URLs. An empty host means the node, whose addresses are ``hosts``.
 
-    The results all have the same address family, preferably IPv4, because NAT detection compares what the servers
-    observe. Names that do not resolve are skipped.
+    The results all have the same address family, preferably IPv4. NAT detection needs this, because it compares the
+    client addresses that the servers report. Names that do not resolve are skipped.
     """
     places: list[Place] = []
     for url in [each for each in urls if each.startswith("stun:")][:SERVERS_MAX]:

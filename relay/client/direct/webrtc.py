@@ -1,7 +1,7 @@
-"""A direct path to a browser over a WebRTC data channel, using aiortc and the signaling of ``relay-direct.js``.
+"""A direct path to a browser over a WebRTC data channel. It uses aiortc and the signaling of ``relay-direct.js``.
 
-aiortc requires asyncio and is CPU-intensive, so each attempt runs in its own thread and event loop (``Peer``),
-whichever loop the client uses. A socket pair wakes the client's loop when that thread has events.
+aiortc requires asyncio and is CPU-intensive. Each attempt therefore runs in a ``Peer``, which has its own thread and
+event loop, even if the client also uses asyncio. A socket pair wakes the client's loop when that thread has events.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ Servers = Callable[[], Awaitable[list[Json]]]
 
 
 def may_probe(candidate: str) -> bool:
-    """Return whether an SDP candidate has an address that is safe to probe, by the same rule as hole punching."""
+    """Return whether the address of an SDP candidate is safe to probe.
+
+    Public and private addresses are safe, as in hole punching, and so are ``.local`` names.
+    """
     words = candidate.split()
     return len(words) >= 8 and (words[4].endswith(".local") or scope_of(words[4]) in ("public", "private"))
 

@@ -1,7 +1,8 @@
 """Receives files into a directory, from other clients and from the node's file store.
 
-A file is written to ``NAME.ID.part``, where the ID is derived from its sender and content, and is renamed once it has
-been verified and synced to disk. Existing files are never overwritten, and symbolic links are never followed.
+A file is first written to ``NAME.ID.part``, where the ID is derived from the file's sender and content. It is renamed
+once it has been verified and synced to disk. Existing files are never overwritten, and symbolic links are never
+followed.
 """
 
 from __future__ import annotations

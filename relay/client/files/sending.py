@@ -1,4 +1,7 @@
-"""Sends a file to one of a user's clients, over a direct path if possible, or to the node's file store."""
+"""Sends a file to another client or to the node's file store.
+
+A transfer to a client uses a direct (peer-to-peer) path if one can be opened.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
 
 LONG_S: Final = 600.0
-"""The timeout for steps that wait for a person to accept, or for a large file to be verified and synced."""
+"""The timeout for slow steps: waiting for a person to accept a file, and verifying and syncing a large file."""
 DIRECT_PIECE_BYTES: Final = 32_768
 """The size of a piece on a direct path. It fits in a browser's data channel message after base64 encoding."""
 ENVELOPE_BYTES: Final = 1024

@@ -1,7 +1,7 @@
 """Copies a file's chunks from a source to a destination, resuming after interruptions.
 
-The sender keeps no state across an interruption, because the destination responds to each offer with the chunks that it
-has. Only chunks in flight are lost, whichever side failed and even if the program restarts.
+A transfer starts or resumes with an offer, and the destination responds with the chunks that it already has. The sender
+therefore keeps no state across an interruption. If either side fails or restarts, only the chunks in flight are lost.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ AGAIN_S_MAX: Final = 1.0
 DAMAGED_MAX: Final = 3
 """Give up after this many consecutive corrupt chunks, since the network is then unlikely to be the cause."""
 WINDOW_BYTES_MAX: Final = 4_194_304
-"""Caps the window that the receiver grants, at half of the client's default send queue."""
+"""The largest window that the sender uses, even if the receiver grants more. This is half of the default send queue."""
 PIECE_BYTES_MIN: Final = 16_384
 
 

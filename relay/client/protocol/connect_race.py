@@ -68,7 +68,7 @@ class ConnectRace:
         self.begin(now)
 
     def begin(self, now: float) -> None:
-        """Start an attempt on the next address, or another on the last one."""
+        """Start an attempt on the next address. If no address is left, start another attempt on the last one."""
         self._number += 1
         self.attempt = self._number
         due = self._due[self.attempt] = now + self._options.connect_timeout_s
@@ -96,7 +96,7 @@ class ConnectRace:
             self.next_at = now + self._options.fallback_delay_s
 
     def win(self, attempt: int) -> None:
-        """Choose ``attempt`` and abort the others, which are retried if its handshake fails."""
+        """Make ``attempt`` the winner and abort the others. They are retried if the winner's handshake fails."""
         self.way = self.running.pop(attempt)
         self.attempt = attempt
         self.deadline = self._due[attempt]

@@ -57,10 +57,10 @@ class CannotConnect(Unavailable):
 
 
 class ConnectionDelegate(Protocol):
-    """The session layer above a ``ClientConnection``."""
+    """Receives the session events of a ``ClientConnection``."""
 
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
-        """Restore state in a new session. Frames sent from here go out before those already queued."""
+        """Restore state in a new session. Frames sent during this call go out before those already queued."""
 
     def frame(self, message: Message, now: float) -> None:
         """Handle a session frame. May raise ``RemoteProtocolError``."""
@@ -145,10 +145,10 @@ class ClientConnection:
         self._effects.append(Send(handshake.write(kinds.HELLO, hello), 0 if reached else attempt))
 
     def told(self, attempt: int, places: Sequence[str], now: float) -> None:
-        """Handle a hint from the network about an attempt.
+        """Handle the IP addresses found for an attempt, or a "port unreachable" error.
 
-        ``places`` lists the host's IP addresses, the first of which is being tried. If it is empty, the network
-        reported that the port is unreachable.
+        ``places`` lists the host's IP addresses, the first of which is being tried. An empty list means that the
+        network reported the port as unreachable.
         """
         if places:
             self._race.spread(attempt, places, now)

@@ -182,7 +182,10 @@ class ClientCore:
     # --- ConnectionDelegate -----------------------------------------------------------------------------------------
 
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
-        """Restore the binding, will, subscriptions, registrations, consumers and requests in a new session."""
+        """Restore the client's state in a new session.
+
+        This covers the bound user, the last will, subscriptions, registrations, consumers and pending requests.
+        """
         self.calls.revoke_all()
         self.consumers.welcomed(welcome.features)
         self.positions.fresh(welcome.session, now)

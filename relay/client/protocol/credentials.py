@@ -46,9 +46,10 @@ class Credentials:
         self._asked = False
 
     def accepted(self, until: float | None, token: str | None = None) -> None:
-        """Record that the server accepted a token, either the current one or a refreshed ``token``.
+        """Record that the server accepted a token.
 
-        ``until`` is the time at which the token expires, if that is known.
+        ``token`` is the new token after a refresh, or None if the current one was accepted. ``until`` is the time at
+        which the token expires, if that is known.
         """
         if token is not None:
             self.token = token

@@ -28,7 +28,7 @@ class Chosen(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send a message on the chosen transport, or on that of ``attempt`` if it is not 0."""
+    """Send a message on the transport of ``attempt``, or on the chosen transport if ``attempt`` is 0."""
 
     message: Message
     attempt: int = 0
@@ -109,7 +109,10 @@ class Revoke(msgspec.Struct, frozen=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """Notify a listener that it has ended without unsubscribing. ``error`` is None if the client closed normally."""
+    """Notify a listener that it has been stopped, although it did not unsubscribe.
+
+    ``error`` is None if the client closed normally.
+    """
 
     listener: Any
     error: RelayError | None
@@ -136,7 +139,10 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """Report whether the events missed in ``channel``, across sessions or in a gap, are being delivered."""
+    """Report whether the events that the client missed in ``channel`` will be delivered.
+
+    Events can be missed between two sessions, or in a gap within one session.
+    """
 
     channel: str
     recovered: bool

@@ -2,12 +2,13 @@
 
     data received ── one heartbeat interval ──▶ ping ── 1.5 intervals ──▶ lost
 
-A stream closes when the server process exits, but a datagram transport gives no such signal. It is therefore pinged
-after ``QUIET_S``, with the interval doubling until there is real traffic, and the response must arrive within
-``ANSWER_S``. An ICMP "port unreachable" can be forged, so it only triggers a ping with a timeout of ``DOUBT_S``.
+A stream closes when the server process exits, but a datagram transport gives no such signal. The client therefore pings
+over a datagram transport after ``QUIET_S`` of silence, and expects a response within ``ANSWER_S``. The interval between
+pings doubles until there is real traffic. An ICMP "port unreachable" can be forged, so it only triggers a ping with a
+timeout of ``DOUBT_S``.
 
-A busy stream, such as a game's, is also pinged after ``QUIET_S`` of silence. After an outage, TCP's backoff can stay
-silent for as long as the outage lasted, whereas reconnecting takes seconds.
+A busy stream, such as a game's, is also pinged after ``QUIET_S`` of silence. After an outage, TCP can wait as long as
+the outage lasted before it retransmits, whereas reconnecting takes seconds.
 """
 
 from __future__ import annotations

@@ -1,8 +1,14 @@
 """Routes incoming calls and pushes to the client's handlers.
 
-A call goes to the registration with its exact name, or else to the matching pattern with the most literal segments, or
-else to a local route. Local routes handle calls addressed to this user or session, and the server does not know about
-them. If nothing matches, the call is rejected with ``no_provider``.
+A call goes to the first of these that exists:
+
+1. The registration with the call's exact name.
+
+2. The matching pattern with the most literal segments.
+
+3. A local route. This handles calls addressed to this user or session, and the server does not know about it.
+
+If nothing matches, the call is rejected with ``no_provider``.
 """
 
 from __future__ import annotations

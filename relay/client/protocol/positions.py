@@ -6,9 +6,10 @@
     new session                   exact subscriptions pass ``since``; channels matched by a pattern use ``history``
     dropped frames, or long idle  check for newer events with ``history``
 
-Fetched events are delivered once, in order, before the buffered ones. If the gap cannot be filled (the history was
-trimmed, lost or denied), none of it is delivered: a ``Recovered`` effect reports this, and the channel continues from
-the newest event. Subscriptions with tags or a rate limit skip events by design, so only their last position is tracked.
+Fetched events are delivered once, in order, before the buffered ones. A gap cannot be filled if the history was trimmed
+or lost, or access is denied. In that case none of the missed events are delivered. A ``Recovered`` effect reports this,
+and the channel continues from the newest event. Subscriptions with tags or a rate limit skip events by design, so only
+their last position is tracked.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from relay.wire.message import Message
 from relay.wire.names import matches
 
 SESSIONS_MAX: Final = 16
-"""The number of this client's past session IDs that are kept for filtering out its own events."""
+"""How many of this client's past session IDs are kept, so that it can filter out its own events."""
 
 
 def is_part(options: SubscribeOptions) -> bool:
@@ -94,7 +95,10 @@ class Positions:
             self._take(cursor, message, now)
 
     def published(self, sent: Message | None, reply: Message) -> None:
-        """Advance past this client's own ``no_echo`` publication, so that its absence is not mistaken for a gap."""
+        """Advance the position past an event that this client published with ``no_echo``.
+
+        The server does not send that event back, so its offset would otherwise look like a gap.
+        """
         if sent is None or sent.kind != kinds.PUBLISH or not sent.flags & kinds.NO_ECHO or reply.get(kinds.REPEATED):
             return
         cursor = self._cursors.get(sent.name)

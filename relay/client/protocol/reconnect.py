@@ -276,7 +276,9 @@ class ReconnectPolicy:
         return wait_s + self._backoff_s()
 
     def redirected(self, wait_s: float, prefer: str) -> float:
-        """Record a goodbye during the handshake that specified an address or a delay, and return the delay in seconds.
+        """Record a goodbye that arrived during the handshake and specified an address or a delay.
+
+        Return the delay in seconds before the next attempt.
         """
         self._redirects += 1
         address = self._acceptable(prefer)

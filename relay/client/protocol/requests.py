@@ -32,7 +32,7 @@ Answer = Callable[[Message | RelayError, float], None]
 
 SEQ_MAX: Final = 0xFFFF_FFFF
 ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
-"""Frame kinds that belong to the trace of their request, and so get no trace context of their own."""
+"""The kinds of frame that get no trace context of their own, because they are part of their request's trace."""
 _ADDED_BYTES: Final = 4 + 3 + 8  # The length prefix on streams, and a deadline field.
 
 
@@ -202,7 +202,9 @@ class Requests:
             self._settle(request, final, now)
 
     def noticed(self, message: Message) -> None:
-        """Report an error frame without a ``seq``, which rejects a message that expected no response."""
+        """Report an error frame that has no ``seq``. The server sends one to reject a message that expected no
+        response.
+        """
         self._effects.append(Notice(message.name, error_of(message)))
 
     def refuse(self, outgoing: UnackedFrame, error: RelayError, now: float) -> None:

@@ -59,7 +59,7 @@ def size_of(message: Message) -> int:
 
 
 class ResumeBuffer:
-    """The resume state of one session. An acknowledgement is due after every ``report_bytes`` received."""
+    """The resume state of one session. An acknowledgement is due each time ``report_bytes`` bytes have arrived."""
 
     def __init__(self, report_bytes: int) -> None:
         self.sent = 0
@@ -98,7 +98,7 @@ class ResumeBuffer:
         return self._unreported_bytes >= self._report_bytes
 
     def skip(self, frames: int) -> None:
-        """Count frames that the server skipped as received."""
+        """Add the frames that the server skipped to the count of received frames."""
         self.received += frames
 
     def report(self) -> dict[int, Any]:

@@ -37,7 +37,10 @@ class SendQueue:
         self.frame_bytes_max = 0
         self.form = "binary"
         self.apart = 0
-        """The flags of messages that the transport sends out of band and may lose. They are not counted or buffered."""
+        """The flags that make the transport send a message out of band.
+
+        Such a message may be lost. It is neither counted nor kept in the resume buffer.
+        """
         self.blocked = False
         self.queued_frames = 0
         self.queued_bytes = 0
@@ -144,7 +147,7 @@ class SendQueue:
         self._begin(over, now)
 
     def _skip(self, frames: int) -> None:
-        """Tell the server to count ``frames`` stale frames that will not be resent."""
+        """Tell the server to count ``frames`` more frames as received. They are stale and will not be resent."""
         if frames:
             self._effects.append(Send(Message(kinds.PONG, fields={kinds.SKIPPED: frames})))
 
@@ -156,7 +159,9 @@ class SendQueue:
         self.flush(now)
 
     def renew(self, ledger: ResumeBuffer | None) -> int:
-        """Switch to a new session, dropping session-bound frames and setting the rest aside until :meth:`restore`.
+        """Switch to a new session.
+
+        Frames that are meaningful only in the old session are dropped. The rest are set aside until :meth:`restore`.
 
         Returns:
             The number of unacknowledged fire-and-forget frames, which may have been lost.
@@ -176,7 +181,7 @@ class SendQueue:
     def restore(self, now: float) -> None:
         """Requeue the frames that :meth:`renew` set aside, and start sending.
 
-        They are sent after any frames that have been offered since that call.
+        They are sent after any frames that have been offered since :meth:`renew`.
         """
         for outgoing in self._aside:
             if not outgoing.dropped:

@@ -1,4 +1,8 @@
-"""Restores the client's bound user and last will in each new session."""
+"""Restores the client's bound user and last will in each new session.
+
+The bound user is the one that the session acts as. The last will is a message that the server publishes if the client
+disappears.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from relay.wire.message import Message
 
 
 class SessionRestorer:
-    """Remembers the most recent bind and will that the server accepted."""
+    """Remembers the most recent ``bind`` and ``will`` requests that the server accepted."""
 
     def __init__(self, requests: Requests, effects: list[Effect]) -> None:
         self._requests = requests
@@ -47,7 +51,7 @@ class SessionRestorer:
         self._requests.ask(message, waiter, now, timeout_s=timeout_s, fate="again", answer=answered)
 
     def again(self, now: float) -> None:
-        """Send the remembered bind and will in a new session."""
+        """Repeat the remembered ``bind`` and ``will`` requests in a new session."""
         if self._bound is not None:
             self._ask(handshake.write(kinds.BIND, self._bound), "bind", now)
         if self._will is not None:

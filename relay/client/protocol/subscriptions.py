@@ -6,8 +6,9 @@ Local listeners of the same name share one entry and one subscription on the ser
     asked    the options of the pending request, if any
     known    the options that the server has confirmed in this session, or None
 
-It sends one request at a time until ``known`` matches ``wanted``. A new session resets ``known`` and resubscribes,
-which listeners notice only if it is rejected. The request is retried while the node is temporarily unavailable.
+Each entry sends one request at a time until ``known`` matches ``wanted``. In a new session, ``known`` is reset and the
+entry subscribes again. Listeners notice this only if the server rejects the request. The request is retried while the
+node is temporarily unavailable.
 """
 
 from __future__ import annotations
@@ -62,8 +63,8 @@ def rank(pattern: str) -> tuple[bool, int, bool]:
 def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.SubscribeOptions:
     """Merge the options of several listeners into one subscription that serves them all.
 
-    The result has presence if any listener wants it, tags if all agree, the highest rate, and the most recent role,
-    info and token. The replay options are the first listener's.
+    The result has presence if any listener wants it, and filters by tags only if all listeners ask for the same tags.
+    It uses the highest rate, the most recent role, info and token, and the first listener's replay options.
     """
     first = options[0]
     rates = [each.max_rate for each in options]
@@ -104,8 +105,11 @@ class InterestObserver(Protocol[Options]):
 class InterestRegistry(Generic[Options]):
     """Holds either all subscriptions or all registrations of one client.
 
-    A listener is also its own waiter. It gets ``Resolve`` or ``Reject`` for the first response, and later at most one
-    ``Ended``. ``follower`` returns the observer or None, and is not called before the first listener joins.
+    The server's first response is reported to the listener itself, with a ``Resolve`` or ``Reject`` effect. Later the
+    listener gets at most one ``Ended``.
+
+    ``follower`` is a function that returns the ``InterestObserver``, or None. It is not called before the first
+    listener joins.
     """
 
     def __init__(
@@ -164,7 +168,7 @@ class InterestRegistry(Generic[Options]):
     def join(self, name: str, listener: Any, options: Options, now: float, renews: bool = False) -> None:
         """Add ``listener`` for a name or pattern. Raises ``ConnectionClosed`` if the client is closed.
 
-        ``renews`` means that the listener can replace its token, so it is sent ``TokenExpired`` when the token expires.
+        If ``renews`` is true, the listener can replace its token, and gets ``TokenExpired`` when the token expires.
         """
         if self._requests.closed is not None:
             raise self._requests.closed

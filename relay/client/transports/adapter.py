@@ -43,7 +43,7 @@ class TransportAdapter:
             self._driver.run(lambda now: self._driver.core.link.connected(self.attempt, now, reached))
 
     def reached(self) -> None:
-        """Handle the server's first response on a transport that was opened optimistically."""
+        """Handle the server's first response on a transport that was already reported as open."""
         if not self.dropped and self.framing.ready:
             self._driver.run(lambda now: self._driver.core.link.connected(self.attempt, now))
 

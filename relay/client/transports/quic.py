@@ -240,7 +240,7 @@ class QuicConnection:
     # --- internals --------------------------------------------------------------------------------------------------
 
     def _write_frames(self, data: bytes) -> None:
-        """Write length-prefixed frames to the stream, extracting those that are sent out of band."""
+        """Write length-prefixed frames to the stream. Frames marked as out of band are sent separately instead."""
         link, apart = self.link, self._apart
         start = at = 0
         end = len(data)

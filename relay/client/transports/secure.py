@@ -1,5 +1,6 @@
-"""The client's framing for the secure channel (``docs/integrations/secure-channel.md``), which encrypts a stream
-framing.
+"""The client's framing for the secure channel (``docs/integrations/secure-channel.md``).
+
+It wraps another framing and encrypts that framing's output.
 
     send preface and hello ─▶ receive response, send finish, ``ready`` ─▶ encrypted records
 """

@@ -29,7 +29,10 @@ _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455 section 1.3
 
 
 class WebSocketFraming:
-    """Encodes messages on a WebSocket. ``random_bytes`` supplies the handshake key and masks, and must be secure."""
+    """Encodes messages on a WebSocket.
+
+    ``random_bytes`` generates the handshake key and the frame masks. It must be cryptographically secure.
+    """
 
     def __init__(self, address: Address, frame_bytes_max: int, random_bytes: Callable[[int], bytes]) -> None:
         self.ready = False

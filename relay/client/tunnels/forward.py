@@ -1,7 +1,7 @@
-"""Client-to-client port forwarding, with streams multiplexed over a peer-to-peer conversation
-(``docs/guides/peer-to-peer.md``).
+"""Client-to-client port forwarding.
 
-A conversation starts through the node and switches to a direct path without losing data, so the multiplexer never has
+The forwarded streams are multiplexed over a peer-to-peer conversation (``docs/guides/peer-to-peer.md``). The node
+relays the conversation at first. It can then switch to a direct path without losing data, so the multiplexer never has
 to reconnect. The caller names the service in the invitation's ``info``.
 """
 
@@ -34,7 +34,10 @@ ENVELOPE_BYTES: Final = 64
 
 
 class DirectMuxSession:
-    """A multiplexer over a conversation. Incoming streams go to ``service``, or are forbidden if it is None."""
+    """A multiplexer that runs over a peer-to-peer conversation.
+
+    Incoming streams are connected to ``service``. If ``service`` is None, the other side may not open streams.
+    """
 
     def __init__(self, direct: Direct, service: LocalService | None, tasks: Tasks) -> None:
         self.direct = direct
@@ -103,11 +106,13 @@ class DirectMuxSession:
 
 
 class Forwards:
-    """Offers services to other clients and forwards local ports to theirs. Use it with ``async with``.
+    """Offers services to other clients, and forwards local ports to the services that they offer.
+
+    Use it with ``async with``.
 
     Args:
         on_visit: Called with the service name and an ``AccessRecord`` for each connection or failure.
-        on_path: Called with the ``Forward`` and ``node`` or ``direct`` when its path changes.
+        on_path: Called when the path of a forwarded port changes, with its ``Forward`` and ``node`` or ``direct``.
     """
 
     def __init__(
@@ -216,7 +221,7 @@ class Forwards:
 
 
 class _Caller:
-    """Holds the conversation for one forwarded port, and opens a new one on demand if it has ended."""
+    """Holds the conversation for one forwarded port. If it has ended, a new one is opened when needed."""
 
     def __init__(self, call: Callable[[], Awaitable[DirectMuxSession]], seen: Callable[[AccessRecord], object]) -> None:
         self.seen = seen

@@ -24,7 +24,10 @@ class TrafficObserver(Protocol):
 
 
 class LocalConnection(asyncio.Protocol):
-    """Connects ``stream`` to a local socket. The stream is paused until the socket opens and ``first`` is written."""
+    """Connects ``stream`` to a local socket.
+
+    The stream stays paused until the socket has opened and the initial bytes, ``first``, have been written to it.
+    """
 
     __slots__ = ("_eof", "_first", "_stream", "_transport", "_watcher")
 

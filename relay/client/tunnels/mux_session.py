@@ -1,4 +1,7 @@
-"""The multiplexed connection that carries a client's tunnel traffic. It uses the same port as the session."""
+"""The multiplexed connection that carries a client's tunnel traffic.
+
+It connects to the same port on the node as the client's main connection.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +111,10 @@ class _Raw(StreamFraming):
 
 
 class _MuxConnection(asyncio.Protocol):
-    """One connection of a mux session. ``greeted`` is set when the handshake ends, and ``refusal`` if it failed."""
+    """One connection of a mux session.
+
+    ``greeted`` is set when the handshake ends. If the handshake failed, ``refusal`` holds the cause.
+    """
 
     def __init__(self, mux: Mux, hello: bytes, address: Address, options: ClientOptions) -> None:
         self.greeted = asyncio.Event()

@@ -1,4 +1,7 @@
-"""Descriptions of exposed services and forwarded ports, shared by the API, the command line and the tunnels file."""
+"""Describes the services to expose and the ports to forward.
+
+The Python API, the command line and the tunnels file all use these types.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
-    """Convert an ``Exposure`` validation error to a readable message, without the regular expression."""
+    """Convert an ``Exposure`` validation error to a readable message that does not quote a regular expression."""
     field = str(error).rpartition("$.")[2].rstrip("`")
     expected = {"name": _NAME, "host": _NAME, "path": _PATH, "health_path": _PATH}.get(field)
     return ConfigError(str(error) if expected is None else f"{field}: expected {expected}, got {fields[field]!r}")
@@ -90,7 +93,7 @@ class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The contents of a tunnels file. ``allow`` lists the targets to which the node's operators may open tunnels."""
+    """The contents of a tunnels file. ``allow`` lists the local addresses that the node's operators may tunnel to."""
 
     expose: tuple[Exposure, ...] = ()
     forward: tuple[Forward, ...] = ()

@@ -64,7 +64,7 @@ class Tasks:
 class LocalService:
     """The local service of a tunnel. Raises ``ConfigError`` if the exposure's target is invalid.
 
-    ``seen`` is called for each HTTP request, each connection of another kind, and each failure to connect.
+    ``seen`` is called for each HTTP request, each non-HTTP connection, and each failure to connect.
     """
 
     def __init__(self, exposure: Exposure, spawn: Spawn, seen: Callable[[AccessRecord], object] | None) -> None:

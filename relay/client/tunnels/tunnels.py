@@ -1,8 +1,8 @@
 """Keeps a client's tunnels open across lost connections and node restarts.
 
 One task (``_keep``) repeatedly reconciles the actual state with the desired one. A lost connection is replaced without
-affecting streams. On a node that does not know the client, all tunnels are reopened with the same names and ports,
-while streams to the previous node continue until they end.
+affecting streams. If the client reconnects to a node that does not know it, all tunnels are reopened there with the
+same names and ports. Streams to the previous node continue until they end.
 """
 
 from __future__ import annotations
@@ -303,7 +303,8 @@ class Tunnels:
 
 
 class _Services:
-    """Routes the node's streams and datagrams by tunnel number, so that it can reach only exposed services."""
+    """Routes streams and datagrams from the node by tunnel number. The node can therefore reach only exposed services.
+    """
 
     def __init__(self) -> None:
         self.tunnels: dict[int, Tunnel] = {}

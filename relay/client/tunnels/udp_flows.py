@@ -1,4 +1,8 @@
-"""The client side of a UDP tunnel, with one local socket per external client and a direct UDP path to the node."""
+"""The client side of a UDP tunnel.
+
+The traffic of one external client is a flow, and each flow has its own local socket. Datagrams travel to and from the
+node over UDP if possible, and otherwise over the tunnel's multiplexed connection.
+"""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class Candidacy:
         return self._leave(self)
 
     def become(self, state: State, duty: str = "", token: Token | None = None) -> None:
-        """Change the state and call ``changed``, unless nothing differs. ``OUT`` is final."""
+        """Change the state, and call ``changed`` if anything is different. The state ``OUT`` is final."""
         if self.state == OUT or (state, duty, token) == (self.state, self.duty, self.token):
             return
         self.state, self.duty, self.token = state, duty, token

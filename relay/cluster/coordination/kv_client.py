@@ -59,9 +59,12 @@ Listener = Callable[[list[Event] | None], None]
 def check(result: Result, repeated: bool = False) -> Result:
     """Return ``result``, or raise the ``RelayError`` that corresponds to its error.
 
-    The outcome is ``not_done``, except in two cases where it is ``unknown``: the error is ``forgotten``, or
-    ``repeated`` is set and sessions do not record this error. ``repeated`` means that an earlier attempt had an unknown
-    outcome, so it may have been applied, or may still be.
+    ``repeated`` means that an earlier attempt had an unknown outcome, so the command may have been applied or may still
+    be. The exception's outcome is normally ``not_done``. It is ``unknown`` in two cases:
+
+    - The error is ``forgotten``, which means that the store has discarded the command's result.
+
+    - ``repeated`` is set, and the error is of a kind that the store does not record for deduplication.
     """
     if result.error:
         unknown = result.error == "forgotten" or (repeated and result.error in _NOT_REMEMBERED)
@@ -146,7 +149,7 @@ class KeyValueClient:
     ) -> tuple[Result, bool]:
         """Propose a command, with retries. Return its result and whether an earlier attempt had an unknown outcome.
 
-        If ``client`` is 0, the command is not deduplicated, so it is not retried after an unknown outcome.
+        If ``client`` is 0, the command is not deduplicated. It is then not retried after an unknown outcome.
         """
         if self._writes >= self._writes_max:
             raise errors.Full(
@@ -226,7 +229,8 @@ class KeyValueClient:
     def barrier(self) -> Deferred[None]:
         """Return a Deferred that fires once this node has applied every write acknowledged before the call.
 
-        Reading ``state`` is then linearizable until the next ``await``. The Deferred fails with ``RelayError``.
+        Reading ``state`` is then linearizable until the next ``await``. If the barrier fails, the error is a
+        ``RelayError``.
         """
         waiting: Deferred[None] = Deferred()
 
@@ -286,7 +290,7 @@ class _Session:
 
     @property
     def kept(self) -> int:
-        """The number of unacknowledged results that the state may have to retain when the next command arrives."""
+        """The number of commands not yet acknowledged. The store may have to keep a result for each of them."""
         return self._seq - self.acknowledged()
 
     def next_seq(self) -> int:
@@ -321,7 +325,7 @@ class Watch:
         self._end = keys.listen(prefix, self._wake)
 
     async def read(self, events_max: int, bytes_max: int = WHOLE_BYTES) -> list[Event]:
-        """Wait for the next events, and return at least one, then as many as fit both limits.
+        """Wait for the next events, and return as many as fit the count and size limits, but at least one.
 
         The events of one revision may be split over several reads. Raises ``Gone`` if they were compacted.
         """

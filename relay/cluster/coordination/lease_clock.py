@@ -1,11 +1,12 @@
 """The leader's clock for lease expiry in the key-value store.
 
-While this node is the leader, it checks ten times a second whether a lease needs the current time, and proposes it if
-so. It also proposes its configured limits when they differ from the replicated ones.
+Leases expire by a replicated clock, which advances only when the leader proposes the time as a Raft command. Ten times
+a second, the leader checks whether a lease has expired or has no deadline yet, and if so proposes the time. It also
+proposes its configured limits when they differ from the replicated ones.
 
 The time continues from the last replicated value and advances with the local monotonic clock. Clocks of different nodes
-are never compared, so a wrong clock cannot expire a lease early. Neither can a deposed leader, because a time from an
-earlier term is ignored.
+are never compared, so a wrong clock cannot expire a lease early. A deposed leader cannot expire one either, because a
+time from an earlier term is ignored.
 """
 
 from __future__ import annotations

@@ -319,7 +319,10 @@ class KeyValueProcedures:
     async def campaign(
         self, election: Text, candidate: Text, lease: Number, value: str | None = None, data: bytes | None = None
     ) -> dict[str, object]:
-        """Join an election while ``lease`` lasts, and return the leader. Watch ``$election/NAME/`` for changes."""
+        """Join an election as a candidate, and return the current leader.
+
+        The candidacy ends when ``lease`` does. Watch ``$election/NAME/`` for changes.
+        """
         await self._write(c.Campaign(election, candidate, lease, _bytes(value, data, optional=True)))
         return self._election_status(election, candidate)
 
@@ -378,7 +381,7 @@ class ClusterProcedures:
 
     @app.pull
     async def member_promote(self, asked: NodeRequest) -> dict[str, object]:
-        """Promote a learner that has caught up to a voter."""
+        """Make a learner a voter. The learner must have caught up with the log."""
         return _members(await told(lambda done: self._group.promote(asked.node, done)))
 
     @app.pull

@@ -4,9 +4,9 @@
     give_up ─▶ resign: the same log entry makes the next candidate the leader
 
 Each election has at most one leader. All of a node's candidacies share one lease, which is renewed three times per TTL.
-A candidate claims leadership only while that lease is certain to be valid: for the TTL, minus an allowance for clock
-drift, from when the last successful renewal was *sent*. A partitioned node therefore steps down by its own clock before
-a successor is chosen. A suspended node steps down as soon as it resumes, because suspended time counts.
+A candidate claims leadership only while that lease is certain to be valid. It counts the TTL from when it *sent* the
+last successful renewal, and subtracts an allowance for clock drift. A partitioned node therefore steps down by its own
+clock before a successor is chosen. A suspended node steps down as soon as it resumes, because suspended time counts.
 
 A process can still be paused between checking its state and acting on it. The fencing token covers that case.
 """
@@ -32,7 +32,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.monotonic_clock import asleep
 
 TTL_S: Final = 5.0
-"""The minimum time for which a crashed leader stays in office: about ten Raft elections."""
+"""The lease TTL, about as long as ten Raft elections. A crashed leader is not replaced until its lease expires."""
 RENEWALS: Final = 3
 DRIFT: Final = 0.05
 """A candidate treats its lease as shorter by this fraction, to allow for clock drift against the Raft leader."""
@@ -131,7 +131,10 @@ class RaftElections:
             self._background(self._join(candidacy))
 
     def _renewed(self, sent_at_s: float) -> None:
-        """Extend the lease to one TTL after ``sent_at_s`` and schedule its renewal, immediately if already expired."""
+        """Extend the lease to one TTL after ``sent_at_s``, and schedule the next renewal.
+
+        If that time has already passed, the lease is renewed immediately.
+        """
         self._stop_timers()
         self._valid_until_s = sent_at_s + self._ttl_s * (1 - DRIFT)
         left_s = self._valid_until_s - self._now()

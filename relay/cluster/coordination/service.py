@@ -83,7 +83,9 @@ class CoordinationService:
         return succeed(None) if self.elections is None else self.elections.stop()
 
     def _set_access(self, closed: str) -> None:
-        """Allow calls to the procedures, or reject them with the reason ``closed`` if it is not empty."""
+        """Set whether the procedures can be called. If ``closed`` is not empty, calls are rejected with it as the
+        reason.
+        """
         self._hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:

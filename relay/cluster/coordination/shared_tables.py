@@ -89,7 +89,8 @@ class ReplicatedTables:
         self._write()
 
     def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
-        """Queue a write on behalf of a worker process, and also report the change to this process."""
+        """Queue a background write on behalf of a worker process, and call this process's change callback immediately.
+        """
         key = _key(table, name)
         before = self._pending.get(key, self._known.get(key))
         self.want(table, name, value)

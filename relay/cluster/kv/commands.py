@@ -84,7 +84,7 @@ class Pair(_Value, frozen=True, array_like=True):
 
 
 def pair_bytes(pair: Pair) -> int:
-    """Return the size that a pair counts for in the result and history limits."""
+    """Return the size of a pair, as counted against the limits on results and on the watch history."""
     return len(pair.key) + len(pair.value)
 
 
@@ -96,8 +96,8 @@ def utf8_bytes(text: str) -> int:
 class Compare(_Value, frozen=True, array_like=True):
     """A transaction's condition on one key.
 
-    If the key does not exist, its revisions and other numeric fields count as 0, and a comparison of its value is true
-    only for the operator ``!=``.
+    If the key does not exist, its revisions and other numeric fields count as 0. Comparing the value of such a key is
+    true only with the operator ``!=``.
     """
 
     key: str
@@ -165,8 +165,8 @@ class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
     """Advances the replicated clock, which never moves backwards.
 
     ``term`` is the Raft term in which the leader proposed the command. The command is ignored if its log entry has a
-    different term. Otherwise, a late command from a former leader would advance the clock by the time during which
-    there was no leader. A ``term`` of 0 matches any entry; it is found in entries written before the field existed.
+    different term. Without this check, a late command from a former leader would add the time without a leader to the
+    clock. A ``term`` of 0 matches any entry. Commands written before the field existed have that value.
     """
 
     now_ms: int
@@ -174,7 +174,10 @@ class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
 
 
 class Campaign(_Value, frozen=True, array_like=True, tag="campaign"):
-    """Joins an election. Repeating it with the same lease does nothing; with another lease, the candidate rejoins."""
+    """Joins an election.
+
+    Repeating the command with the same lease does nothing. With a different lease, the candidate joins again.
+    """
 
     election: str
     candidate: str

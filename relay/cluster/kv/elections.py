@@ -83,7 +83,8 @@ def duty_of(keys: KeySpace, election: str) -> Leadership | None:
 def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
     """Update the leader of ``election`` after the entry at ``(term, index)`` added or removed candidates.
 
-    A candidate that left and rejoined within this entry counts as a new one, which its ``create_revision`` shows.
+    A candidate that left and rejoined within this entry counts as a new candidate. This is detected from the
+    ``create_revision`` of its key.
     """
     key = duty_key(election)
     before = keys.get(key)

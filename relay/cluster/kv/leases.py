@@ -2,10 +2,11 @@
 
     grant, keep ─▶ unset ──time(now)──▶ deadline = now + ttl ──time(now >= deadline)──▶ expired, keys deleted
 
-Only the time that the leader proposes counts; no node compares a lease with its own clock. A grant or renewal carries
-no time, because any node may propose it. The leader notices a lease without a deadline and proposes the time shortly
-afterwards. A lease therefore lasts at least its TTL, and longer if the leader changes. While there are no leases, no
-time is proposed and an idle Raft group stays quiet.
+Leases expire by a replicated clock, which the Raft leader advances with ``time`` commands. No node compares a lease
+with its own clock. A grant or renewal has no timestamp, because any node may propose it. The leader notices a lease
+without a deadline and proposes a ``time`` command shortly afterwards. A lease therefore lasts at least its TTL, and
+longer if the leader changes. While there are no leases, the leader proposes no such commands, so an idle Raft group
+stays quiet.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The key-value state machine, which applies log entries and returns their results.
 
 An unreadable entry stops the node. Every other entry produces a result, and a failed command changes nothing. Results
-depend only on the state and the entry, so nodes that applied the same entries have byte-identical snapshots. That
-includes error messages, which sessions store: rewording one requires a new format version.
+depend only on the state and the entry, so nodes that applied the same entries have byte-identical snapshots. Snapshots
+also contain the error messages in stored results, so rewording a message requires a new format version.
 """
 
 from __future__ import annotations

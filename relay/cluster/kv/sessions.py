@@ -15,7 +15,7 @@ from relay.cluster.kv.commands import Limits, Pair, Result, pair_bytes
 
 
 def result_bytes(result: Result) -> int:
-    """Return the size that a result counts for in ``session_bytes_max``."""
+    """Return the size of a result, as counted against ``session_bytes_max``."""
     size = 0
     for each in result.outputs:
         if isinstance(each, Pair):

@@ -105,7 +105,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
 
 
 class SnapshotChunkResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Reports that a chunk was written, or that the transfer was aborted."""
+    """Reports that a snapshot chunk was written, or that the transfer was aborted."""
 
     group: GroupNumber
     index: Number

@@ -20,13 +20,13 @@ Refusal codes:
     6  protocol     Anything else, such as an unknown, misordered or oversized message.
 
 **Versions.** ``version`` is the newest version that the sender supports, and ``least`` is the oldest. The link uses the
-lower of the two newest. Unknown trailing fields are ignored, and ``features`` lists optional capabilities. The hello of
-version 2 ends after ``key`` and supports only Raft links. Version 2 nodes refuse all other versions, so a refused
-dialler retries with version 2, and an acceptor replies in the dialler's version.
+lower of the two nodes' ``version`` values. Unknown trailing fields are ignored, and ``features`` lists optional
+capabilities. The hello of version 2 ends after ``key`` and supports only Raft links. Version 2 nodes refuse all other
+versions. A refused dialler therefore retries with version 2, and an acceptor replies in the dialler's version.
 
-**Keys.** ``key`` is an ephemeral X25519 public key. Without a secret it is absent and the link is not encrypted. With
-one, the session keys derive from both the key exchange, for forward secrecy, and the secret, for authentication.
-``docs/internals/cluster.md`` describes the derivation.
+**Keys.** ``key`` is an ephemeral X25519 public key. If there is no secret, ``key`` is absent and the link is not
+encrypted. Otherwise the session keys derive from both the key exchange and the secret. The exchange provides forward
+secrecy, and the secret provides authentication. ``docs/internals/cluster.md`` describes the derivation.
 
 A node shuts down when it is refused with code 4. If there is a secret, it believes that refusal only with a valid
 proof. The acceptor sends its proof only after verifying the dialler's, so that unauthenticated clients cannot use it to
@@ -50,7 +50,7 @@ from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, agree, epheme
 
 VERSION: Final = 3
 VERSION_MIN: Final = 2
-"""The version without purposes and features, supported for rolling upgrades."""
+"""The oldest protocol version, supported for rolling upgrades. Its hello has no ``purpose`` or ``features``."""
 RAFT: Final = 1
 """The purpose of a link that carries Raft traffic."""
 MESSAGES: Final = 2
@@ -206,7 +206,8 @@ class Handshake:
         """Handle a frame and return the reply, if any.
 
         Raises:
-            LinkRefused: Unless it came from the peer, send it to the peer with :func:`refusal_frame`.
+            LinkRefused: If the handshake fails. If this node is the one that refuses, the caller must notify the peer
+                with :func:`refusal_frame`.
         """
         try:
             message = _decode(frame)
@@ -334,7 +335,10 @@ def _other_version(who: str, version: int, least: int) -> str:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Encode a hello. In version 2 it ends with the key, if any, because those nodes refuse extra fields."""
+    """Encode a hello.
+
+    A version 2 hello has no fields after ``key``, because version 2 nodes refuse extra fields.
+    """
     fields = (1, *msgspec.structs.astuple(hello))
     if hello.version > VERSION_MIN:
         return _encode(fields)

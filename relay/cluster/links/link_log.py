@@ -92,7 +92,8 @@ class LinkLog:
 
 
 def _kind(error: RemoteProtocolError | str) -> object:
-    """Return a throttle key for a refusal, from a small set that the peer cannot extend."""
+    """Return the throttle key for a refusal. The set of keys is small and fixed, so a peer cannot evade the throttle.
+    """
     if isinstance(error, str):
         return error
     code = error.refusal if isinstance(error, LinkRefused) else REFUSED_PROTOCOL

@@ -8,9 +8,9 @@ duplicate connections to resolve, and redialling a lost link shows whether the p
        └─────────────────┴─────────────────────────┴─────────────┴───────────────────────────────────────────────┘
 
 The backoff doubles from ``retry_s_min`` to ``retry_s_max``, with jitter, and resets once a link has lasted ``LIVED_S``.
-A link that breaks sooner is also redialled immediately, but not twice in a row while the peer accepts connections. This
-prevents constant handshakes when the network breaks every link, yet quickly detects a node that dies soon after it
-starts.
+A link that breaks sooner is also redialled immediately, which quickly detects a node that dies soon after it starts. If
+the peer accepts the connection and the new link also breaks early, the backoff applies. This prevents constant
+handshakes when the network breaks every link.
 
 A node that is not in the configuration may connect if it knows the secret. It is treated as joining, and is dialled at
 the address in its hello. A removed node (see ``membership.removed_nodes``) is no longer dialled, unless it sends
@@ -55,8 +55,10 @@ from relay.wire.secure import KEY_BYTES
 POLL_INTERVAL_S: Final = 1.0
 """The interval at which links are checked for silence."""
 WAITING_MAX: Final = 8
-"""The limit on pending handshakes per address. It allows for several nodes starting on one host or behind one NAT, and
-is at most an eighth of the default ``links_max``.
+"""The limit on pending handshakes per address.
+
+It allows several nodes on one host or behind one NAT to start together. It is at most an eighth of the default
+``links_max``.
 """
 LIVED_S: Final = 2.0
 """A link that lasted this long does not count as a failed attempt when it breaks."""
@@ -171,7 +173,9 @@ class TcpTransport:
         return dialer.link.lane_bytes[lane] if dialer is not None and dialer.link is not None else 0
 
     def drop(self, node: int) -> None:
-        """End the links to ``node``. Do not redial until it is added again or sends more than keepalives."""
+        """End the links to ``node``. It is not dialled again until it is added back or sends a frame other than a
+        keepalive.
+        """
         for other in self.others.values():
             other.drop(node)
         for link in list(self.incoming):

@@ -8,10 +8,10 @@
     links to all hubs, and to other members ──────▶ the leader of group 1 adds it as a learner; the slots follow
     exits, or is absent for ``forget_s``            the leader removes it, and it is no longer dialled
 
-Member IDs come from a reserved range (``MEMBERS``), so any leader knows which nodes it may remove, and their
-incarnations are not recorded. A member that was removed while still running is added again when it returns, which is
-safe because it never voted. Until a member is removed, its ID is bound to its credential, and no other token can
-connect with that ID.
+Member IDs come from a reserved range (``MEMBERS``), so any leader knows which nodes it may remove. Nodes do not record
+a member's incarnation, the random ID of its data directory. A member that was removed while still running is added
+again when it returns. This is safe because it never voted. Until a member is removed, its ID is bound to its
+credential, and no other token can connect with that ID.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ ENDED: Final = "the token (cluster.token) has expired: create a new one with `re
 
 
 def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
-    """Return whether this node is a caught-up learner of the key-value group and of all groups in ``slots``."""
+    """Return whether this node has joined as a learner and caught up with the log.
+
+    This must hold for the key-value store's Raft group, and for each shard's Raft group listed in ``slots``.
+    """
     states = (groups.groups[number].status() for number in (FIRST, *slots))
     return bool(slots) and all(
         groups.node in each.learners and each.leader and each.committed - each.applied <= LAG_MAX for each in states
@@ -143,7 +146,8 @@ class DynamicMembers:
         return {node for node in self._raft.there() if node in MEMBERS}
 
     def check(self, hello: Hello) -> tuple[int, str] | None:
-        """Return ``(code, reason)`` if the rules for members and tokens refuse this link, or None."""
+        """Check a link against the rules for members and join tokens. Return ``(code, reason)`` to refuse it, or None.
+        """
         config, ticket = self._config, ticket_of(hello)
         if hello.node not in MEMBERS:
             return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token, but is not a member")
@@ -163,11 +167,15 @@ class DynamicMembers:
         return None
 
     def met(self, hello: Hello) -> None:
-        """Record the join token with which a node authenticated, or clear the record if it used the cluster secret."""
+        """Record the join token with which a node authenticated. If the node used the cluster secret, clear the record.
+        """
         self._holders[hello.node] = ticket_of(hello)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
-        """React to the nodes that peers advertise: a member dials them, and a configured node admits them."""
+        """Handle the nodes that peers advertise.
+
+        If this node is a non-voting member, it dials them. If it is a configured node, it admits them.
+        """
         if not self._config.is_member:
             if self._admission is not None:
                 self._admission.look()

@@ -32,7 +32,7 @@ class JoinTokenClaims(NamedTuple):
         return f"token {self.ends_s} {self.id}"
 
     def key(self, secret: bytes, cluster: str) -> bytes:
-        """Derive the link secret of the token's holder."""
+        """Derive the secret that the token's holder uses in link handshakes."""
         return hmac.digest(secret, f"member {self.feature}{cluster}".encode(), "sha256")
 
 

@@ -6,8 +6,9 @@
     a node that connects by itself ─ its address ─▶ │  └─ absent for ``forget_s`` ─▶ removed
     a hub that another node advertises ───────────▶ │
 
-Up to ``direct_max`` nodes form a full mesh. If there are hubs, later nodes link only to those, and
-``relay.cluster.routing.multihop.router`` forwards their messages. Existing links are left in place.
+Up to ``direct_max`` nodes form a full mesh. A hub is a node that links to every other node. Once the mesh is full, new
+nodes link only to the hubs, if there are any. Their messages are forwarded by
+``relay.cluster.routing.multihop.router``. Existing links are left in place.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ REPEAT_S: Final = 60.0
 
 
 class DialBackTransport(TcpTransport):
-    """A transport that dials back, at the connection's source address, peers that advertise only a port."""
+    """A transport that can dial a peer that advertises only a port.
+
+    It takes the host from the source address of the peer's incoming connection.
+    """
 
     def __init__(self, node: int, *more: Any) -> None:
         super().__init__(*more)
@@ -55,8 +59,8 @@ class DialBackTransport(TcpTransport):
     def there(self) -> set[int]:
         """Return the nodes that have links in both directions.
 
-        An outgoing link to a vanished host stays up until TCP times out, but the incoming one is aborted when it goes
-        silent.
+        The outgoing link alone proves little: if a host vanishes, that link stays up until TCP times out. The incoming
+        link is aborted when it goes silent.
         """
         incoming_nodes = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
         return {node for node in incoming_nodes if self.stands(node)}

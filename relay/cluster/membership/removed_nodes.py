@@ -11,8 +11,8 @@
 A node that was never a member is left alone, because it may become one. After a restart, former members are known from
 the list of founders, the log and the snapshot.
 
-A dropped node that requests a vote or sends entries may have been added back while this node's log lagged. It is
-dialled again, because otherwise this node could not respond and might never catch up.
+A dropped node that requests a vote or sends entries may have been added back by a log entry that this node has not
+received yet. It is therefore dialled again. Otherwise this node could not respond and might never catch up.
 """
 
 from __future__ import annotations

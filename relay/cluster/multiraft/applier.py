@@ -68,7 +68,10 @@ class Applier:
         return results
 
     def _apply_mixed(self, entries: tuple[Entry, ...]) -> None:
-        """Apply a batch that includes empty entries or membership changes, keeping consecutive commands together."""
+        """Apply a batch that includes empty entries or membership changes.
+
+        Each run of consecutive commands is passed to the state machine in one call.
+        """
         results: list[object] = []
         run: list[Entry] = []
         for entry in entries:
