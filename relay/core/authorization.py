@@ -10,10 +10,10 @@ both are authorized.
     require, is_allowed       for permissions without a session: a login in progress, an API key, an upload
 
 The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. It replies
-asynchronously, so it is consulted before the handler runs, about the targets that ``requests_of`` finds in the frame.
-A handler that finds its target in the body uses ``authorize_async`` instead.
+asynchronously, so it is consulted before the handler runs. It is asked about the targets that ``requests_of`` finds in
+the frame. A handler that finds its target in the body uses ``authorize_async`` instead.
 
-The C fast path repeats decisions of ``is_allowed``, and is off while an external authorizer is configured.
+The C fast path reuses earlier results of ``is_allowed``. It is disabled while an external authorizer is configured.
 
 No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
 """
@@ -108,9 +108,10 @@ def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> 
 
 
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
-    """Like ``authorize``, for a target that ``requests_of`` cannot see, such as a room named in the body of a call.
+    """Like ``authorize``, but also consult the external authorizer.
 
-    This also consults the external authorizer. It does not suspend unless there is one.
+    Use this for a target that ``requests_of`` cannot see, such as a room named in the body of a call. It suspends only
+    if an external authorizer is configured.
     """
     authorize(session, action, kind, name)
     await consult_authorizer(session, action, kind, name)
@@ -118,7 +119,10 @@ async def authorize_async(session: Session, action: Action, kind: TargetKind, na
 
 
 async def consult_authorizer(session: Session, action: Action, kind: TargetKind, name: str) -> None:
-    """Raise ``RelayError`` unless the external authorizer, if any, approves. The permissions are not checked."""
+    """Ask the external authorizer, if there is one, and raise ``RelayError`` if it does not approve.
+
+    The session's own permissions are not checked.
+    """
     if session.hub.authorizer is not None:
         await session.hub.authorizer.approve(session, AccessRequest(action, kind, name))
 
@@ -131,9 +135,9 @@ def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
 
 
 class Delegation(NamedTuple):
-    """The permission patterns of a sender for one action, which travel with a message to another node.
+    """A sender's permission patterns for one action. They are sent to another node along with the message.
 
-    The receiver's node has to do the check, because only that node knows which user a session ID belongs to and which
+    The receiver's node has to do the check. Only that node knows which user a session ID belongs to, and which
     procedures the receiver has registered.
     """
 
@@ -143,7 +147,7 @@ class Delegation(NamedTuple):
 
     @classmethod
     def of(cls, session: Session, action: Action) -> Delegation:
-        """Return what ``session`` may do with ``action``."""
+        """Return the session's permission patterns for ``action``."""
         return cls(action, session.identity.permissions.patterns(action), session.identity.user)
 
     def require_session(self, session_id: str, receiver: Session | None) -> None:
@@ -225,8 +229,8 @@ def is_explicitly_allowed(permissions: Permissions, action: Action, name: str, p
 def pattern_reaches(pattern: str, channel: str) -> bool:
     """Return whether a subscription to ``pattern`` receives the messages of a matching ``channel``.
 
-    It does unless the channel is an MQTT response topic. Those are private, so the pattern must contain the topic's
-    secret segment literally.
+    This is always true for ordinary channels. MQTT response topics are private, so for those the pattern must contain
+    the topic's secret segment literally.
     """
     return not channel.startswith(RESPONSE_CHANNEL_PREFIX) or pattern.split(".", 2)[:2] == channel.split(".", 2)[:2]
 
@@ -246,7 +250,10 @@ BY_NAME: Final[dict[int, tuple[Action, TargetKind]]] = {
 
 
 def subscription_request(name: str) -> AccessRequest:
-    """Return what a subscription to ``name`` requires. It may be a shared subscription or a user's status channel."""
+    """Return the action and target to authorize for a subscription to ``name``.
+
+    ``name`` may also refer to a shared subscription or a user's status channel.
+    """
     if name.startswith(names.GROUP_PREFIX):
         return AccessRequest("subscribe", "channel", names.group_parts(name)[1])
     if name.startswith(USER_CHANNEL_PREFIX):

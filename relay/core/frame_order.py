@@ -105,7 +105,10 @@ class FrameSequencer:
         return backlog is not None and (bool(backlog.waiting) or not self._can_start(backlog, session, message))
 
     def order(self, session: Session, message: Message, then: Routed) -> None:
-        """Call ``then(session, message)`` once earlier frames allow it. ``then`` must handle its own errors."""
+        """Call ``then(session, message)`` once the frame no longer has to wait for earlier ones.
+
+        ``then`` must handle its own errors.
+        """
         if not self.waits(session, message):
             then(session, message)
             return
@@ -171,7 +174,9 @@ class FrameSequencer:
         self.lines.pop(session, None)
 
     def _can_start(self, backlog: SessionBacklog, session: Session, message: Message) -> bool:
-        """Return whether a frame can start now: no write is in flight, or it goes to the same store as those that are.
+        """Return whether a frame can start now.
+
+        It can if no write is in flight, or if the frame goes to the same store as the writes in flight.
         """
         return not backlog.in_flight or (backlog.where != "" and self._store_for(session, message) == backlog.where)
 

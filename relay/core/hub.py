@@ -172,11 +172,17 @@ class Hub:
         self.on_refused: Callable[[Session, Message, errors.RelayError], None] | None = None
         self.on_lifecycle_event: Callable[[LifecycleEvent], None] | None = None
         self.watch: IRealmObserver | None = None
-        """Observes sessions, subscriptions and registrations while clients subscribe to WAMP meta events."""
+        """Observes sessions, subscriptions and registrations. Set only while clients subscribe to WAMP meta events."""
         self.rechecks: list[Callable[[Session, Identity], None]] = []
-        """Called with a session and its previous identity, so that services can end what it may no longer use."""
+        """Callbacks that run when a session's identity changes. They receive the session and its previous identity.
+
+        Services use them to revoke whatever the session may no longer use.
+        """
         self.topics: dict[str, Callable[[Session, bool], None]] = {}
-        """Handlers that subscribe (True) or unsubscribe a session to a built-in ``$`` channel. May raise ``Denied``."""
+        """Subscription handlers for the built-in ``$`` channels.
+
+        A handler receives True to subscribe a session and False to unsubscribe it. It may raise ``Denied``.
+        """
         self.apart = False
         """Whether any connection so far has supported out-of-band delivery (``IPeer.apart``)."""
         self.grouped = False
@@ -347,7 +353,9 @@ class Hub:
     def deliver_accepted(
         self, message: Message, receivers: Iterable[Session], skip: Session | None, policy: str | None
     ) -> int:
-        """Deliver a message that was already accepted, such as a stored one. Errors are ignored: no sender is waiting.
+        """Deliver a message that was already accepted, such as a stored one.
+
+        Errors are ignored, because no sender is waiting for the result.
         """
         try:
             return self.deliver(message, receivers, skip, policy)
@@ -357,7 +365,11 @@ class Hub:
     def _delivery_options(
         self, message: Message, receivers: Iterable[Session], policy: str | None
     ) -> tuple[Iterable[Session], str | None, int]:
-        """Return the receivers in the message's audience, and the outbox key and flags that control dropping it."""
+        """Work out how to deliver a message.
+
+        Returns the receivers that are in the message's audience, followed by the key and flags that determine when an
+        outbox may drop the message.
+        """
         fields = message.fields or {}
         if kinds.AUDIENCE in fields:
             receivers = list(filter(fields[kinds.AUDIENCE], receivers))
@@ -414,7 +426,7 @@ class Hub:
         return carried, left + large
 
     def _forms(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
-        """Pair the filtered and the plain form of ``message`` with the receivers that need each.
+        """Return two versions of ``message``, with and without its transfer filters, each paired with its receivers.
 
         Returns an empty list if every receiver supports the filters. Raises ``FilterError`` before anything is sent.
         """
@@ -473,8 +485,8 @@ class Hub:
 def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
     """Return the first rule whose pattern matches the channel ``name``.
 
-    A private Centrifuge channel such as ``$chat:1`` uses the rule for ``chat:1``, unless a rule that includes the
-    private prefix matches it.
+    A private Centrifuge channel such as ``$chat:1`` normally uses the rule for ``chat:1``. A matching rule whose
+    pattern includes the private prefix takes precedence.
     """
     if name.startswith(PRIVATE) and not any(
         each.pattern.startswith(PRIVATE) and names.matches(each.pattern, name) for each in rules
@@ -516,7 +528,9 @@ def error_message(error: errors.RelayError, seq: int, name: str = "") -> Message
 
 
 def _field_bytes(value: object) -> int:
-    """Return an upper estimate of a field's encoded size, so that the frame still fits with the server's fields added.
+    """Return an upper estimate of a field's encoded size.
+
+    Overestimating ensures that the frame still fits after the server has added its own fields.
     """
     if isinstance(value, str):
         return len(value.encode()) + 3

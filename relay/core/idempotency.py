@@ -1,7 +1,8 @@
 """Validates idempotency keys and computes the digest that detects a key reused for a different message.
 
 Two messages are the same if their name, codec and body match. Fields that can change on a retry (metadata, trace, TTL)
-are ignored. So are transfer filters and JSON whitespace, which line-based transports do not preserve.
+are ignored. Transfer filters, such as compression, are ignored too. So is JSON whitespace, which line-based transports
+do not preserve.
 """
 
 from __future__ import annotations

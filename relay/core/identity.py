@@ -55,7 +55,10 @@ class Identity:
 
     @property
     def owner(self) -> str:
-        """The user named in the credential. Revoking that user's tokens ends the session, whatever it is bound to."""
+        """The user named in the credential.
+
+        Revoking this user's tokens ends the session, even if it has since been bound to another user.
+        """
         return self.user if self.subject is None else self.subject
 
     @property

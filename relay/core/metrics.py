@@ -13,7 +13,7 @@ KIND_ROWS: Final = 256
 
 
 class DeliveryCounts:
-    """Counts the delivered, waiting and dropped events and the failed attempts of one webhook or bridge route."""
+    """The counters of one webhook or bridge route: events delivered, waiting and dropped, and failed attempts."""
 
     __slots__ = ("delivered", "dropped", "failed", "waiting")
 

@@ -52,7 +52,7 @@ MEMBERS: Final = "members"
 class NodeApi:
     """Lets code in the node publish, push, call clients and manage subscriptions. There is one per node.
 
-    Its messages have no sender, so receivers see no ``from_…`` fields unless the caller sets one.
+    Messages sent through this API have no sender. Receivers see ``from_…`` fields only if the caller sets them.
     """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, operate: Operate = no_operations) -> None:

@@ -40,7 +40,10 @@ class MessageObserver:
     """Base class for observers. Each method is called just after the step that it is named for."""
 
     def wants(self, message: Message) -> bool:
-        """Return whether ``accepted`` is needed for ``message``. This is only a hint; it may be called regardless."""
+        """Return whether the observer needs ``accepted`` to be called for ``message``.
+
+        This is only a hint: ``accepted`` may be called regardless.
+        """
         return True
 
     def accepted(self, session: Session, message: Message) -> None:

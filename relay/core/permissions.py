@@ -2,9 +2,9 @@
 
     Permit (configuration, token, auth webhook)  +  user name  ──▶  Permissions  ──▶  allows(action, name)
 
-A permission allows a requested name or *pattern* if it covers it, meaning that it matches every name the request
-matches. For a literal name this is ordinary matching. Subscribing to ``room.*`` requires ``room.*``, ``room.**`` or
-``**``; ``room.1`` is not enough.
+A request may contain a literal name or a *pattern*. A permission allows the request if it matches every name that the
+request matches. For a literal name this is ordinary matching. Subscribing to ``room.*`` requires ``room.*``,
+``room.**`` or ``**``; ``room.1`` is not enough.
 
 ``{user}`` in a pattern expands to the session's user name, within one segment and never as a wildcard. The name is
 escaped in the same way as in every client protocol (``relay.wire.names``): ``%``, ``.`` and ``*`` become ``%25``,
@@ -50,7 +50,10 @@ IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call")
 
 
 def user_segment(user: str) -> str:
-    """Escape ``user`` as a literal name segment other than the first. Different users give different segments."""
+    """Escape ``user`` for use as a literal segment of a name. Different users give different segments.
+
+    The result is not suitable as the first segment.
+    """
     return to_segment(user)
 
 
@@ -132,7 +135,7 @@ class Rule:
 
 
 def matches_user(patterns: tuple[str, ...], user: str) -> bool:
-    """Return whether a list of user patterns in the configuration, such as that of a quota, includes ``user``."""
+    """Return whether ``user`` matches a configured list of user patterns, such as the users of a quota."""
     return Rule(patterns, "").allows_user(user)
 
 

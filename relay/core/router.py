@@ -359,7 +359,9 @@ class Router:
     def _answer(
         self, session: Session, message: Message, told: Message, target: Target, addressed: int, reached: int
     ) -> None:
-        """Forward the push to other nodes. If the sender wants a reply, send it once they have reported their counts.
+        """Forward the push to other nodes.
+
+        If the sender wants a reply, send it once those nodes have reported how many sessions they reached.
         """
         remote_nodes = self._hub.remote_nodes
         answer = answer_with(session, message, addressed, reached)

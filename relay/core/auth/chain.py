@@ -59,7 +59,10 @@ PROOFS: Final = {
     "http": "credentials for its auth webhook (auth.http)",
     "procedures": "credentials for its authenticator procedure (auth.procedures)",
 }
-"""Describes the credentials that each setting accepts, for the error sent to a client that presented none."""
+"""A description of the credentials that each setting accepts.
+
+The descriptions appear in the error that a client receives if it presents no credentials.
+"""
 
 log = Logger(namespace="relay.core.auth.authentication")
 
@@ -210,7 +213,7 @@ class AuthenticatorChain:
         return _check_same_user(found, identity) if isinstance(found, Identity) else self._refreshed(found, identity)
 
     def review(self, identity: Identity) -> Identity:
-        """Return an earlier identity with the permissions that this configuration gives it.
+        """Check an identity that was authenticated earlier, and return it with its current permissions.
 
         Raises:
             Unauthenticated: If its credential has been revoked, or removed from the configuration.

@@ -172,7 +172,7 @@ def authorizer_for(auth: Auth, role: str) -> Procedures | None:
 
 
 class AuthorizerQuery(NamedTuple):
-    """The arguments that follow the session in a call to the authorizer procedure. Also used as the cache key."""
+    """The arguments of a call to the authorizer procedure, apart from the session. Also used as the cache key."""
 
     uri: str
     action: str
@@ -216,7 +216,10 @@ class ProcedureAuthorizer:
         return message
 
     async def approve(self, session: Session, request: AccessRequest) -> None:
-        """Raise ``RelayError`` unless the authorizer approves a request, or is not responsible for the session."""
+        """Ask the authorizer to approve a request, and raise ``RelayError`` if it does not.
+
+        The request passes unchecked if no authorizer is responsible for the session.
+        """
         settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
         if settings is not None:
             query = _query(request, None)
@@ -280,7 +283,7 @@ def _check_result(result: AuthorizerResult, query: AuthorizerQuery) -> None:
 
 
 def _apply_result(result: AuthorizerResult, query: AuthorizerQuery, session: Session, message: Message) -> None:
-    """Raise ``Denied`` if the authorizer refused. Otherwise, disclose the sender if it asked for that."""
+    """Raise ``Denied`` if the authorizer refused. Otherwise, disclose the sender if the authorizer asked to."""
     _check_result(result, query)
     if result.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):
         fields = message.fields or {}

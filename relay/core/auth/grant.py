@@ -35,7 +35,10 @@ class Declined(Unauthenticated):
 
 
 class KeyReplaced(Unauthenticated):
-    """A token's signing key is no longer configured, but the client could get a token from another issuer."""
+    """Raised when a token's signing key is no longer configured.
+
+    The client could still get a new token from another issuer.
+    """
 
 
 class Grant(msgspec.Struct, frozen=True):

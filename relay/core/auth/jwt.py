@@ -1,8 +1,9 @@
 """Authenticates JSON Web Tokens (RFC 7519) in compact form (RFC 7515).
 
 The checks run in this order: size, format, algorithm, absence of critical extensions, signature, issuer, ``exp`` and
-``nbf`` (with ``leeway_s``), and audience. The algorithm must be both configured and the key's own: a token's header can
-select a key but never change how it is used. ``none`` is not supported.
+``nbf`` (with ``leeway_s``), and audience. The algorithm must be enabled in the configuration, and must be the one that
+belongs to the key. A token's header can select a key, but can never change how the key is used. ``none`` is not
+supported.
 
 If a check fails before the signature and issuer are verified, the next authenticator is tried, because the token may
 belong to another issuer. If a later check fails, the client is rejected.
@@ -56,7 +57,7 @@ HEADER_LETTERS_MAX: Final = 512
 SECONDS_LATEST: Final = 253_402_300_799
 """The end of the year 9999 in Unix seconds.
 
-Any timestamp in milliseconds from after 1978 is larger than this, which tells the two units apart.
+A larger timestamp is taken to be in milliseconds. This works for all dates after 1978.
 """
 
 EXPIRE_AT: Final = "expire_at"

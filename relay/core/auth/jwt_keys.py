@@ -9,9 +9,9 @@ A key set is fetched on first use and again once it is older than ``cache_s``. C
 unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds, so that made-up IDs cannot cause a
 flood of requests.
 
-If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. Without one, logins fail with
-``AuthUnavailable``. A set with no usable keys means that the issuer has withdrawn them, so it invalidates the previous
-set.
+If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. If there is no previous set, logins fail
+with ``AuthUnavailable``. A fetched set with no usable keys invalidates the previous set, because it means that the
+issuer has withdrawn its keys.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Public-key authentication: maps the key verified by the secure channel's handshake to a configured user."""
+"""Authenticates clients by their public key.
+
+The handshake of the secure channel has already verified the key. This module finds the configured user who owns it.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,10 @@ class KeyAuthenticator:
         return frozenset(identity.user for identity in self._users.values())
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
-        """Return the key's user. A hello with other credentials or another user name goes to the next authenticator."""
+        """Return the identity of the user who owns the client's key.
+
+        If the hello has other credentials or names a different user, it is left to the next authenticator.
+        """
         if not peer.key or hello.token or hello.password:
             return None
         identity = self._users.get(peer.key)

@@ -1,8 +1,8 @@
 """Links each identity to the configuration entry that authenticated it, so that it can be checked again later.
 
-When an authenticator accepts a client, the chain records the entry in ``Identity.source``. The value depends on the
-entry's secret and not on its position or permissions. It is therefore the same on every node and after a restart, and
-it disappears from the table exactly when the entry is removed or its secret is replaced.
+When an authenticator accepts a client, the chain records the entry in ``Identity.source``. This source name depends on
+the entry's secret, and not on its position or permissions. It is therefore the same on every node and after a restart.
+It becomes invalid only when the entry is removed or its secret is replaced.
 
 The credential itself is never kept. Identities from plugins have no source, so they become invalid only by expiring or
 being revoked.
@@ -35,7 +35,7 @@ from relay.wire.handshake import Hello
 ANONYMOUS: Final = "anonymous"
 JWT: Final = "jwt"
 ANY_ROLE: Final = "procedure"
-"""The source of identities from an authenticator procedure that may assign any role."""
+"""The source recorded for identities from an authenticator procedure, if the procedure may assign any role."""
 DIGEST_CHARACTERS: Final = 12
 """The length of the digest in a source name.
 
@@ -96,7 +96,9 @@ class CredentialSources:
         return identity.source
 
     def review(self, identity: Identity) -> Identity:
-        """Return ``identity`` with the permissions that its source gives now, or the same object if nothing changed.
+        """Return ``identity`` with the permissions that its source grants now.
+
+        If nothing has changed, the same object is returned.
 
         Raises:
             Unauthenticated: If the source no longer exists.
@@ -173,9 +175,10 @@ class CredentialSources:
 
 
 def _may_bind(permit: Permit, identity: Identity) -> bool:
-    """Return whether the session was bound to a different user than it logged in as, and ``permit`` allows that.
+    """Return whether ``permit`` allows the session's change of user.
 
-    A plugin can bind a session without such a permission, in which case the result is False.
+    The result is False if the session is unbound or still has the user that it logged in as. It is also False if a
+    plugin bound the session to a user that ``permit`` does not allow.
     """
     rebound = identity.user not in ("", identity.owner)
     return rebound and is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user)

@@ -30,14 +30,15 @@ WRONG: Final = "wrong user or password"
 
 T = TypeVar("T")
 Check = Callable[[PasswordHash, str, str], Awaitable[bool]]
-"""Verifies a password against a hash, for the client at an address."""
+"""A function that verifies a password. It receives the stored hash, the password and the client's address."""
 
 
 class PasswordCheckPool:
-    """Runs at most ``count_max`` password checks at a time in threads. A check cancelled while queued never runs.
+    """Runs password checks in threads, at most ``count_max`` at a time.
 
-    Each address first waits in a queue of its own, which admits at most ``count_max`` checks to the shared queue. A
-    flood from one address therefore delays the others by one round of checks at most.
+    Each client address has its own queue, from which at most ``count_max`` checks enter the shared queue. A flood from
+    one address therefore delays the others by one round of checks at most. A check that is cancelled while it is queued
+    never runs.
     """
 
     def __init__(self, reactor: IReactorFromThreads, threads: ThreadPool, count_max: int) -> None:

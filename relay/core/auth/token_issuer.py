@@ -16,7 +16,9 @@ ID_BYTES: Final = 9
 
 
 def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
-    """Return the ``auth.jwt`` entry to sign with. ``name`` may be "" if only one has a secret. Raises ``ConfigError``.
+    """Return the ``auth.jwt`` entry to sign with. Raises ``ConfigError``.
+
+    ``name`` may be "" if only one entry has a secret.
     """
     able = [each for each in entries if each.secret is not None]
     found = [each for each in able if name in ("", each.name)]

@@ -99,12 +99,18 @@ class WampAuthenticator:
     def prove(
         self, method: str, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Coroutine[Any, Any, Identity]:
-        """Challenge the client against ``known``. If that is None, run a decoy challenge that always fails."""
+        """Challenge the client to prove that it has the credentials in ``known``.
+
+        If ``known`` is None, the challenge is a decoy that always fails.
+        """
         ask = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[method]
         return ask(known, user, extra, peer)
 
     def _salted(self, user: str) -> SaltedPassword | None:
-        """Return stable decoy salt parameters for an unknown user, or None if no real user has a salted password."""
+        """Return made-up salt parameters for an unknown user. They are the same on every attempt.
+
+        Returns None if no real user has a salted password.
+        """
         others = [each.salted for each in self._users.values() if each.salted is not None]
         if not others:
             return None

@@ -59,7 +59,7 @@ class Channels:
         self.groups = histories.groups
         self.permits = SubscriptionGrants(hub, self.revoke)
         self.answering: dict[Session, int] = {}
-        """The number of each session's subscribe requests that are waiting for other nodes."""
+        """For each session, the number of subscribe requests that are waiting for other nodes."""
         self._count = 0
 
     def publish(self, session: Session, message: Message) -> None:
@@ -114,7 +114,7 @@ class Channels:
             answer(NOBODY)
 
     def send(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
-        """Publish a message that originated in this node or, if ``arrived``, came from another node.
+        """Publish a message. ``arrived`` is true if it came from another node.
 
         Returns:
             The number of local sessions reached, as a Deferred if the message must be stored first.
@@ -223,7 +223,7 @@ class Channels:
         self, session: Session, name: str, options: SubscribeOptions, seq: int, plan: HistoryPolicy | None,
         recovers: bool, prefix: str, permit: SubscriptionGrant | None,
     ) -> None:  # fmt: skip
-        """Subscribe, and reply once the other nodes know about it and have reported their members."""
+        """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
         channel = self.join(session, name, options, prefix)
         others: list[Others] = []
 
@@ -362,7 +362,8 @@ class Channels:
         """End a subscription and notify the client. Return False if there was no such subscription.
 
         Args:
-            prefix: The one prefix to end, of the several that a subscription to a pattern can have. None ends them all.
+            prefix: A pattern subscription can cover several name prefixes. Pass one to end only that prefix, or None to
+                end them all.
         """
         if prefix is None:
             known = session.subscriptions.get(name)

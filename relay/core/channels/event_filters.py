@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     from relay.wire.handshake import SubscribeOptions
 
 BURST_S: Final = 0.1
-"""The burst allowed by ``max_rate``, in seconds' worth of events. The timer wheel cannot pace more finely."""
+"""The burst that ``max_rate`` allows: this many seconds' worth of events.
+
+The node's timers are too coarse for a smaller burst.
+"""
 EARLY: Final = 0.1
 """The fraction of an interval by which an event may arrive early.
 
@@ -196,7 +199,10 @@ class EventFilter:
 
 
 def reconsider(session: Session, subscription: Subscription) -> None:
-    """Update whether the channel lists ``subscription`` as selective, meaning that it does not receive every event."""
+    """Add ``subscription`` to its channel's selective subscriptions, or remove it from them.
+
+    A subscription is selective if it does not receive every event.
+    """
     channel = subscription.channel
     special = subscription.recovery is not None or subscription.behind > 0 or subscription.selector is not None
     known = channel.selective is not None and session in channel.selective
@@ -253,7 +259,10 @@ def receivers(realm: Realm, name: str) -> Iterable[Session]:
 
 
 def choose(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
-    """Return the distinct sessions that should get ``event`` now, and offer it to any recoveries in progress."""
+    """Return the distinct sessions that should get ``event`` now.
+
+    The event is also offered to subscriptions that are still recovering missed events.
+    """
     name = event.name
     channel = realm.channels.get(name)
     sources = [] if channel is None else [channel]

@@ -66,8 +66,9 @@ class HistoryPolicy:
         self.durable = apart or options.kind != "memory"
         """Whether writes are asynchronous, so that delivery has to wait for them."""
         self.shared = False
-        """Whether all nodes share one history. If so, the store reports each publication to every node by calling
-        ``HistoryManager.told``.
+        """Whether all nodes share one history.
+
+        If so, the store reports each publication to every node by calling ``HistoryManager.told``.
         """
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
@@ -165,7 +166,10 @@ class HistoryManager:
         return plan.store
 
     def beginning(self, plan: HistoryPolicy, page: HistoryResult) -> str:
-        """Return the epoch of an empty history. It changes whenever publications may have been lost."""
+        """Return the epoch to report for an empty history.
+
+        An epoch identifies an unbroken run of a history. It changes whenever publications may have been lost.
+        """
         beginning = self._empty_epochs[plan.options.kind]
         return f"{beginning}.{page.forgotten}" if page.forgotten else beginning
 
@@ -377,7 +381,9 @@ class HistoryManager:
         self._answer(append, publishing.event, publishing.message, publisher, publishing.arrived or shared, reached)
 
     def told(self, name: str, channel: str, epoch: str, publication: Publication) -> bool:
-        """Deliver a publication from a shared history to the local subscribers in the realm ``name``.
+        """Deliver a publication to the local subscribers in the realm ``name``.
+
+        The store calls this for histories that all nodes share.
 
         Returns:
             False if the channel has no local subscribers and no last value.
@@ -404,10 +410,10 @@ class HistoryManager:
         return True
 
     def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
-        """Disconnect the subscribers of channels on which this node missed publications from a shared history.
+        """Disconnect local subscribers after this node has missed publications from a shared history.
 
-        The clients then reconnect and recover the missing events. A node misses publications when it lags or loses its
-        connection to the store. ``has(realm, channel)`` returns whether a channel is affected.
+        This happens when the node lags or loses its connection to the store. The clients then reconnect and recover the
+        missing events. ``has(realm, channel)`` returns whether a channel is affected.
         """
         for name, realm in self._hub.realms.items():
             for channel in realm.channels.values():

@@ -43,7 +43,7 @@ class HistoryRequestHandler:
         self._in_flight: dict[Session, int] = {}
 
     def history(self, session: Session, message: Message) -> None:
-        """Validate a request, and read and send its page once a read slot is free."""
+        """Validate a request and send the page that it asks for. This waits if too many reads are in progress."""
         options = read(message, HistoryOptions)
         name = message.name
         if not message.seq:

@@ -94,7 +94,7 @@ class LastValueRequestHandler:
         self._names_until = 0.0
 
     def ask(self, session: Session, message: Message) -> None:
-        """Validate a request, and send its page once a read slot is free."""
+        """Validate a request and send the page that it asks for. This waits if too many reads are in progress."""
         options = read(message, LastValuesOptions)
         name = message.name
         if not message.seq:
@@ -149,7 +149,7 @@ class LastValueRequestHandler:
 
 
 def _is_for(event: Message, session: Session) -> bool:
-    """Return whether ``session`` is in the event's audience."""
+    """Return whether ``session`` may receive the event, which can be restricted to certain receivers."""
     audience = event.get(kinds.AUDIENCE)
     return audience is None or audience(session)
 

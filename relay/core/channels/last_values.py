@@ -4,11 +4,11 @@
                                     └▶ unwritten ─▶ store
 
 A value is written at the end of the reactor iteration if its publisher is waiting for a reply, and otherwise within
-``WRITE_S``. Publishing an empty body deletes the last value. A value with a restricted audience stays in memory,
-because the audience cannot be stored.
+``WRITE_S``. Publishing an empty body deletes the last value. A value that is restricted to certain receivers stays in
+memory, because the restriction cannot be stored.
 
 The table also holds the last values of channels with history, so that patterns find them. Those values are stored with
-the history, so the table neither writes them to disk nor rejects a publication for lack of space.
+the history, so the table does not write them to disk. If one does not fit in the table, its publication still succeeds.
 
 Every change is numbered. A new subscriber starts receiving live publications immediately. It is then sent the stored
 values, except those that changed after it subscribed, which it has already received live. Nothing is missed or
@@ -76,7 +76,11 @@ class LastValueEntry:
 
 
 class LastValueCache:
-    """A node's table of last values. ``store`` persists them; if it is None, they are lost on restart."""
+    """A node's table of last values.
+
+    The values are lost on restart unless ``load`` has attached a store. ``behind`` is the frame sequencer, which delays
+    a session's later frames while its value is being written.
+    """
 
     def __init__(self, hub: Hub, behind: FrameSequencer) -> None:
         self._hub = hub
@@ -277,7 +281,7 @@ class LastValueCache:
         self.store.keep(batch, done)
 
     def when_stored(self, session: Session, message: Message, answer: Done) -> Done:
-        """Wrap ``answer`` so that it also waits until the value just published is on disk."""
+        """Return a callback that calls ``answer`` only after the value just published is on disk."""
         tallies: list[DeliveryTally] = []
         stored: list[errors.RelayError | None] = []
 

@@ -32,11 +32,11 @@ class Memberships:
         return self._count
 
     def of(self, session: Session) -> dict[str, str]:
-        """Return the channels of the session's user, with the role in each."""
+        """Return the channels that the session's user is subscribed to, and the user's role in each."""
         return self.kept(session.realm.name, session.user)
 
     def kept(self, realm: str, user: str) -> dict[str, str]:
-        """Return a user's channels, with the role in each."""
+        """Return the channels that a user is subscribed to, and the user's role in each."""
         return self._by_user.get((realm, user), {})
 
     def join(self, realm: str, user: str, channel: str, role: str) -> None:

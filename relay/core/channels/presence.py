@@ -89,10 +89,10 @@ class Presence:
             done(tuple, 0)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
-        """Count a channel's members on this node and in ``others``, the results from other nodes.
+        """Count a channel's members across the cluster. ``others`` holds the results from the other nodes.
 
-        If ``listed`` is true, also list them. The list is truncated to ``presence_list_max`` entries and to the frame
-        size limit.
+        If ``listed`` is true, also list the members. The list is truncated to ``presence_list_max`` entries and to the
+        frame size limit.
         """
         channel = realm.channels.get(name)
         count = self.absences.count(realm.name, name) + sum(each.count for each in others)
@@ -159,7 +159,7 @@ class Presence:
         """Announce that a member left, after any grace period.
 
         Args:
-            away_s: How long it has already been disconnected, or infinity if it will not return.
+            away_s: How long the member has already been disconnected, or infinity if it will not return.
         """
         if session.asleep:
             return

@@ -4,8 +4,9 @@
               │
               └──returns in time─────▶ a member again (no events)
 
-A member returns as the same session or, once that has ended, as another session of the same user and device. It keeps
-its member ``id``, so that watchers' lists stay correct. No two members of a channel ever share an ID.
+A member can return with the same session. If that session has ended, it can return with another session of the same
+user and device. Either way, it keeps its member ``id``, so that watchers' lists stay correct. No two members of a
+channel ever share an ID.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ Gone = Callable[["AbsentMember"], None]
 
 
 def away_for(reason: int) -> float:
-    """Return the ``away_s`` argument of ``Presence.left`` for a close reason.
+    """Convert a close reason to the ``away_s`` argument of ``Presence.left``.
 
-    It is 0, which starts a full grace period, if the client may return or its session was replaced. Otherwise it is
+    Returns 0 if the client may return or its session was replaced; this starts a full grace period. Otherwise returns
     infinity, which skips the grace period.
     """
     return 0.0 if reason == kinds.REPLACED or kinds.CLOSE_REASONS.get(reason, ("", False))[1] else math.inf
@@ -95,9 +96,9 @@ class PresenceGrace:
         self._wheel.add(absence, grace_s)
 
     def back(self, channel: str, session: Session) -> AbsentMember | None:
-        """Remove and return the absent member that ``session`` replaces by joining, or return None.
+        """Handle ``session`` joining a channel. Remove and return the absent member that it replaces, if any.
 
-        If the session was a member under a different user, that member is reported as gone instead.
+        If the session was previously a member as a different user, that member is reported as gone instead.
         """
         absent = self._channels.get((session.realm.name, channel))
         if absent is None:

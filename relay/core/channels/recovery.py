@@ -13,9 +13,9 @@ The session is subscribed from the start, and ``event_filters.choose`` passes it
 discards the events buffered so far, since the history has them. Memory use is therefore one page plus the events that
 arrive during one read, however many were missed.
 
-The first read decides ``recovered``. If a later read cannot honour that decision, because the history was trimmed or
-the store failed, the session is closed with a reason that allows reconnecting. The client then retries from its current
-position and gets an accurate answer.
+The first read determines the reply's ``recovered`` flag. A later read may still fail to return the promised events,
+because the history was trimmed or the store failed. In that case, the session is closed with a reason that allows
+reconnecting. The client then retries from its current position and gets an accurate answer.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ FIRST_BYTES: Final = 65_536
 class RecoveryLimiter:
     """Limits concurrent history reads to ``history.recoveries_max`` and queues the rest in order.
 
-    A reader whose peer has not consumed its previous page waits outside the queue. This keeps the amount of replayed
-    data small enough to exempt it from the slow-consumer limit.
+    A reader joins the queue only after its client has consumed the previous page. Little replayed data is therefore
+    buffered at once, so it need not count towards the slow-consumer limit.
     """
 
     def __init__(self, hub: Hub) -> None:
@@ -156,7 +156,10 @@ class Recovery:
         self._cancelled = False
 
     def begin(self, after: Callable[[Callable[[], None]], object]) -> None:
-        """Start intercepting live events. The first read waits for ``after`` to call back and for a read slot."""
+        """Start intercepting live events.
+
+        The first read starts once ``after`` has called back and a read slot is free.
+        """
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
         after(lambda: self._read_slots.take_for(self._session, self._first, FIRST_BYTES))

@@ -29,9 +29,9 @@ STEP: Final = 2000
 GONE_MAX: Final = 10_000
 """The number of deletions remembered, so that older values from the store do not undo them."""
 QUIET_MS: Final = 3000
-"""How long a channel must be quiet before its latest live value is assumed to be in the log.
+"""How long a channel must be quiet before its latest published value is assumed to be in the Raft log.
 
-A live value is written to the log within ``last_values.WRITE_S``.
+A published value is written to the log within ``last_values.WRITE_S``.
 """
 AGAIN_S: Final = 1.0
 HANDED_S: Final = 60.0
@@ -67,9 +67,9 @@ class ReplicatedLastValues:
             done()
 
     def hand_over(self, own: ILastValues) -> None:
-        """Import the values from this node's standalone store, for channels that have none in the cluster.
+        """Import into the cluster the values that this node stored while it ran standalone.
 
-        Call this after ``found`` has finished.
+        Channels that already have a value in the cluster keep it. Call this after ``found`` has finished.
         """
         values = [each for each in own.take() if not each.epoch]
         for each in values:

@@ -4,8 +4,8 @@
     publish   jobs.7                  ─▶ all ordinary subscribers, and one member of each matching group
 
 The node that receives a publication chooses either a local member or another node that has members. It uses round
-robin, but avoids disconnected and slow members if there are better ones. When a member's session ends, messages that it
-definitely did not receive go to another member. Nothing is stored for a group without members; use a queue for that.
+robin, but skips disconnected and slow members when it can. When a member's session ends, messages that it definitely
+did not receive go to another member. Nothing is stored for a group without members; use a queue for that.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 BUSY_BYTES: Final = 65_536
 """A member with more queued bytes than this is skipped if another member is not busy."""
 TURNS_MAX: Final = 10_000
-"""The maximum number of groups for which the round-robin position among nodes is remembered."""
+"""The maximum number of groups for which this node remembers which node's turn is next."""
 
 
 class SharedSubscription:
@@ -198,7 +198,7 @@ class SharedSubscriptions:
         return reached
 
     def arrived(self, realm: str, name: str, event: Message) -> int:
-        """Deliver an event to a local member of a group, because another node chose this one."""
+        """Deliver an event that another node has assigned to this node. It goes to one local member of the group."""
         group = self._groups.get((realm, name))
         return 0 if group is None else self._deliver(group, event, None)
 

@@ -1,4 +1,4 @@
-"""Subscription tokens, which open a private channel to a session whose own permissions do not.
+"""Subscription tokens, which let a session subscribe to a channel that its own permissions do not allow.
 
 A token authorizes one subscription, through either its ``channel`` claim or its permissions. While the subscription
 lasts, the token also covers history and presence requests for the channel, and publishing if its permissions allow it.
@@ -36,7 +36,7 @@ class SubscriptionGrant:
 
     @classmethod
     def of(cls, token: Identity, name: str) -> SubscriptionGrant:
-        """Build the grant for a subscription to ``name``, from a token that is known to be meant for it."""
+        """Build the grant for a subscription to ``name``. The caller has checked that the token is for this channel."""
         if not token.channel:
             return cls(token, token.permissions)
         # The issuer's default permissions are meant for logins, so only the token's own can allow publishing.
@@ -45,7 +45,7 @@ class SubscriptionGrant:
         return cls(token, Permissions(permit, token.user))
 
     def lifetime(self, now: float) -> dict[str, object]:
-        """Return the keys of the reply to a subscribe request that tell the client when to renew the token."""
+        """Return the fields to add to the subscribe reply, which tell the client when to renew the token."""
         expires_at = self.token.expires_at
         return {} if expires_at is None else {"expires_in_ms": max(0, int((expires_at - now) * 1000))}
 
@@ -74,7 +74,10 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
 
 
 class SubscriptionGrants:
-    """Maintains ``Session.grants``, and calls ``revoke`` with the session, channel and error when a grant expires."""
+    """Maintains ``Session.grants``.
+
+    When a grant expires, ``revoke`` is called with the session, the channel and an error.
+    """
 
     def __init__(self, hub: Hub, revoke: Callable[[Session, str, errors.RelayError], object]) -> None:
         self._hub = hub

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
 
 PREFIX: Final = USER_CHANNEL_PREFIX
-"""The prefix of the channel on which a user's presence is watched."""
+"""The name prefix of the channels that report users' presence."""
 BATCH_MAX: Final = 1000
 """The number of last-seen times per batch. A full batch is written immediately."""
 BATCH_S: Final = 1.0

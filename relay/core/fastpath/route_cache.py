@@ -4,10 +4,10 @@
                            │     ─▶ the same tables and counters as in Python ─▶ one write per receiver
                            └─ anything else ─▶ Connection.receive
 
-A ``CachedRoute`` holds only what follows from a name and the configuration, plus the last permissions that allowed it.
-Configuration and permissions are immutable and are replaced as a whole. Everything else is read when the frame arrives:
-sessions, registrations, subscribers, hooks, observers, rate limits, migrations and other nodes. The core therefore
-never has to invalidate the cache, as it would if routes also cached their receivers.
+A ``CachedRoute`` holds only data that is derived from a name and the configuration. It also remembers the last
+permissions that allowed the route. Configuration and permissions are immutable and are replaced as a whole. Everything
+else is read when the frame arrives: sessions, registrations, subscribers, hooks, observers, rate limits, migrations and
+other nodes. Because routes do not cache their receivers, the core never has to invalidate them.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ class CachedRoute:
 class FastPath:
     """A node's fast path state. The C code reads its slots and calls its methods.
 
-    The C code calls the methods that appear above ``rest`` in this class while it is routing a frame, so they must not
-    change any state that it has already read.
+    The methods defined before ``rest`` are called in the middle of routing a frame. They must not change any state that
+    the C code has already read.
     """
 
     __slots__ = (
@@ -144,7 +144,10 @@ class FastPath:
         return route
 
     def members(self, session: Session, route: CachedRoute) -> Iterable[Session] | None:
-        """Return the receivers of a publication, or None if hooks, filters or shared subscriptions need Python."""
+        """Return the receivers of a publication.
+
+        Returns None if Python must handle the publication because of hooks, filters or shared subscriptions.
+        """
         hub, realm = self.hub, session.realm
         if hub.grouped or hub.hooks.before_publish is not None:
             return None

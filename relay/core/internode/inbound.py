@@ -33,14 +33,17 @@ ALONE: Final = frozenset(
 )
 """Kinds of target that only this node handles. Any messages that they cause count as originating here."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""Counts how often a message has been forwarded, by mapping the ``text`` of its target to the next hop's ``text``.
+"""Maps a target's ``text`` to the ``text`` for the next hop. This counts how often a message has been forwarded.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
 directories from forwarding it forever.
 """
 
 Outcome = tuple[int, int] | Deferred[int]
-"""The numbers of sessions that a message addressed and reached, or a Deferred that fires with the number reached."""
+"""The result of a delivery: the number of sessions addressed and the number reached.
+
+It may instead be a Deferred that fires with the number reached.
+"""
 
 
 @implementer(ILocalNode)
@@ -136,7 +139,7 @@ class LocalNode:
         return self.migrations.arrivals.over()
 
     def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
-        """Close a device's session here, if it has started a newer one on another node."""
+        """Close a device's local session if the device has started a newer session on another node."""
         local = self._hub.realms.get(realm)
         if local is None:
             return 0, 0
@@ -187,9 +190,9 @@ class LocalNode:
         return reached if self.migrations.remote_nodes.tell(realm, further, message, None, counted) else None
 
     def _is_here(self, message: Message) -> bool:
-        """Return whether the member in another node's presence event is subscribed on this node.
+        """Return whether a presence event from another node is about a member that is now subscribed on this node.
 
-        If it is, its session has migrated here.
+        If so, the member's session has migrated here.
         """
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
@@ -241,7 +244,7 @@ class LocalNode:
             raise errors.Unsupported(f"unsupported query {question.what!r} from another node")
 
     def occupied(self, realm: str, name: str, occupied: bool) -> None:
-        """Notify local watchers that a channel gained its first member on other nodes, or lost its last.
+        """Notify local watchers that a channel has become occupied or empty because of a change on other nodes.
 
         This applies only to channels with no local members. The channel may be a user's presence channel.
         """

@@ -117,11 +117,14 @@ def sessions_of(hub: Hub, realm: Realm, target: Target) -> list[Session]:
 
 
 def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str) -> list[Session]:
-    """Return the receivers of a push or call from another node. Raises ``Denied`` if its sender may not reach them.
+    """Return the local receivers of a push or call from another node.
 
     If the target is a user, the sender's node has already checked that the sender may address that user. The remaining
-    checks use the sender's permission patterns in ``target.may``, and are skipped if the target is a user and there are
-    no patterns, which means that the sender is unrestricted.
+    checks use the sender's permission patterns in ``target.may``. A user target without patterns means that the sender
+    is unrestricted, so those checks are skipped.
+
+    Raises:
+        Denied: If the sender may not reach the receivers.
     """
     found = sessions_of(hub, realm, target)
     if target.what == internode.SESSION or target.may:
@@ -133,7 +136,10 @@ def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str)
 
 
 def age_of(session: Session) -> str:
-    """Return a session's start time and ID as a string that sorts newer sessions last, identically on all nodes."""
+    """Return a string made of a session's start time and ID.
+
+    Newer sessions sort last, and the order is the same on all nodes.
+    """
     return f"{session.started_at:017.6f} {session.id}"
 
 
@@ -169,7 +175,7 @@ def publish_elsewhere(
 
 
 def take_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
-    """Pass a session the commands that its client sent through a side channel, such as a separate HTTP request.
+    """Pass commands to a session. Its client sent them through a side channel, such as a separate HTTP request.
 
     Return False if the session is not connected to this node or does not accept the commands.
     """

@@ -40,7 +40,10 @@ class Consumer:
         self.held: dict[int, WindowEntry | None] = {}
         self.held_bytes = 0
         self.claimed: set[int] | None = None
-        """Messages that it may acknowledge even if another consumer now holds them. See ``cluster.claims``."""
+        """The messages that this consumer held before a leader change.
+
+        It may acknowledge them even if another consumer now holds them. See ``cluster.claims``.
+        """
         self.ringed = False
         """Whether it is in the queue's round-robin ring of consumers waiting for messages."""
         self.stopped = False
@@ -103,7 +106,7 @@ class SessionConsumer(Consumer):
         self.session = session
         self.name = name
         self.request: Message | None = None
-        """The consume request, while its reply waits for the claimed messages to load."""
+        """The consume request, if its reply is waiting for the messages held before a leader change to be loaded."""
 
     def here(self) -> bool:
         """Return False while the session is disconnected and waiting to be resumed."""
@@ -143,8 +146,8 @@ class Delivery(msgspec.Struct, frozen=True):
 class LocalConsumer(Consumer):
     """A consumer inside the node, which passes each message to ``take(delivery)``.
 
-    ``take`` runs in the reactor thread and must return promptly. Settle each message with ``ack`` or ``nack``, then or
-    later. Otherwise its lease expires and it is redelivered.
+    ``take`` runs in the reactor thread and must return promptly. Call ``ack`` or ``nack`` for each message, either in
+    ``take`` or later. Otherwise the message's lease expires and it is redelivered.
     """
 
     __slots__ = ("_take",)
@@ -163,9 +166,9 @@ class LocalConsumer(Consumer):
         self.queue.run()
 
     def nack(self, number: int, delay_s: float | None = None, *, dead: bool = False, reason: str = "") -> None:
-        """Retry a message after ``delay_s`` (by default the queue's backoff), or dead-letter it with ``dead``.
+        """Retry a message after ``delay_s`` seconds, or after the queue's backoff by default.
 
-        Raises ``NotFound`` if it is not held.
+        If ``dead`` is true, dead-letter the message instead. Raises ``NotFound`` if this consumer does not hold it.
         """
         self.queue.registry.outcomes.nack(self, number, delay_s, dead, reason or "refused")
         self.queue.run()

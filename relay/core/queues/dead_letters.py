@@ -63,9 +63,10 @@ class DeadLetters:
 
 
 def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: bool = True) -> Message:
-    """Build the publication for a dead letter: its body, with its origin and ``reason`` as ``dead.*`` metadata.
+    """Build the publication for a dead letter.
 
-    With ``own``, the message's original metadata is included too.
+    It has the message's body, and ``dead.*`` metadata that gives the origin and ``reason``. If ``own`` is true, the
+    message's original metadata is included too.
     """
     try:
         stored = decode_frame(entry.frame)

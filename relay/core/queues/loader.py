@@ -144,7 +144,10 @@ class QueueLoader:
         queue.run()
 
     def _recount(self, queue: Queue, window: QueueWindow) -> None:
-        """Correct the counts for messages that expired in the store, if all waiting messages are now in memory."""
+        """Correct the queue's counts, which may include messages that have expired in the store.
+
+        This is possible only when all waiting messages are in memory.
+        """
         known = len(window.entries) + len(window.gone)
         if not window.passed_from and not window.passed_keys and known < queue.waiting:
             self._registry.metrics.queue_expired += queue.waiting - known

@@ -5,9 +5,9 @@
                  └──────────── due ──────────────────┤  consumer gone
                                                      └─ deliveries_max ───────▶ dead letter, with a reason
 
-A queue without consumers holds only counters. Its window is created for the first consumer, and dropped once the last
-has left and no store operation is pending. ``settlement`` handles the results of deliveries, and ``loader`` reads from
-the store.
+A queue without consumers holds only counters. Its window (the messages in memory) is created for the first consumer.
+The window is dropped once the last consumer has left and no store operation is pending. ``settlement`` handles the
+results of deliveries, and ``loader`` reads from the store.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ class Queue:
         self.bytes = 0
         self.paused = False
         self.waits = False
-        """Whether delivery is suspended after a leader change, while consumers send their claims."""
+        """Whether delivery is suspended after a leader change, while consumers report the messages that they hold."""
         self.claims: dict[int, Consumer] | None = None
-        """Claimed messages that have not been loaded yet, by number."""
+        """The messages that consumers reported holding after a leader change and that are not loaded yet, by number."""
         self.putting = 0
         """The number of puts being written to the store. ``putting_bytes`` and ``settling`` also count pending writes.
         """
@@ -70,7 +70,7 @@ class Queue:
         self.reading = False
         """Whether a store read is in progress."""
         self.alarm: TimerCall | None = None
-        """The timer for the earliest skipped delayed message, which is due at ``alarm_due``."""
+        """The timer for the earliest delayed message that was left in the store. It is due at ``alarm_due``."""
         self.alarm_due = 0
         self._ring: deque[Consumer] | None = None
         self._running = False
@@ -276,7 +276,7 @@ class Queue:
         self.run()
 
     def drop_alarm(self) -> None:
-        """Cancel the timer for skipped delayed messages."""
+        """Cancel the timer for the delayed messages that were left in the store."""
         if self.alarm is not None:
             self.alarm.cancel()
             self.alarm = None

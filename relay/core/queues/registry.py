@@ -2,8 +2,9 @@
 
     put, settle ──▶ buffered ──next reactor iteration──▶ one batch of each ──▶ store ──▶ done, once per batch
 
-The store in turn groups the batches that arrive during a commit. Pending writes are bounded by ``pending_max``: further
-puts are rejected, and delivery pauses while that many settlements are pending.
+A put enqueues a message, and a settlement acknowledges or dead-letters one. The store combines the batches that arrive
+during a commit. Pending writes are bounded by ``pending_max``: further puts are rejected, and delivery pauses while
+that many settlements are pending.
 """
 
 from __future__ import annotations
@@ -202,7 +203,7 @@ class QueueRegistry:
             self._schedule()
 
     def busy(self, queue: Queue) -> bool:
-        """Return whether delivery must pause because too many settlements are waiting to be stored.
+        """Return whether delivery must pause because too many settlements, such as acks, are waiting to be stored.
 
         If so, ``queue`` resumes delivery automatically once fewer are waiting.
         """
@@ -212,7 +213,7 @@ class QueueRegistry:
         return True
 
     def crowded(self, queue: Queue) -> bool:
-        """Return whether the memory limit for queues is reached. If so, ``queue`` is run again shortly."""
+        """Return whether the memory limit for queues is reached. If so, ``queue`` tries to deliver again shortly."""
         if self.memory.bytes < self._hub.config.queue_limits.memory_bytes_max:
             return False
         self._waiting_for_memory[queue] = None

@@ -32,12 +32,15 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
 
 LATE_S: Final = 60.0
-"""A job this late still runs, regardless of ``missed_s``: the node may have been busy or the host suspended."""
+"""A job that is at most this many seconds late still runs, regardless of ``missed_s``.
+
+The node may have been busy, or the host suspended.
+"""
 CORRECTED_S: Final = 3 * 3600.0
 """If the clock jumps back by more than this, jobs forget which due times they have already handled.
 
-Such a jump means that the clock was wrong, and cron treats it the same way. Otherwise, a host that boots with its clock
-years ahead would run no more jobs until that date.
+Such a jump means that the clock was wrong, and cron treats it the same way. Without this rule, a host that boots with
+its clock years ahead would, once corrected, run no jobs for years.
 """
 LOOK_S_MAX: Final = 3600.0
 """The longest interval between checks."""

@@ -35,7 +35,7 @@ class SettlementHandler:
     def __init__(self, registry: QueueRegistry) -> None:
         self._registry = registry
         self._extra_callbacks: dict[WindowEntry, list[Done]] = {}
-        """Callbacks for duplicate acks, which arrive while a claimed message is already being settled."""
+        """Callbacks for duplicate acks. After a leader change, these can arrive while a message is being settled."""
 
     # --- requests from consumers --------------------------------------------------------------------------------------
 
@@ -51,9 +51,10 @@ class SettlementHandler:
     def nack(
         self, consumer: Consumer, number: int, delay_s: float | None, dead: bool, why: str, done: Done | None = None
     ) -> None:
-        """Retry a message after ``delay_s`` (None for the queue's backoff), or dead-letter it with ``dead``.
+        """Retry a message after ``delay_s`` seconds, or after the queue's backoff if that is None.
 
-        Raises ``NotFound`` if the consumer does not hold it. Call ``Queue.run`` next.
+        If ``dead`` is true, dead-letter the message instead. Raises ``NotFound`` if the consumer does not hold it. Call
+        ``Queue.run`` next.
         """
         entry = self._held(consumer, number)
         if dead:
@@ -91,7 +92,10 @@ class SettlementHandler:
         return True
 
     def _settled_before(self, consumer: Consumer, number: int, done: Done | None) -> bool:
-        """Return whether a claimed message is already settled. If so, call ``done`` once that is stored."""
+        """Return whether a message that the consumer held before a leader change has already been settled.
+
+        If so, call ``done`` once the settlement is stored.
+        """
         window = consumer.queue.window
         if window is not None and number in window.entries:
             prevails(window.entries[number], consumer)

@@ -7,12 +7,12 @@
 
 Messages are loaded in number order, starting after ``cursor``. Only some of those that cannot be delivered yet stay in
 memory: the delayed messages that are due soonest, and the first blocked ones. The rest are skipped ("passed over"). The
-window remembers only the number from which to reload them. It reloads delayed messages at ``passed_due``, and blocked
-ones when no message with their key is left in memory.
+window remembers only the number from which to reload them. It reloads delayed messages when the earliest is due
+(``passed_due``). It reloads blocked messages when no message with their ordering key is left in memory.
 
 Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
-it is rescanned each time half a window of them has become due. A rescan for a key stops at the first message with that
-key, then jumps forward to ``high`` (see ``leap``).
+it is rescanned each time the delayed messages in memory (half a window) have become due. A rescan for an ordering key
+stops at the first message with that key. Loading then continues from where it was before the rescan (see ``leap``).
 
 For each ordering key, only the first message is ready, leased or retrying; the others are blocked. A message that is
 not due and has never been delivered does not block its key.
@@ -149,7 +149,7 @@ class QueueWindow:
         self.caught_up = False
         """Whether every stored message is in memory or has been skipped."""
         self.missed = False
-        """Whether a message was stored but not added to the window since the current read began."""
+        """Whether, during the current read, a message was stored without being added to the window."""
         self.passed_due = 0
         self.passed_from = 0
         self.passed_keys: dict[str, int] = {}
@@ -183,7 +183,10 @@ class QueueWindow:
         return self._offer_now(entry, READY)
 
     def _offer_now(self, entry: WindowEntry, state: int) -> bool:
-        """Add a message that is due, or one awaiting a retry after a restart (which blocks its key)."""
+        """Add a message that is due, or one that is waiting for a retry after a restart.
+
+        A message that is waiting for a retry blocks later messages with the same ordering key.
+        """
         key = entry.key
         if key and not self._add_to_key_queue(entry):
             return False
@@ -284,9 +287,9 @@ class QueueWindow:
         self.move(entry, LEASED)
 
     def settle(self, entry: WindowEntry) -> WindowEntry | None:
-        """Start settling a message in any state. It stays in ``gone`` until the store confirms.
+        """Start settling a message, whatever its state. It stays in ``gone`` until the store confirms.
 
-        Returns the next message with the same ordering key if this unblocked one, otherwise None.
+        Returns the next message with the same ordering key if that message is now unblocked, otherwise None.
         """
         entry.cancel()
         number = entry.number
@@ -296,8 +299,9 @@ class QueueWindow:
         return self._leave_key_queue(entry) if entry.key else None
 
     def settled(self, entry: WindowEntry, reading: bool) -> None:
-        """Drop a message whose settlement the store has confirmed. ``reading`` says whether a store read is in
-        progress.
+        """Drop a message once the store has confirmed its settlement.
+
+        ``reading`` is whether a store read is in progress.
         """
         if self.gone.pop(entry.number, None) is not None:
             self.move(entry, OUT)
@@ -365,6 +369,6 @@ class QueueWindow:
 
 
 def _skip(window: QueueWindow, entry: WindowEntry) -> None:
-    """Record a skipped delayed message, to be reloaded when the earliest skipped message is due."""
+    """Record that a delayed message was left in the store. Such messages are reloaded when the earliest is due."""
     window.passed_due = min(window.passed_due or entry.due_ms, entry.due_ms)
     window.passed_from = min(window.passed_from or entry.number, entry.number)

@@ -8,6 +8,7 @@
             ◀─ state snapshots, events, left; a heartbeat every second ─────
 
 ``transport`` carries the ``messages``, even within one node. A gateway learns a room's location from the messages it
-receives, and a room finds a session by its ID, so either can migrate without notifying the other. ``manager`` assembles
-the components, ``room_types`` validates the application's classes, and ``migration`` serializes rooms.
+receives, and a room finds a session by its ID. Rooms and sessions can therefore migrate without notifying each other.
+``manager`` assembles the components, ``room_types`` validates the application's classes, and ``migration`` serializes
+rooms.
 """

@@ -63,7 +63,7 @@ class RoomGateway:
         self._channels = channels
         self._nodes = nodes
         self._barred: WeakKeyDictionary[Session, set[str]] = WeakKeyDictionary()
-        """The rooms that a session was removed from for lack of permission. They may still hold its seat."""
+        """For each session, the rooms that it was removed from for lack of permission. They may still hold its seat."""
         hub.rechecks.append(self._recheck)
 
     def _recheck(self, session: Session, before: Identity) -> None:
@@ -149,9 +149,9 @@ class RoomGateway:
         self._notify_rooms(session, messages.BACK)
 
     def session_ended(self, session: Session, reason: str) -> None:
-        """Tell the rooms of an ended session that it has disconnected.
+        """Tell an ended session's rooms that the member has disconnected.
 
-        The rooms keep its seats reserved, because the player may only have reloaded the page, which also ends a
+        The rooms keep the member's seats reserved. The player may only have reloaded the page, which also ends a
         session.
         """
         self._notify_rooms(session, messages.AWAY)
@@ -178,7 +178,7 @@ class RoomGateway:
         return place
 
     def _out(self, session: Session, room: str, left: Message) -> None:
-        """Remove a session from a room, and revoke the subscriptions that only that room allowed."""
+        """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
         places = self.places.get(session, {})
         places.pop(room, None)
         if not places:

@@ -4,8 +4,8 @@
                           │ requests wait                                        requests here are forwarded
                           └── no node accepts it: running here again
 
-A room never runs on two nodes. The new node starts it only on ``CommitMigration``, and once that is sent this node
-never restarts it.
+A room never runs on two nodes. The new node starts it only on ``CommitMigration``. After sending that message, the old
+node never restarts the room.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ Key = tuple[str, str]
 """A room's realm and name."""
 
 TRACE_TURNS: Final = 4
-"""How long a node remembers where a room went, or waits for ``CommitMigration``, in multiples of ``nodes_timeout_s``.
+"""How long a node remembers where a room migrated to, in multiples of ``nodes_timeout_s``.
+
+It is also how long a node waits for ``CommitMigration``.
 """
 ANSWERS: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}
 
@@ -132,7 +134,10 @@ class RoomHost:
         )
 
     def beat(self, all_of_them: bool) -> None:
-        """Send heartbeats to the gateways of disconnected members or, with ``all_of_them``, of all members."""
+        """Send a heartbeat for each disconnected member, or for every member if ``all_of_them`` is true.
+
+        Each heartbeat goes to the node that has the member's session.
+        """
         for key, runner in list(self.runners.items()):
             for occupant in list(runner.occupants.values()):
                 if (occupant.member.away or all_of_them) and not runner.beat(occupant) and key not in self._leaving:

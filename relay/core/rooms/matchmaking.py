@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 TRIED_MAX: Final = 3
-"""How many matching rooms to try, if they turn out to be full or closed, before creating a new one."""
+"""The number of matching rooms to try before creating a new one. A room may turn out to be full or closed."""
 
 
 async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_all: bool) -> dict[int, FindResponse]:

@@ -33,7 +33,10 @@ if TYPE_CHECKING:
     from relay.interfaces import INode
 
 AGAIN_S: Final = 0.01
-"""The delay before a snapshot's second copy: enough for a separate datagram, but well before the next snapshot."""
+"""The delay before a snapshot is sent a second time.
+
+It is long enough for the copy to travel in a separate datagram, but much shorter than the time between snapshots.
+"""
 BAD_INPUT: Final = "$bad_input"
 """The event that tells a client why its input was rejected."""
 
@@ -88,7 +91,9 @@ class RoomRunner:
         room.state = vars(room).get("state", {})
 
     def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:
-        """Call and time a method of the room, or ``function`` under that method's name.
+        """Call a method of the room, and measure how long it takes.
+
+        If ``function`` is given, it is called instead and reported under the method's name.
 
         A ``RelayError`` from ``created``, ``admit`` or ``asked`` propagates. Any other exception is logged and raised
         as ``InternalError``.
@@ -115,7 +120,7 @@ class RoomRunner:
     # --- members ----------------------------------------------------------------------------------------------------
 
     def enter(self, match: messages.MatchRequest) -> Seat:
-        """Seat a session as a new member, or in the seat that its key identifies. Raises ``RelayError``."""
+        """Admit a session as a new member, or give it back the seat that its key identifies. Raises ``RelayError``."""
         wish, room, made = match.wish, self.room, self.kind.made
         if match.session in self.occupants:
             raise errors.Conflict(f"this session is in {self.name} already")
@@ -145,7 +150,7 @@ class RoomRunner:
         return occupant
 
     def present(self, occupant: MemberState, there: bool) -> None:
-        """Record whether a member is connected, and call ``away`` or ``back`` if that changed for a player."""
+        """Record whether a member is connected. If a player's status changed, call the room's ``away`` or ``back``."""
         member = occupant.member
         if member.away == there:
             member.away, occupant.since = not there, self.environment.hub.clock.seconds()
@@ -153,7 +158,10 @@ class RoomRunner:
                 self.tell("back" if there else "away", member)
 
     def beat(self, occupant: MemberState) -> bool:
-        """Send a heartbeat to a member's gateway, unless it has left. Return False if no node has its session."""
+        """Send a heartbeat to the node that has a member's session, unless the member has left.
+
+        Return False if no node has the session.
+        """
         if self.occupants.get(occupant.session) is not occupant:
             return True
         beat = Message(kinds.PUSH, messages.BEAT_AWAY if occupant.member.away else messages.BEAT)

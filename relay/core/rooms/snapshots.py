@@ -64,7 +64,10 @@ def plain(state: object) -> State:
 
 
 class SnapshotEncoder:
-    """Encodes the snapshots of one tick. Members with the same view and baseline share one encoded delta."""
+    """Encodes the snapshots of one tick.
+
+    Members share one encoded delta if they see the same state and last acknowledged the same snapshot.
+    """
 
     def __init__(self, room: str, tick: int, now: float, whole: bool) -> None:
         self._room = room

@@ -26,10 +26,10 @@ CHOOSING: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
 
 
 def variant(kind: str, value: str, key: str) -> str:
-    """Return the directory key for a subset of the providers of procedure ``key``.
+    """Return the key under which a subset of a procedure's providers is announced to other nodes.
 
-    If ``kind`` is ``BOUND``, the subset is the provider bound to the ordering key ``value``. If it is ``LABELLED``, the
-    subset is the providers that have the label ``value``.
+    ``key`` identifies the procedure. If ``kind`` is ``BOUND``, the subset is the provider bound to the ordering key
+    ``value``. If it is ``LABELLED``, the subset is the providers that have the label ``value``.
 
     The result starts with a newline, so it cannot collide with a procedure name.
     """
@@ -84,7 +84,10 @@ def choose(
 
 
 def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
-    """Return the providers that may handle ``message``, given its ordering key or label, and their directory key."""
+    """Return the providers that may handle ``message``, given its ordering key or label.
+
+    Also return the key under which those providers are announced to other nodes.
+    """
     key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
     if key in procedure.bound and message.get(kinds.PROVIDER) is None:
         return variant(BOUND, key, procedure.key), (procedure.bound[key],)
@@ -100,7 +103,10 @@ def present(providers: Sequence[Registration]) -> Sequence[Registration]:
 
 
 def _smooth(here: Sequence[Registration]) -> Registration:
-    """Choose by smooth weighted round robin: add each weight, pick the largest, and subtract the total from it."""
+    """Choose by smooth weighted round robin.
+
+    Each provider's score grows by its weight. The highest score wins, and is then reduced by the total weight.
+    """
     best = here[0]
     total = 0
     for each in here:
@@ -133,7 +139,10 @@ def share(policy: str, providers: Sequence[Registration]) -> int:
 
 
 def check_policy(name: str, held: str, wanted: str) -> None:
-    """Raise ``Conflict`` if the existing policy ``held`` ("" for none) excludes a provider with policy ``wanted``."""
+    """Raise ``Conflict`` if a provider with the policy ``wanted`` cannot join a procedure.
+
+    ``held`` is the procedure's current policy, or "" if it has none.
+    """
     if held == "single":
         raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other")
     if held and held != wanted:

@@ -77,12 +77,12 @@ class ProcedureRouter:
         self._hub = hub
         self.random = random
         self.answering: Counter[Session] = Counter()
-        """The number of each session's register requests that are waiting for other nodes."""
+        """For each session, the number of register requests that are waiting for other nodes."""
         self._registered: Counter[str] = Counter()
         """The number of registrations of each name in all realms. Patterns are counted under ``ANY_PATTERN``."""
 
     def may_be_registered(self, name: str) -> bool:
-        """Return False if it is certain that no session, in any realm, has a registration that matches ``name``."""
+        """Return whether any session, in any realm, might provide ``name``. Only a False result is certain."""
         return name in self._registered or ANY_PATTERN in self._registered or self._hub.remote_nodes is not None
 
     # --- callers --------------------------------------------------------------------------------------------------
@@ -194,8 +194,9 @@ class ProcedureRouter:
         """Summarize the local providers eligible for ``message``, for load balancing between nodes.
 
         Returns:
-            The procedure's key, the connected providers' weight and their number of pending calls, or None if there are
-            none. For a provider that has bound the call's key, the weight is the time of binding.
+            None if there are no such providers. Otherwise, the procedure's key, the weight of the connected providers
+            and their number of pending calls. If a provider has bound the call's ordering key, the time of binding
+            replaces the weight.
         """
         found = realm.procedures.get(name)
         candidates = [] if found is None else [found]
@@ -336,7 +337,9 @@ class ProcedureRouter:
             self._hub.remote_nodes.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
 
     def revoke(self, session: Session, key: str, why: str) -> bool:
-        """Remove a registration and notify its client. Return False if it does not exist or the client cannot be told.
+        """Remove a registration and notify its client.
+
+        Return False if the registration does not exist or the client cannot be notified.
         """
         if session.peer is None or session.peer.machine is None or not self.withdraw(session, key):
             return False
@@ -428,7 +431,7 @@ class ProcedureRouter:
     def lost(self, provider: Session) -> None:
         """Fail all calls to a provider that did not reconnect in time.
 
-        Their outcome is unknown, except for calls made while it was disconnected, which were not executed.
+        Calls made while the provider was disconnected were not executed. The outcome of the other calls is unknown.
         """
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 CANCEL_S: Final = 5.0
-"""How long after its deadline an inbound call is ended if the caller's node has not cancelled it."""
+"""Seconds past its deadline after which an inbound call is ended. The caller's node normally cancels it first."""
 
 
 class OutboundRemoteCall(PendingCall):

@@ -3,7 +3,8 @@
     $route.bind {"procedure": "room.move", "key": "42"} ─▶ calls with ordering_key 42 go to this provider
     register with {"labels": ["canary"]}                ─▶ calls with that label go to providers that have it
 
-Each label and key is announced to other nodes as a separate procedure, under a ``variant`` of the procedure's key.
+Each label and key is announced to other nodes as a separate procedure, under a name built by
+``load_balancing.variant``.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class StickyRoutes:
             realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), 0, "last")
 
     def changed(self, registration: Registration) -> None:
-        """Announce the labels of a registration that was added or removed, and release any keys that it had bound."""
+        """Handle a registration that was added or removed. Announce its labels, and release any keys bound to it."""
         procedure, realm = registration.procedure, registration.session.realm
         for label in registration.labels:
             shares = share(procedure.policy, [each for each in procedure.providers if label in each.labels])

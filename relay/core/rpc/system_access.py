@@ -65,10 +65,10 @@ CONFIGURED: Final = ("key", "static", "wamp")
 
 
 def check_provider(settings: Procedures | None, session: Session, pattern: str, prefix: str = "") -> None:
-    """Raise ``Denied`` if ``session`` may not register the dynamic authenticator or authorizer.
+    """Raise ``Denied`` if ``session`` may not register the dynamic authenticator or authorizer procedure.
 
-    Their provider sees other clients' credentials and decides who is admitted. It must therefore be a user listed in
-    the configuration, or have a ``register`` permission for the exact name.
+    A session that provides these procedures sees other clients' credentials and decides who is admitted. It must
+    therefore belong to a user listed in the configuration, or have a ``register`` permission for the exact name.
 
     Args:
         prefix: Restricts ``pattern`` to the names that start with this prefix.

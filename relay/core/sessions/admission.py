@@ -43,8 +43,9 @@ Identify = Callable[[Hello, IPeer], Identity | Awaitable[Identity]]
 """Authenticates a hello. Raises ``RelayError``, either directly or from the awaitable."""
 
 GOODBYES_PER_S: Final = 500
-"""The rate at which a stopping node disconnects clients unless ``timing.drain_s`` is set, so that other nodes can
-absorb them.
+"""The number of clients that a stopping node disconnects per second, unless ``timing.drain_s`` is set.
+
+The limit gives other nodes time to absorb the clients.
 """
 GOODBYES_S_MAX: Final = 3.0
 """The default time limit for those disconnects. It keeps shutdown within a container's 10-second grace period."""
@@ -189,7 +190,10 @@ class ConnectionAdmission:
     # --- identity of an open session ------------------------------------------------------------------------------
 
     def _bind(self, session: Session, message: Message) -> None:
-        """Handle a bind request: change the session's user by token or, with permission, by name, or unbind it."""
+        """Handle a bind request, which changes or clears the session's user.
+
+        The request identifies the new user with a token or, if the session has permission, by name.
+        """
         options = read(message, BindOptions)
         if options.token:
             self._with_token(session, message, options.token)
@@ -281,8 +285,8 @@ class ConnectionAdmission:
     def _disconnect_all(self) -> float:
         """Start disconnecting clients one by one, and return the maximum time that it will take.
 
-        If sessions migrate, clients reconnect immediately. The disconnects are then paced to the rate at which other
-        nodes take over the sessions, so that clients do not time out waiting for them.
+        If sessions migrate to other nodes, clients reconnect immediately. Clients are then disconnected only as fast as
+        those nodes take over the sessions, so that no client times out waiting for its session.
         """
         clock, moves, timing = self.hub.clock, self.hub.migrations, self.hub.config.timing
         if moves is not None and not (timing.handover_s and moves.has_heirs()):

@@ -50,7 +50,7 @@ Reading is paused once the hello arrives, so these frames can only come from the
 """
 
 RECEIVED_MAX: Final = 2**63
-"""The most session frames that a client may claim to have sent. A larger count could not be reported back."""
+"""The highest number of sent frames that a client may report. The server could not echo a larger number."""
 
 CLIENT_CHARACTERS_MAX: Final = 100
 """The length to which client names are truncated. They are interned, since thousands of clients share one."""
@@ -62,7 +62,8 @@ PERIODS_TO_PING: Final = 2
 PERIODS_TO_CLOSE: Final = 5
 """The number of silent timer periods after which a connection is closed.
 
-A period is half a heartbeat interval. A silent client is pinged after one interval, and closed after 2.5.
+A period is half a heartbeat interval. A silent client is pinged after one interval, and disconnected after 2.5
+intervals.
 """
 
 
@@ -413,7 +414,10 @@ class Connection(TimerEntry):
 
 
 class LossyConnection(Connection):
-    """A connection whose transport can send frames out of band and lose them. Neither side counts such frames."""
+    """A connection whose transport can also send frames out of band, outside the ordered stream.
+
+    Those frames may be lost, so neither side counts them.
+    """
 
     __slots__ = ()
 
@@ -433,7 +437,7 @@ class LossyConnection(Connection):
 
 
 def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool:
-    """Request the session to be resumed from another node. Return False if no request was made."""
+    """Ask another node for the session that the client wants to resume. Return False if no request was made."""
     gate, peer = connection._gate, connection.peer
     if gate.hub.migrations is None or peer.machine is not None:
         return False

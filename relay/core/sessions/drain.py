@@ -3,8 +3,8 @@
 ``GradualDisconnect`` spreads the disconnects of a fixed set of connections over a period. ``Drain`` also rejects new
 clients until an operator cancels it.
 
-Operator sessions, which request the ``operate`` feature in their hello and have admin access, are exempt from a drain.
-This lets an operator watch its progress and cancel it.
+Operator sessions are exempt, so that an operator can watch the drain and cancel it. An operator session is one that
+requests the ``operate`` feature in its hello and has admin access.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class InternalSession(Session):
         return answer
 
     def act_for(self, identity: Identity | None) -> None:
-        """Prepare for reuse by another identity in the same realm, or by the same one if ``identity`` is None."""
+        """Prepare the session for reuse by ``identity``, which must be in the same realm. None keeps the identity."""
         if identity is not None:
             self.identity = identity
         if not self.realm.sessions:

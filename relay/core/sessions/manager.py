@@ -156,7 +156,10 @@ class SessionManager:
             )
 
     def server_subscriptions(self, session: Session) -> dict[str, str]:
-        """Return a session's server-side subscriptions and roles, from its identity, channel rules and memberships."""
+        """Return the channels that the server subscribes a session to, and the session's role in each.
+
+        They come from its identity, the channel rules and its user's subscriptions.
+        """
         wanted = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:
             if session.user and session.user in rule.subscribe_for:
@@ -192,10 +195,10 @@ class SessionManager:
         self._router.behind.attached(session)
 
     def resumable(self, wanted: Resume, peer: IPeer) -> Session | None:
-        """Return the session that ``wanted`` may resume, or None.
+        """Return the session that the resume request ``wanted`` may resume, or None.
 
-        If the secret is right but frames that the client needs have been dropped, the session is closed. Otherwise its
-        registrations and subscriptions would conflict with those of its replacement.
+        If the secret is right but frames that the client needs have been dropped, the session is closed. Left open, its
+        registrations and subscriptions would conflict with those of the client's new session.
         """
         session = self._hub.sessions.get(wanted.session)
         if session is None or not session.secret_hash or session.moving is not None:
@@ -252,14 +255,13 @@ class SessionManager:
             session.window = None
 
     def farewell(self, session: Session) -> None:
-        """Discard the will of a client that said goodbye normally."""
+        """Discard the will (last-will message) of a client that disconnected normally."""
         self.wills.left(session)
 
     def cut(self, session: Session) -> None:
-        """Tell the queues that the session's connection was closed without a goodbye frame, so the client may have
-        crashed.
+        """Tell the queues that the session's connection closed without a goodbye frame.
 
-        This is not called for a connection that timed out.
+        The client may have crashed. This is not called for a connection that timed out.
         """
         if not session.ended:
             self._router.queues.sessions.cut(session)
@@ -330,7 +332,10 @@ class SessionManager:
         return max(config.limits.provider_grace_s, config.timing.handover_s if session.awaited else 0.0)
 
     def grace_over(self, session: Session, window: TimerEntry) -> None:
-        """Fail the session's pending calls after the grace period, unless it has reconnected at any time since."""
+        """Fail the session's pending calls now that the grace period has ended.
+
+        This does nothing if the session has reconnected since the period started.
+        """
         if session.window is window:
             session.awaited = False
             self._router.procedures.lost(session)
@@ -412,7 +417,10 @@ class SessionManager:
         self.replace_identity(session, attrs.evolve(before, user=user, permissions=permissions, subject=before.owner))
 
     def rebind(self, session: Session, identity: Identity) -> None:
-        """Continue a session with a new credential. Raises ``Unauthenticated``, or as ``replace_identity`` does."""
+        """Continue a session with a new credential.
+
+        Raises ``Unauthenticated``, or any error that ``replace_identity`` raises.
+        """
         self.replace_identity(session, self._as_login(identity))
 
     def _as_login(self, identity: Identity) -> Identity:
@@ -508,7 +516,7 @@ def _drop_realm(hub: Hub, realm: Realm) -> None:
 
 
 def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: Hello) -> Session | None:
-    """Return the existing session that a login over a third-party protocol continues, or None.
+    """Return the existing session for a client that logs in over a third-party protocol, or None.
 
     The session is looked up by user and device.
     """

@@ -1,6 +1,7 @@
 """Restores leases after a queue's leader changes, so that messages in progress are not delivered twice.
 
-Each consumer sends the new leader a claim for every message that it holds.
+A lease reserves a delivered message for one consumer. Each consumer tells the new leader which messages it holds; these
+reports are called claims.
 
     claim ─▶ found in memory, or loaded by ``read_claimed`` ─▶ leased to the consumer
                 │ already settled, or delivered to another consumer before the claim arrived
@@ -32,7 +33,10 @@ READ_AGAIN_S: Final = 1.0
 
 
 def claim(queue: Queue, consumer: Consumer, number: int) -> None:
-    """Record that ``consumer``, which has joined ``queue``, holds a message. Call ``read_claimed`` afterwards."""
+    """Record that ``consumer`` holds a message.
+
+    The consumer must already have joined ``queue``. Call ``read_claimed`` afterwards.
+    """
     if number in consumer.held:
         return
     _counts(consumer, number)
@@ -55,9 +59,10 @@ def claimed(entry: WindowEntry, consumer: Consumer) -> None:
 
 
 def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
-    """Load the claimed messages that are not in memory, however far beyond the window they are.
+    """Load the claimed messages that are not in memory, wherever they are in the queue.
 
-    Calls ``then`` once all those that still exist are leased, or the queue has no consumers on this node.
+    ``then`` is called once every claimed message that still exists has been leased. It is also called if the queue has
+    no consumers on this node.
     """
     window, claims = queue.window, queue.claims
     if window is None or not claims:

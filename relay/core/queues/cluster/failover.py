@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from relay.core.queues.queues import Queues
 
 CLAIMS_S: Final = 0.5
-"""Seconds that a new leader waits for consumers' claims before it starts delivering."""
+"""Seconds that a new leader waits before it starts delivering.
+
+During this time, consumers send claims: reports of the messages that they already hold.
+"""
 STEP_S: Final = 0.1
 """The length of the steps in which ``CLAIMS_S`` is counted down.
 
@@ -63,7 +66,7 @@ class QueueFailover:
         self._host.handed_over()
 
     def came(self, put: QueuePut) -> None:
-        """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
+        """Add a message that the previous leader enqueued. It reached the store only after this node took over."""
         self._queues.registry.get(put.realm, put.queue).stored(put)
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
@@ -73,8 +76,9 @@ class QueueFailover:
         found.run()
 
     def gone(self, settle: QueueSettlement) -> None:
-        """Apply a settlement that the previous leader submitted to the Raft log, so that the message is not
-        redelivered.
+        """Apply a settlement, such as an acknowledgement, that the previous leader submitted to the Raft log.
+
+        This prevents the message from being redelivered.
         """
         queue = self._queues.registry.find(settle.realm, settle.queue)
         if queue is None or settle.action not in (ACKED, DEAD):
@@ -104,7 +108,7 @@ def _proceed(queues: Sequence[Queue]) -> None:
 
 
 def _give_up(queue: Queue) -> None:
-    """Drop a queue's window and timers, so that this node no longer delivers or expires its messages."""
+    """Drop a queue's in-memory messages and timers, so that this node no longer delivers or expires them."""
     window, queue.window = queue.window, None
     queue.drop_alarm()
     if window is not None:

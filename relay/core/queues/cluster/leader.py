@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
 
 GONE_S: Final = 30.0
-"""Seconds after the loss of a node at which the proxies of its sessions are ended."""
+"""How many seconds the proxies of a lost node's sessions are kept before they are ended."""
 
 
 class _All:
-    """A stand-in for a set that contains every transfer filter.
+    """A stand-in for a set that contains every transfer filter, such as compression.
 
-    The leader can send any message unchanged, because the session's own node undoes the filters that its client does
-    not support.
+    The leader can send any message unchanged. The session's own node undoes the filters that the client does not
+    support.
     """
 
     def issuperset(self, others: object) -> bool:

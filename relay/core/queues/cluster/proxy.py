@@ -2,9 +2,9 @@
 
     leader change ─▶ each consumer registers again and claims its messages ─▶ its buffered requests are sent
 
-A consumer accepts deliveries only from the node that confirmed its consume request. So when it registers with a new
-leader, the messages that it claims are all that it holds. The new leader redelivers the rest, including any that were
-lost in transit or arrived late from the previous leader.
+A consumer accepts deliveries only from the node that confirmed its consume request. When it registers with a new
+leader, it can therefore list (claim) every message that it holds. The new leader redelivers all other messages,
+including any that were lost in transit or arrived late from the previous leader.
 """
 
 from __future__ import annotations
@@ -141,10 +141,10 @@ class QueueProxy:
     def _settled(
         self, consuming: RemoteConsumer, offsets: Sequence[int], until: int | None, answered: Answered, answer: Message
     ) -> None:
-        """Stop claiming messages once the leader has answered their ack or nack.
+        """Stop tracking messages as held, now that the leader has answered their ack or nack.
 
         ``until``, if given, is the consumer's delivery count when the request was sent. A message that has been
-        delivered again since then remains claimed.
+        delivered again since then is still held.
         """
         for each in offsets:
             if until is None or consuming.held.get(each, 0) <= until:
@@ -291,7 +291,7 @@ class QueueProxy:
 
 
 def _credited(consuming: RemoteConsumer, consume: Message, answered: Answered, answer: Message) -> None:
-    """Record a consumer's updated credits, so that it registers with the same credits after a leader change.
+    """Record a consumer's new credits (its prefetch limit), for when it registers again after a leader change.
 
     This does nothing if a newer consume request has replaced ``consume``.
     """

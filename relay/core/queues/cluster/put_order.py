@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 class PutOrder:
-    """Orders the unanswered puts to one queue.
+    """Orders the unanswered puts (enqueue requests) to one queue.
 
     Args:
         send: Sends one put to the leader.
-        flows_to: A node that is known to accept puts, so that they can be pipelined, or 0.
+        flows_to: A node that is known to accept puts, or 0 if there is none. Puts to that node are pipelined.
     """
 
     __slots__ = ("_send", "_sending", "flows_to", "in_flight", "resting", "waiting")

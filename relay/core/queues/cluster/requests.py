@@ -5,8 +5,8 @@
                ▼
              retried every ``AGAIN_S``; fails after ``ASK_S``
 
-A put is a request to enqueue a message. Every put has an idempotency key, which is generated if the client gave none,
-so the message is stored only once however often it is retried. ``put_order`` keeps puts in order. If a retried
+A put is a request to enqueue a message. Every put has an idempotency key, so the message is stored only once however
+often the put is retried. A key is generated if the client gave none. ``put_order`` keeps puts in order. If a retried
 acknowledgement finds no message, the earlier attempt is taken to have succeeded.
 """
 
@@ -137,7 +137,7 @@ class LeaderRequests:
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
         self._settled_s = 0.0
-        """The time until which puts to a queue start out one at a time instead of being pipelined.
+        """Until this time, puts to a queue are first sent one at a time instead of being pipelined.
 
         A new leader might reject one put and accept the next, which would reorder them.
         """
@@ -146,7 +146,8 @@ class LeaderRequests:
         return self._open
 
     def moved(self, consuming: RemoteConsumer) -> None:
-        """Retry a consumer's pending requests, because its node lost leadership and may have dropped them."""
+        """Retry a consumer's pending requests. The node that received them lost leadership and may have dropped them.
+        """
         for number, asked in list(self._asked.items()):
             if asked.consuming is consuming and not asked.ask.anew:
                 self._deposed(number)
@@ -273,10 +274,10 @@ class LeaderRequests:
             self._retry(asked, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
 
     def look(self) -> None:
-        """Retry the requests whose node may never respond.
+        """Retry the requests that may never get a response.
 
-        These are requests sent to a node that is no longer the leader, or with which their consumer is no longer
-        registered.
+        A request is retried if the node that received it is no longer the leader, or if its consumer is no longer
+        registered with that node.
         """
         self._settled_s = self._hub.clock.seconds() + ASK_S
         for number, asked in list(self._asked.items()):

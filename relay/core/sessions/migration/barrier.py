@@ -2,10 +2,13 @@
 
     session leaves ─▶ its writes finish ─▶ ``BEHIND`` to every node ─▶ all reply ─▶ the new node may continue
 
-Each node replies after processing everything it received from the old node, so messages from the new node cannot
-overtake those on a faster link. Before replying, a node also waits for its own outgoing migrations to finish, because a
-migrating session buffers messages on two nodes. If a publisher moved from a node that has sent its marker to a node
-that has not, that session would receive the publisher's messages out of order.
+Each node replies only after processing everything that it received from the session's old node. Messages from the new
+node therefore cannot overtake the earlier ones, even over a faster link.
+
+Before replying, a node also waits for its own outgoing migrations to finish. While a session migrates, both its old and
+its new node buffer its messages, and each sending node inserts a marker to show where the new node's share begins.
+Suppose that a publisher moved from a node that has sent its marker to a node that has not. The migrating session would
+then receive that publisher's messages out of order.
 
 A starting node likewise waits for the other nodes' incoming migrations (``meeting`` in ``relay.cluster.routing``),
 because the old nodes may not have waited for its marker.

@@ -1,8 +1,8 @@
 """Hands a stopping node's sessions over to the other nodes.
 
-Disconnected clients reconnect elsewhere and fetch their own sessions. When no more clients do so, the remaining
-sessions are offered to the other nodes in turn, and wait for their clients there. The handover ends when all sessions
-have left or it stops making progress.
+Each disconnected client reconnects to another node, which then fetches its session. When these requests stop, the
+remaining sessions are offered to the other nodes in turn, and wait for their clients there. The handover ends when all
+sessions have left, or when it makes no more progress.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class ShutdownHandover:
         self._alone = False
         """Whether all other nodes are stopping too."""
         self._idle = 0
-        """The number of round trips completed since there was nothing left to migrate."""
+        """The number of round trips to the other nodes that have completed since the last session left."""
         self._poll()
 
     def _poll(self) -> None:
@@ -119,9 +119,8 @@ class ShutdownHandover:
     def _next(self, session: Session) -> int:
         """Return the next node to offer ``session`` to, as a one-bit mask.
 
-        The other workers of this node are avoided, because they are stopping too. If the client finds its session by
-        device rather than by ID, the session goes to worker 0 of another node, because only that worker serves such
-        sessions.
+        The other workers of this node are avoided, because they are stopping too. Some clients find their session by
+        device rather than by ID. Only worker 0 serves those clients, so their sessions go to worker 0 of another node.
         """
         remote_nodes, lasts = self._migrations.remote_nodes, session in self._migrations.dialects
         others = sum(
