@@ -45,8 +45,9 @@ class InternalError(RelayError):
 
 
 class ConfigError(RelayError):
-    """The configuration is invalid. The message gives the file, the setting, the expected value and the closest valid
-    name.
+    """The configuration is invalid.
+
+    The message gives the file, the setting, the expected value and the closest valid name.
     """
 
     code = 2
@@ -276,7 +277,7 @@ class ApplicationError(RelayError):
 
 
 class RemoteError(RelayError):
-    """An error received from a peer whose code (``number``) this version does not know."""
+    """An error from a peer, with a code that this version of relay does not know. ``number`` holds the code."""
 
     def __init__(self, message: str, number: int, *, temporary: bool, outcome: Outcome) -> None:
         super().__init__(message, temporary=temporary, outcome=outcome)

@@ -156,7 +156,7 @@ class Hooks:
         )
 
     def follow(self, told: Callable[[str, tuple[Any, ...], object, float], None] | None) -> None:
-        """Set the callback that runs after each hook (``CallTimer.on_hook``), or remove it with None.
+        """Set the callback that runs after each hook (``CallTimer.on_hook``). Pass None to remove it.
 
         The callback receives the hook's label, arguments, result and duration in seconds.
         """
@@ -212,7 +212,7 @@ class Hooks:
 
     @staticmethod
     def _checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
-        """Combine hooks that reject by raising. Their return values are ignored."""
+        """Combine hooks that reject a request by raising an exception. Their return values are ignored."""
         if not steps:
             return None
 
@@ -262,7 +262,10 @@ class Hooks:
         self._ticking.discard(step)
 
     def _start(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:
-        """Call a notification hook. If it suspends, track it as a background task and return its Deferred."""
+        """Call a notification hook.
+
+        If the hook is asynchronous and does not finish at once, track it as a background task and return its Deferred.
+        """
         if len(self._background) >= BACKGROUND_MAX:
             self.errors[step.label] += 1
             return None

@@ -1,4 +1,7 @@
-"""Validates client-supplied timestamps, which must be in Unix milliseconds but are easily sent in seconds."""
+"""Validates timestamps from clients.
+
+They must be in Unix milliseconds, and sending seconds instead is a common mistake.
+"""
 
 from __future__ import annotations
 

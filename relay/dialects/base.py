@@ -59,8 +59,8 @@ class DialectOutput(Protocol):
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         """Send ``head`` and ``body`` together. A large ``body`` is not copied, so connections may share it.
 
-        Passing on the ``key`` and ``flags`` given to ``DialectProtocol.send`` allows the write to be dropped for a slow
-        client. Without them, the data is either delivered or the connection closes.
+        To let the write be dropped for a slow client, pass on the ``key`` and ``flags`` that ``DialectProtocol.send``
+        received. Without them, either the data is delivered or the connection closes.
         """
 
     def ping(self) -> None:
@@ -94,7 +94,10 @@ class SessionState(Protocol):
 
     @property
     def received(self) -> int:
-        """The number of session frames that the client has received, or that need not be resent."""
+        """The number of session frames that a resume does not replay.
+
+        The client has either received these frames or does not need them.
+        """
 
 
 @runtime_checkable
@@ -109,7 +112,7 @@ class PersistentSessionState(SessionState, Protocol):
         """Serialize the state as named parts. Unchanged parts are not written to the store again."""
 
     def hand_over(self) -> Mapping[str, bytes]:
-        """Serialize the state for migration to another node, which will answer the requests still pending."""
+        """Serialize the state for migration to another node. That node will answer any pending requests."""
 
     def expect(self, frames: int) -> None:
         """Allow ``frames`` extra frames to be queued regardless of limits.
@@ -122,7 +125,7 @@ class PersistentSessionState(SessionState, Protocol):
         """The number of session frames that were passed to this state, including those that are not stored."""
 
     def skip(self, position: int) -> None:
-        """Abandon the session frames up to position ``position`` after an overflow, counting them as received."""
+        """Give up on the session frames up to ``position``, and count them as received. Called after an overflow."""
 
 
 class SharedEncoding:
@@ -144,7 +147,10 @@ class SharedEncoding:
         self.frames: dict[int, bytes] = {}
 
     def frame(self, number: int) -> bytes:
-        """Return the frame for all clients whose ``DialectProtocol.ready`` maps the channel to ``number``."""
+        """Return the bytes of frame variant ``number``, which several clients can share.
+
+        A client gets this variant if its ``DialectProtocol.ready`` maps the event's channel to ``number``.
+        """
         raise NotImplementedError
 
     def __len__(self) -> int:
@@ -204,9 +210,9 @@ class DialectProtocol:
         """The frame size limit, which is raised after the first message."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """Handle a new connection, and return any messages for the core that precede the client's input.
+        """Handle a new connection, and return any messages that the core should get before the client's input.
 
-        A protocol that has no handshake returns its hello here.
+        A protocol that has no handshake returns its hello (the request to start a session) here.
         """
         return ()
 
@@ -258,8 +264,8 @@ class DialectProtocol:
     def unable(self, message: Message) -> str:
         """Explain why the client cannot handle the call ``message``, or return "" if it can.
 
-        The result completes a sentence whose subject is the client. Called only for calls that have further parts or
-        metadata.
+        The result follows "the provider of NAME" in an error message. This method is called only for calls that have
+        further parts or metadata.
         """
         return "takes no streamed calls" if message.flags & kinds.MORE else ""
 
@@ -272,7 +278,10 @@ class DialectProtocol:
         return ()
 
     def unfinished(self) -> Iterable[Message]:
-        """Return undelivered shared-subscription messages, which go to another member when the session ends."""
+        """Return the undelivered messages of shared subscriptions.
+
+        When the session ends, they go to another subscriber.
+        """
         return ()
 
     def joined(self, name: str) -> None:
@@ -290,7 +299,10 @@ class DialectProtocol:
         return False
 
     def dismiss(self, code: int) -> None:
-        """Record an application's close ``code`` before it disconnects the client, if the protocol can send one."""
+        """Record the close ``code`` with which the application is about to disconnect the client.
+
+        The code is used only if the protocol can send one.
+        """
 
     def close_code(self, reason: int) -> int:
         """Return the WebSocket close code for one of relay's close reasons."""

@@ -69,7 +69,7 @@ class ScramPassword(msgspec.Struct, frozen=True):
 
 
 def is_token(password: str) -> bool:
-    """Return whether a password field holds a JSON Web Token, as opposed to a password with two dots."""
+    """Return whether a password field holds a JSON Web Token. Containing two dots is not enough to qualify."""
     return _TOKEN.fullmatch(password) is not None
 
 

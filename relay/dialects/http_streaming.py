@@ -1,7 +1,7 @@
 """Base classes for protocols that deliver messages in a streaming HTTP response.
 
-Clients send data in separate requests, or not at all. The transport is ``relay.protocols.http.streaming``. It wraps
-each write in ``before`` and ``after``, which makes it a server-sent event or a line.
+Clients send data in separate requests, or not at all. The transport, ``relay.protocols.http.streaming``, surrounds each
+write with the protocol's ``before`` and ``after`` bytes. This turns the write into a server-sent event or a line.
 """
 
 from __future__ import annotations
@@ -37,5 +37,5 @@ class HttpStreamProtocol(DialectProtocol):
     beat = b""
 
     def last(self, reason: int, text: str) -> bytes:
-        """Return the final bytes of the response for one of relay's close reasons."""
+        """Return the bytes that end the response, given one of relay's close reasons."""
         return b""

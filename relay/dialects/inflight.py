@@ -21,10 +21,11 @@ _dumped: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]])
 class InflightWindow(Generic[T]):
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 
-    Call either ``number`` or ``unnumbered`` for each session frame, in order. At most ``under_way_max`` frames are in
-    flight at a time (MQTT's Receive Maximum). After an acknowledgement, ``released`` yields the frames to send next.
+    Call either ``number`` or ``unnumbered`` for each session frame (each frame that the core counts for resuming), in
+    order. At most ``under_way_max`` frames are in flight at a time (MQTT's Receive Maximum). After an acknowledgement,
+    ``released`` yields the frames to send next.
 
-    After a resume, the core replays every frame that ``received`` does not count. Frames that were in flight keep their
+    After a resume, the core replays all frames after the first ``received`` ones. Frames that were in flight keep their
     numbers, and frames that needed no acknowledgement are not sent again.
 
     This class implements ``relay.dialects.base.PersistentSessionState``.
@@ -77,7 +78,7 @@ class InflightWindow(Generic[T]):
 
     @property
     def received(self) -> int:
-        """The number of session frames that need not be replayed after a resume."""
+        """The number of session frames before the first unacknowledged one. A resume replays the frames after them."""
         return next(iter(self._open)) - 1 if self._open else self._seen
 
     @property
@@ -103,7 +104,7 @@ class InflightWindow(Generic[T]):
         self._expected = frames
 
     def skip(self, position: int) -> None:
-        """Abandon the session frames up to position ``position``, counting them as received."""
+        """Give up on the session frames up to ``position``, and count them as received."""
         self._seen = max(self._seen, position)
         for each in [each for each in self._open if each <= position]:
             number = self._open.pop(each)
@@ -126,7 +127,7 @@ class InflightWindow(Generic[T]):
         return self
 
     def resumed(self) -> None:
-        """Prepare for a replay that starts at the first frame that ``received`` does not count."""
+        """Prepare for the core to replay all frames after the first ``received`` ones."""
         self._position = self.received
         self._waiting.clear()
         self._bytes = 0

@@ -103,7 +103,10 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         return self._seq
 
     def answered(self, answer: Message) -> Note | None:
-        """Return the data recorded for the request that ``answer`` responds to, or None if it is unknown."""
+        """Return the data that ``ask`` recorded for a request, or None if the request is unknown.
+
+        ``answer`` is the core's response to that request.
+        """
         return self.asked.get(answer.seq) if answer.flags & kinds.MORE else self.asked.pop(answer.seq, None)
 
     def refuse(self, pull: Message, error: RelayError) -> None:

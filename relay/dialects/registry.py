@@ -121,8 +121,8 @@ def _wamp(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
 def _wamp_rows() -> Iterator[DialectSpec]:
     """Yield a spec for each WAMP serializer on WebSocket, batched WebSocket and RawSocket.
 
-    RawSocket's second byte holds the client's size limit and the serializer number. A final spec rejects the unknown
-    numbers.
+    The second byte of a RawSocket handshake holds the client's size limit and the serializer number. The last spec
+    rejects handshakes with an unknown serializer number.
     """
     others = set(range(16))
     for number, form in enumerate(("json", "msgpack", "cbor"), 1):
@@ -265,7 +265,10 @@ def on_streams(spoken: Iterable[str]) -> list[DialectSpec]:
 
 
 def on_websocket(spoken: Iterable[str]) -> list[DialectSpec]:
-    """Return the specs available over WebSocket on such a listener. relay's native ones are always included."""
+    """Return the specs available over WebSocket on a listener with these ``protocols``.
+
+    relay's native protocols are always included.
+    """
     named = {RELAY, *spoken}
     return [row for row in ROWS.values() if row.protocol in named and row.messages is not None]
 
@@ -273,8 +276,9 @@ def on_websocket(spoken: Iterable[str]) -> list[DialectSpec]:
 class SubprotocolSelector:
     """Selects the protocol of a WebSocket from its path and the subprotocols that the client offers.
 
-    On the listener's own ``path``, any enabled subprotocol may be used. On a protocol's path, the subprotocol or else
-    the query string selects among the specs for that path, and the first is the default.
+    On the listener's own ``path``, any enabled subprotocol may be used. Some protocols also have a path of their own,
+    which several specs may share. There, the subprotocol selects the spec; failing that, the query string does. The
+    first spec for that path is the default.
     """
 
     __slots__ = ("_rows", "paths", "subprotocols")

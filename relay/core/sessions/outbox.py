@@ -215,7 +215,8 @@ class Outbox:
     def unsent(self) -> int:
         """Return the number of session frames that were definitely never passed to the transport.
 
-        This is known only once the transport is gone. Until then, buffered frames may still be written.
+        Session frames are all frames except connection-level (``CONTROL``) ones. The number is known only once the
+        transport is gone. Until then, buffered frames may still be written.
         """
         return self._unsent
 
@@ -302,7 +303,7 @@ class Outbox:
         return DROP_OLDEST if policy == DISCONNECT and flags & LOOSE else policy
 
     def _skip(self, held: _Held) -> None:
-        """Drop a buffered frame by turning its entry into a skip."""
+        """Drop a buffered frame, leaving an entry that reports it as skipped."""
         self.queued_bytes -= len(held.frame)
         if held.flags & AHEAD:
             self._ahead -= len(held.frame)
@@ -406,7 +407,10 @@ class BufferedPeer:
 
 
 def _transport_backlog(write: Callable[[bytes], object] | None) -> int:
-    """Return the bytes that the transport behind ``write`` has not yet passed to the kernel, or 0 if unknown."""
+    """Return the number of bytes that a transport has not yet passed to the kernel, or 0 if that is unknown.
+
+    ``write`` is the transport's write method.
+    """
     io: Any = getattr(write, "__self__", None)
     io = getattr(io, "below", io)
     unsent = getattr(io, "unsent", None)

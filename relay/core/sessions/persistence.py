@@ -142,7 +142,7 @@ class PersistentSession:
         self.written = session.sent
 
     def restored(self, found: StoredSession, away_s: float, ends_ms: int) -> None:
-        """Initialize from a stored session, whose client may have been connected when it was last written."""
+        """Initialize from a stored session. Its client may have been connected when the session was last stored."""
         self.away_s = away_s
         self.ends_ms = ends_ms
         self.known = True
@@ -166,7 +166,9 @@ class PersistentSession:
         self.changed()
 
     def changed(self) -> None:
-        """Schedule a write at the end of this reactor iteration, and hold back output to the client until it is done.
+        """Schedule a write for the end of this reactor iteration.
+
+        Output to the client is held back until the write is done.
         """
         self._owner.changed(self)
 
@@ -219,7 +221,11 @@ class PersistentSession:
 
 
 class SessionPersistence:
-    """Writes a node's persistent sessions in batches and restores them. ``done`` is the last stored batch's number."""
+    """Writes a node's persistent sessions to the store in batches, and restores them.
+
+    Attributes:
+        done: The number of the last batch that was stored.
+    """
 
     def __init__(self, hub: Hub, sessions: SessionManager, router: Router, wills: Wills) -> None:
         self._hub = hub
@@ -307,7 +313,7 @@ class SessionPersistence:
         return max(0.0, stored.ends_ms / 1000 - self._hub.wall()) if stored.ends_ms else stored.away_s
 
     def take_over(self, session: Session, dialect: str, away_s: float) -> None:
-        """Persist a session that migrated from another node and waits ``away_s`` seconds for its client."""
+        """Persist a session that migrated from another node. The session waits ``away_s`` seconds for its client."""
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
         self._count += 1

@@ -1,4 +1,7 @@
-"""Per-connection rate limits: a client over its limit is throttled, and one far over it is disconnected."""
+"""Per-connection rate limits.
+
+A client that exceeds its limit is throttled. If it exceeds the limit by too much, it is disconnected.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
-"""Replicates persistent sessions and wills in a cluster, so that they survive the loss of their node.
+"""Replicates persistent sessions and last wills in a cluster, so that they survive the loss of their node.
 
     persistent sessions ─▶ all changes ──┐                         ┌─▶ another node adopts the session
                                          ├─▶ store ─ node fails ───┤
     other sessions ──────▶ wills only ───┘                         └─▶ a placeholder publishes the wills
 
-A client that reconnects before its session has been adopted claims the session itself. It can then continue the
-session, and its will is published either before its next session starts or not at all.
+A client may reconnect before another node has adopted its session. In that case the node that it connects to takes over
+the session, and the client can continue it. The client's will is published either before its next session starts or not
+at all.
 """
 
 from __future__ import annotations
@@ -240,7 +241,10 @@ class ReplicatedSessions:
         return session
 
     def lost(self, number: int) -> None:
-        """End a session that another node has adopted. That node now owns its wills, and its client must reconnect."""
+        """End a session that another node has adopted.
+
+        That node now owns the session's wills, and the client must reconnect.
+        """
         session = self._held.pop(number, None)
         if session is None or self._hub.sessions.get(session.id) is not session or session.moving is not None:
             return

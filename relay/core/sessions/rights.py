@@ -165,10 +165,10 @@ class SessionRights:
             buffered.append(message)
 
     def _recheck_rules(self) -> None:
-        """End the subscriptions of users whom a configuration reload has removed from a channel rule's
-        ``subscribe_for``.
+        """End the subscriptions that a channel rule no longer grants after a configuration reload.
 
-        A subscription stays if the session is allowed to have it for another reason.
+        This affects users who were removed from the rule's ``subscribe_for``. A subscription stays if the session is
+        allowed to have it for another reason.
         """
         before, self._rules = self._rules, self._hub.config.channels
         if before is self._rules:
@@ -225,7 +225,10 @@ class SessionRights:
                 notify(session, kinds.UNCONSUME, name, _lost("consume", name))
 
     def _recheck_calls(self, session: Session) -> None:
-        """Recheck open calls to the node's own procedures, such as watches and traces, which stream indefinitely."""
+        """Recheck the session's open calls to the node's own procedures.
+
+        Some of these calls, such as watches and traces, stream indefinitely.
+        """
         for call in list(session.calls.values()):
             if not isinstance(call, HandlerCall) or not call.name.startswith("$"):
                 continue
@@ -252,8 +255,7 @@ def _lost(action: str, name: str) -> errors.Denied:
 
 
 def _missing(session: Session, permissions: Permissions, name: str) -> str:
-    """Return the action that a subscription to ``name`` requires if ``permissions`` do not allow it, and "" otherwise.
-    """
+    """Return the action that ``permissions`` lack for a subscription to ``name``, or "" if they allow it."""
     request = subscription_request(name)
     if not is_allowed(permissions, *request):
         return request.action

@@ -261,10 +261,12 @@ class Session:
         peer.send(frames)
 
     def missed(self, message: Message, unwritten: bool) -> bool:
-        """Buffer a message delivered while the session is disconnected, and return whether it was accepted.
+        """Buffer a message for a disconnected session, and return whether it was accepted.
 
-        It is not accepted if the session cannot be resumed, or if the message is unreliable and the client may be
-        offline for days. If ``unwritten``, the message has not been encoded yet, so this checks it and can raise the
+        A message is rejected if the session cannot be resumed. An unreliable message is also rejected if the client may
+        be offline for days.
+
+        ``unwritten`` means that the message has not been encoded yet. It is then validated here, which can raise the
         same errors as ``send``.
         """
         if self.moving is not None:
@@ -287,7 +289,10 @@ class Session:
             peer.send(peer.encode(message), None, CONTROL)
 
     def keep(self, message: Message) -> None:
-        """Add a frame to the resume buffer. Over ``resume_bytes_max``, evict stale frames first and then the oldest."""
+        """Add a frame to the resume buffer.
+
+        If the buffer exceeds ``resume_bytes_max``, stale frames are evicted first, and then the oldest ones.
+        """
         unacked = self.unacked
         assert unacked is not None
         if unacked is NOTHING_KEPT:
@@ -377,7 +382,7 @@ class Session:
                 self.unacked[position] = Message(kinds.CANCEL, seq=seq)
 
     def new_seq(self) -> int:
-        """Allocate a seq for a request to the client, from 1 to 2^32-1, skipping those in use."""
+        """Allocate an unused sequence number, from 1 to 2^32-1, for a request to the client."""
         seq = self.next_seq
         while True:
             seq = seq % 0xFFFF_FFFF + 1
@@ -410,9 +415,9 @@ def skip_frame(hub: Hub, peer: IPeer, count: int) -> Frame:
 
 
 def shorten(session: Session, memory: PersistentSessionState) -> None:
-    """Drop the oldest buffered messages beyond ``stored_sessions.session_bytes_max``. The session stays resumable.
+    """Drop the oldest messages until the resume buffer fits in ``stored_sessions.session_bytes_max``.
 
-    The newest frame must not be counted in ``sent`` yet.
+    The session stays resumable. Call this before the newest frame is counted in ``sent``.
     """
     unacked = session.unacked
     assert unacked is not None

@@ -24,7 +24,10 @@ _DROPPABLE_KINDS: Final = frozenset((kinds.EVENT, kinds.PUSH))
 
 
 def thin_out(kept: deque[Message], now: float) -> list[Message]:
-    """Replace stale messages with ``GONE`` and return them. ``now`` uses the same clock as ``WORTH_UNTIL``."""
+    """Replace stale messages with the placeholder ``GONE``, and return the replaced messages.
+
+    ``now`` is the current time on the clock used for message expiry (``WORTH_UNTIL``).
+    """
     newer: set[str] = set()
     gone: list[Message] = []
     left: list[Message] = []

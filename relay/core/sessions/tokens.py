@@ -94,8 +94,8 @@ class TokenIndex:
     def _clock_set(self, by_s: float) -> None:
         """Adjust to a jump of the wall clock by ``by_s`` seconds.
 
-        An absolute expiry time follows the new clock, but the client still gets the usual warning. A relative expiry
-        and the age of a session keep their length.
+        An absolute expiry time follows the new clock, but the client still gets the usual warning. The jump does not
+        affect relative expiry times or the age of a session.
         """
         for session in list(self._hub.sessions.values()):
             session.started_at += by_s

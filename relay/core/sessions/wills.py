@@ -63,7 +63,9 @@ class Will(TimerEntry):
 
 
 class Wills:
-    """Stores and publishes the wills of a node's sessions. Its length is the number of sessions with waiting wills.
+    """Stores and publishes the wills of a node's sessions.
+
+    ``len()`` returns the number of sessions that have wills waiting to be published.
 
     Args:
         changed: Called with a session whenever the result of ``dump`` may have changed.
@@ -104,7 +106,10 @@ class Wills:
             self.back(session)
 
     def check(self, identity: Identity, peer: IPeer) -> None:
-        """Raise ``Denied`` if a will in a third-party protocol's login targets a channel that it may not publish to."""
+        """Raise ``Denied`` if the client may not publish to the channel of one of its wills.
+
+        This checks the wills that a third-party protocol supplies at login.
+        """
         for _, message in peer.machine.will_messages() if peer.machine is not None else ():
             require(identity.permissions, "publish", "channel", message.name)
 
@@ -150,7 +155,11 @@ class Wills:
             will.cancel()
 
     def hand_over(self, session: Session) -> tuple[Left | None, list[Left]]:
-        """Remove and return a migrating session's will and its waiting wills with their due times."""
+        """Remove and return the wills of a migrating session.
+
+        The result has the will that the client set, and the wills that are waiting to be published, with their due
+        times.
+        """
         self.changed(session)
         waiting = self._waiting.pop(session, [])
         for will in waiting:

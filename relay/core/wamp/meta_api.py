@@ -1,8 +1,8 @@
 """The WAMP meta procedures: ``wamp.session.*``, ``wamp.registration.*`` and ``wamp.subscription.*``.
 
-Results cover this node's clients of all protocols. Queries need the ordinary ``call`` permission. Killing sessions and
-removing callees or subscribers needs a permission pattern that starts with ``wamp.``, because ``**`` is commonly
-granted to every client.
+Results cover all clients of this node, whichever protocol they use. Queries need the ordinary ``call`` permission. To
+kill a session, or to remove a callee or subscriber, the caller needs a permission pattern that starts with ``wamp.``.
+The pattern ``**`` is not enough, because it is commonly granted to every client.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
     Hub.watch ─▶ events are buffered until the next reactor iteration ─▶ delivered to subscribers in order
 
-Buffering makes each event follow the reply to the request that caused it. The events cover this node's clients of all
-protocols. They cost nothing while there are no subscribers.
+Because of the buffering, a client gets the reply to its request before any event that the request caused. The events
+cover all clients of this node, whichever protocol they use. They cost nothing while there are no subscribers.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class MetaEventPublisher:
         hub.rechecks.append(self._recheck)
 
     def _recheck(self, session: Session, before: Identity) -> None:
-        """End the session's subscriptions to the meta topics that its new identity does not allow."""
+        """End any of the session's meta topic subscriptions that its new identity does not allow."""
         for topic, subscribers in self._subscribers.items():
             if session not in subscribers:
                 continue

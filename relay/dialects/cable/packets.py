@@ -69,7 +69,9 @@ def properties(found: Properties) -> bytes:
 
 
 def to_user(data: bytes) -> tuple[int, str, bytes] | None:
-    """Decode a MESSAGE whose only property is a user of under 128 bytes, faster than ``Reader`` can.
+    """Decode a MESSAGE packet addressed to a user. This is a faster alternative to ``Reader``.
+
+    The packet's only property must be a user name shorter than 128 bytes.
 
     Returns:
         The kind, user and payload, or None for any other packet.

@@ -197,7 +197,10 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
 
 def _carried(body: Reader) -> Properties:
-    """Read the properties to forward, omitting the client ID, which only identifies a datagram's sender."""
+    """Read the properties to forward.
+
+    The client ID is omitted, because it serves only to identify the sender of a datagram.
+    """
     properties = body.properties()
     properties.pop(CLIENT, None)
     return properties
@@ -216,7 +219,7 @@ def _with(
 def _before(key: int, value: str, properties: Properties) -> Properties:
     """Add a property at the start of a list of properties.
 
-    In first place, it cannot be forged by the sender or be dropped because the sender has too many properties.
+    Putting it first means that the sender cannot forge it, and that it is not dropped if there are too many properties.
     """
     properties.pop(key, None)
     return {key: value} | properties

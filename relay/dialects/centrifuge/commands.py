@@ -122,7 +122,10 @@ class SubRefresh(msgspec.Struct, frozen=True):
 
 
 class Emulation(msgspec.Struct, frozen=True):
-    """Carries commands for ``session``, whose transport is receive-only. In JSON, ``data`` is a string."""
+    """Carries commands for a client whose transport can only receive.
+
+    ``session`` identifies that client's session. In JSON, ``data`` is a string.
+    """
 
     session: str
     node: str = ""
@@ -175,7 +178,8 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 def checked(command: Command, empty: bool) -> tuple[int, object]:
     """Return a command's ID and request.
 
-    Raises ``CentrifugeProtocolError`` if the command is incomplete, unless it is ``empty``, as a pong is.
+    Raises ``CentrifugeProtocolError`` if the command is incomplete. A command that is ``empty`` is a pong, and is
+    accepted.
     """
     request = command.request()
     if request is None and not empty:

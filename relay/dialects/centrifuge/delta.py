@@ -31,7 +31,10 @@ Piece = tuple[int, int, int]
 
 
 def delta(old: bytes, new: bytes, text: bool = False) -> bytes:
-    """Return the delta that turns ``old`` into ``new``. With ``text``, UTF-8 inputs yield a UTF-8 delta."""
+    """Return the delta that turns ``old`` into ``new``.
+
+    If ``text`` is true and both inputs are valid UTF-8, so is the delta.
+    """
     parts = [_number(len(new)), b"\n"]
     for start, end, at in _pieces(old, new, text and not new.isascii()):
         if at < 0:

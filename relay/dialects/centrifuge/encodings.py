@@ -45,7 +45,7 @@ class Encoding(Protocol):
         """Convert a message body to a ``data`` field. Raises ``BadBody`` if it is malformed."""
 
     def chained(self, payload: bytes) -> Raw:
-        """Convert a full payload or a delta to a ``data`` field for a client that uses deltas."""
+        """Convert a full payload or a delta to a ``data`` field, for a client that has enabled delta compression."""
 
     def codec(self, data: bytes) -> int:
         """Return the relay codec of ``data`` received from the client."""

@@ -2,8 +2,8 @@
 
     waiting ──connect──▶ checking ──welcome and server-side subscriptions──▶ open ──▶ closed
 
-Commands may follow connect in the same frame, and the core buffers them. Their replies are buffered here until the
-connect reply has been sent.
+A client may send further commands in the same frame as its ``connect`` command. The core buffers those commands, and
+this module buffers their replies until the reply to ``connect`` has been sent.
 """
 
 from __future__ import annotations
@@ -131,10 +131,10 @@ class CentrifugeProtocol(DialectProtocol):
             yield message
 
     def _sent(self) -> None:
-        """Discard a ``send`` command, and ping the client if a heartbeat interval has passed since the last ping.
+        """Discard a ``send`` command, and ping the client if a ping is due.
 
-        The core never pings a client that keeps sending. Without these pings, the SDK would conclude that the server is
-        gone.
+        A ping is due one heartbeat interval after the last one. The core never pings a client that keeps sending, so
+        without these pings the SDK would conclude that the server is gone.
         """
         now = self.setting.wall()
         if now - self._pinged_at >= self.setting.timing.heartbeat_s:
@@ -205,7 +205,10 @@ class CentrifugeProtocol(DialectProtocol):
                 self._write_reply({"id": asked.id, "error": codes.error(codes.INTERNAL, str(error))})
 
     def _refreshed(self, asked: PendingCommand, message: Message) -> Json:
-        """Apply a refreshed token. If its channels differ, close the connection so that the SDK reconnects."""
+        """Apply a refreshed token.
+
+        If it lists different channels than the previous token, close the connection so that the SDK reconnects.
+        """
         before, claims = self._requests.claims, asked.detail
         self._requests.claims = claims
         if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:

@@ -1,4 +1,7 @@
-"""Converts the core's messages to Centrifuge pushes, encoded once for all clients of an encoding."""
+"""Converts the core's messages to Centrifuge pushes (server-initiated messages).
+
+Each push is encoded once and shared by all clients that use the same encoding.
+"""
 
 from __future__ import annotations
 
@@ -63,9 +66,10 @@ class EncodedPush(SharedEncoding):
         return self.data
 
     def after(self, base: bytes | None) -> bytes:
-        """Encode the event for a client whose previous payload was ``base``, as a delta if that is shorter.
+        """Encode the event for a client whose previous payload was ``base``.
 
-        The result is cached for all clients that have the same base.
+        A delta against ``base`` is used if it is shorter than the payload. The result is cached for all clients that
+        have the same base.
         """
         known = self._after.get(id(base))
         if known is None:

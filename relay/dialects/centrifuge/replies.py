@@ -1,4 +1,4 @@
-"""Converts the core's responses to the results of Centrifuge replies."""
+"""Builds the ``result`` of each Centrifuge reply from the core's response."""
 
 from __future__ import annotations
 
@@ -60,9 +60,9 @@ def lifetime(left_s: float | None) -> Json:
 
 
 def subscribed(message: Message, joining: PendingSubscription) -> Json:
-    """Build the result of subscribe.
+    """Build the result of a subscribe command.
 
-    Missed publications follow as separate pushes, which the SDKs count starting from ``offset``.
+    Missed publications follow as separate pushes. The SDKs count those pushes starting from the result's ``offset``.
     """
     reply = read(message, Subscribed)
     document = lifetime(joining.ttl_s)

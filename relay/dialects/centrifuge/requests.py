@@ -1,4 +1,7 @@
-"""Translates Centrifuge commands into requests to the core, and rejects invalid ones directly."""
+"""Translates Centrifuge commands into requests to the core.
+
+Invalid commands are rejected here, without involving the core.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,11 @@ class CommandHandler:
         """The user, taken from the token until the core confirms it."""
 
     def may(self, channel: str) -> bool:
-        """Return False if ``channel`` is limited to a list of users (``name#a,b``) that excludes this client."""
+        """Return whether this client may use ``channel``.
+
+        If ``user_channels`` is enabled, a channel named like ``name#a,b`` is limited to the listed users. Any other
+        channel passes this check.
+        """
         if "#" not in channel or not self._setting.listener.centrifuge.user_channels:
             return True
         return self.user != "" and self.user in channel.rpartition("#")[2].split(",")
@@ -67,9 +74,9 @@ class CommandHandler:
         return _HANDLERS[type(request)](self, id_, request)
 
     def _lacks_token(self, request: object) -> bool:
-        """Return whether a command uses a private channel for which the client has presented no token.
+        """Return whether a command uses a private channel without a token.
 
-        The client's permissions do not replace the token.
+        A private channel needs a token even if the client's permissions allow the channel.
         """
         if isinstance(request, c.Subscribe):
             return is_private(request.channel) and not request.token

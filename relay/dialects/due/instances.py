@@ -1,6 +1,7 @@
-"""The service registry records of the "due" game server framework, and the routing of client frames to its nodes.
+"""Service discovery and routing for the "due" game server framework.
 
-A record describes either a gateway ("gate") or a back-end server ("node").
+Each record in due's service registry describes either a gateway ("gate") or a back-end server ("node"). Each client
+frame carries a route number, which determines the node that receives it.
 """
 
 from __future__ import annotations
@@ -101,7 +102,10 @@ class RouteTable:
         raise NoProvider(f"user {uid} is not bound to a node that serves stateful route {number}")
 
     def _next(self, number: int, serving: list[Instance]) -> Instance:
-        """Pick a node by weighted round robin among the working ones, falling back to the busy ones."""
+        """Pick a node by weighted round robin.
+
+        Nodes in the "work" state are preferred. If there are none, a node in the "busy" state is picked.
+        """
         able = [each for each in serving if each.state == "work"] or [each for each in serving if each.state == "busy"]
         if not able:
             raise NoProvider(f"no node that serves route {number} is available")

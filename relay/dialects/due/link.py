@@ -90,8 +90,8 @@ class Request(msgspec.Struct, gc=False):
 class LinkFrameDecoder:
     """Splits a link's incoming bytes into frames, dropping heartbeats.
 
-    An oversized frame raises ``FrameTooLarge``. If ``too_large`` is given, it receives the error instead, and the frame
-    is skipped unless the callback raises.
+    By default, an oversized frame raises ``FrameTooLarge``. If the ``too_large`` callback is given, it is called with
+    the error instead. The frame is then skipped, unless the callback raises.
     """
 
     def __init__(self, frame_bytes_max: int, too_large: Callable[[FrameTooLarge], None] | None = None) -> None:

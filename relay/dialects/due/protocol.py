@@ -44,7 +44,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         return SIZE_BYTES + size
 
     def take(self, frame: bytes) -> Iterable[Message]:
-        """Translate one frame. Like due, skip a frame that is too short to hold a route and seq."""
+        """Translate one frame. A frame that is too short to hold a route and seq is skipped, as due itself does."""
         form = self.form
         if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
             if self._options.heartbeat == "resp":

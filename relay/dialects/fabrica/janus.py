@@ -3,8 +3,8 @@
     client  mod 1, seq 1: signed X25519 key, token, time       ─▶  hello
     server  mod 1, seq 1: signed X25519 key, time, index 1     ◀─  welcome
 
-After the handshake, every frame is encrypted and authenticated with the shared secret, and the client numbers its
-packets starting from that index. A rejected client gets no response.
+After the handshake, every frame is encrypted and authenticated with the shared secret. The client numbers its packets
+starting from the index in the server's response. A rejected client gets no response.
 """
 
 from __future__ import annotations
@@ -115,7 +115,10 @@ class JanusProtocol(PackProtocol):
         return public, keys.server.sign(public)
 
     def _failed(self, error: Message, asked: Packet) -> None:
-        """Report a failed call to the client. A heartbeat that no application handles is answered here instead."""
+        """Report a failed call to the client.
+
+        If the call was a heartbeat that no application handles, answer the heartbeat instead.
+        """
         if (asked.mod, asked.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
             asked.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
             self.write(self._sealed(asked))

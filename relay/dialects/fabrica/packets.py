@@ -1,4 +1,6 @@
-"""Converts the packets of Fabrica's examples (JSON) and of Janus (protobuf) to and from relay messages.
+"""Converts Fabrica and Janus packets to and from relay messages.
+
+Fabrica's example programs encode packets as JSON, and the Janus gateway encodes them as protobuf.
 
     mod 2, seq 7  ◀─▶  the name PREFIX.2.7        data  ◀─▶  the body        all other numbers  ◀─▶  metadata
 """

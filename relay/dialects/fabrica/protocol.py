@@ -33,9 +33,9 @@ RAW: Final = Packet()
 
 
 class PackProtocol(LengthPrefixedProtocol[Packet]):
-    """Base class for Fabrica and Janus. Subclasses implement ``pack_of``.
+    """Base class for the Fabrica and Janus protocols. Subclasses implement ``pack_of``.
 
-    Pending requests are tracked by their packet, without its data.
+    For each pending request, the request's packet is kept with its data removed.
     """
 
     def __init__(self, setting: ListenerSettings, options: FabricaOptions | JanusOptions) -> None:
@@ -65,7 +65,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
             self.refuse(message, Unsupported(f"{self.name} clients cannot answer calls"))
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        """Encode ``message``, which answers the request ``asked`` if given. Return b"" to send nothing."""
+        """Encode ``message``, or return b"" to send nothing. ``asked`` is the request that it answers, if any."""
         raise NotImplementedError
 
     def packet_of(self, message: Message, asked: Packet | None) -> Packet | None:
@@ -120,7 +120,7 @@ class FabricaProtocol(PackProtocol):
         return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.ask(RAW)),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """Write a message to the client, dropping pushes and events until its login has been answered."""
+        """Write a message to the client. Pushes and events are dropped until the client's login has been answered."""
         message = shared.message
         if message.kind == kinds.ERROR:
             self.answered(message)

@@ -1,10 +1,10 @@
-"""Serves a client of Majula's WebSocket API, as a session whose user is the client ID.
+"""Serves a client of Majula's WebSocket API. The client gets a session whose user is its client ID.
 
     SUBSCRIBE, PUBLISH ─▶ channels       SEND ─▶ a push to a user          REGISTER_RPC ─▶ the procedure ID.FUN
     RPC ─▶ a call                        RPC_CALL_FROM_REMOTE ◀─▶ RETURN_RESULT
 
-Methods that concern the node itself go to ``ClientBackend``. Most Majula methods have no response. If one of those is
-rejected, relay sends ``ERROR``, which Majula clients ignore like any unknown method.
+Methods that concern the node itself go to ``ClientBackend``. Most Majula methods have no response. If relay rejects one
+of those, it sends an ``ERROR`` message. Majula clients ignore that message, as they do any unknown method.
 """
 
 from __future__ import annotations

@@ -1,13 +1,16 @@
-"""A connection to a neighbouring Majula node, inbound or outbound: reassembly and registration.
+"""A connection to a neighbouring Majula node, inbound or outbound.
+
+This module reassembles fragmented messages and handles the registration, the signed message that opens a link.
 
     bytes ─▶ fragments ─▶ Frame ─▶ Network.check (first message) or Network.receive (all others)
 
 To the core, a link is a session without permissions, with the limits, outbox and timeouts of any connection. Its
 messages are interpreted by the ``LinkHost``, which all links in a process share.
 
-Any node that has not yet seen a fresh registration accepts it, whoever presents it. On an inbound link, relay therefore
-sends its own registration only after receiving a valid one. An admitted link carries the traffic of many clients, so an
-unusable message is dropped without closing the link.
+A recent registration can be replayed: any node that has not seen it yet accepts it from anyone. On an inbound link,
+relay therefore sends its own registration only after receiving a valid one.
+
+An admitted link carries the traffic of many clients, so an unusable message is dropped without closing the link.
 """
 
 from __future__ import annotations

@@ -25,8 +25,8 @@ PROBES_MAX: Final = 8
 class DuplicateFilter:
     """Detects repeated keys within a time window.
 
-    A key is remembered for between ``keep_s`` and twice ``keep_s``. With more than ``count_max`` keys, the older half
-    is evicted early.
+    A key is remembered for at least ``keep_s`` seconds, and at most twice as long. If there are more than ``count_max``
+    keys, the older half is evicted early.
     """
 
     def __init__(self, keep_s: float, count_max: int) -> None:
@@ -107,7 +107,7 @@ class Neighbours:
         link.write(frame)
 
     def flood(self, frame: Frame, came_by: str) -> None:
-        """Send ``frame`` to all neighbours except its source and the one it came from."""
+        """Send ``frame`` to all neighbours, except the node that created it and the neighbour that delivered it."""
         frame.ttl = 1
         for node, link in list(self.newest.items()):
             if node not in (came_by, frame.source):

@@ -83,9 +83,9 @@ class Network:
         self._offers = Advertisements(options.node)
 
     def send(self, node: str, frame: Frame) -> bool:
-        """Send a message from this node. Return False if ``node`` is unreachable.
+        """Send a message to ``node``. Return False if it is unreachable.
 
-        Until a route is known, the message goes to the neighbour that delivered that node's last message.
+        Until a route is known, the message goes to the neighbour that delivered the last message from ``node``.
         """
         member = self.members.get(node)
         link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.came_by if member else ""))
@@ -173,7 +173,11 @@ class Network:
                 self._offers.repeat()
 
     def _arrived(self, link: MajulaLinkProtocol, frame: Frame) -> None:
-        """Deliver a message addressed to this node. Forward a bundle to its other recipients, once per next hop."""
+        """Deliver a message addressed to this node.
+
+        If it is a bundle (a message with several recipients), also forward it to the others, with one copy per next
+        hop.
+        """
         me = self.options.node
         by_hop: dict[str, list[str]] = {}
         for node in dict.fromkeys(frame.bundle_to or ()):
@@ -187,7 +191,10 @@ class Network:
             self._deliver(link, frame)
 
     def _forward(self, frame: Frame) -> None:
-        """Forward a message. Stream data is dropped before it can overflow a slow link; it will be re-requested."""
+        """Forward a message.
+
+        Stream data is dropped if it could overflow a slow link. The receiver will request it again.
+        """
         link = self.neighbours.newest.get(self.routes.hops.get(frame.to, ""))
         frame.ttl = min(frame.ttl, frames.TTL) - 1
         if link is None or frame.ttl <= 0:
@@ -214,9 +221,9 @@ class Network:
         return member
 
     def _find(self) -> None:
-        """Recompute the routes, and close the sessions of nodes that lost theirs.
+        """Recompute the routes, and close the sessions of nodes that are no longer reachable.
 
-        The session of a node that never had a route is closed once the node has been idle for too long.
+        If a node never had a route, its session is closed once the node has been idle for too long.
         """
         now_s, routes = self.home.now(), self.routes
         routes.own = self.neighbours.costs()

@@ -4,7 +4,8 @@ Empty fields are omitted::
 
     {"method": s, "topic": s, "fun": s, "args": {}, "invokeid": n, "result": any}
 
-The ``here`` argument is relay's own Majula node ID. A package for another node is sent to that node's user.
+In this module's functions, the ``here`` argument is relay's own Majula node ID. A package for another node is sent to
+the relay user that represents that node.
 """
 
 from __future__ import annotations
@@ -68,7 +69,10 @@ def object_in(text: bytes | str) -> Args | None:
 
 
 def value_of(message: Message) -> object:
-    """Convert a body to a JSON value, falling back to text and then to bytes, which are encoded as base64."""
+    """Convert a body to a JSON value.
+
+    A body that is not JSON becomes text if possible. Otherwise it stays as bytes, which are later encoded as base64.
+    """
     try:
         if message.codec in (kinds.JSON, kinds.WAMP):
             return shallow(msgspec.json.decode(message.body))

@@ -182,7 +182,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self.setting.warn("majula unsent", f"majula: {message.name!r} is not sent to {self.node!r}: {error}")
 
     def respond(self, asked: PendingRpc, result: bytes = b"null", error: str = "") -> None:
-        """Answer a call of the node."""
+        """Answer a call that the remote node made."""
         response = Response(asked.function, msgspec.Raw(result), error)
         try:
             self._send(frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))

@@ -1,12 +1,16 @@
 """Link-state routing for a Majula network: tracks known links and finds the cheapest path to each node.
 
-Each node keeps incrementing the version of its own links, and its heartbeats list all the links that it knows.
+Every link has a version number, which the node that owns the link keeps incrementing. A node's heartbeats list all the
+links that it knows.
 
 - A link is alive while its version keeps rising. Seeing the same version again proves nothing, because Majula nodes
   repeat a dead node's links to each other forever.
+
 - A dead link is remembered for as long as any node repeats it, so that it is not learned again.
-- Only a neighbour itself is trusted about its links. A link that it omits is removed immediately, and a lower version
-  means that it restarted.
+
+- Information about a neighbour's links is accepted only from that neighbour. If the neighbour omits a link, the link is
+  removed immediately. If it reports a lower version, the neighbour has restarted.
+
 - After a distant node restarts, its old, higher versions hide the new ones for a while. A link is therefore also used
   while its reverse direction is alive.
 """
@@ -110,7 +114,10 @@ class Routes:
         self.hops = hops
 
     def told(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
-        """Return the live links for a heartbeat. Local links get ``version``; ``time`` is now, in RFC 3339."""
+        """Return the live links to list in a heartbeat.
+
+        This node's own links are given the version ``version``. ``time`` is the current time in RFC 3339 format.
+        """
         edges = [Edge(self._me, node, cost, version, f"{self._me}-1") for node, cost in self.own.items()]
         edges += [each.edge for each in self._known.values() if self._lives(each, now_s)]
         links: dict[str, dict[str, Edge]] = {}

@@ -1,5 +1,6 @@
-"""Majula's signaling server, which maps connection requests to the calls in ``docs/guides/peer-to-peer.md``,
-"Signaling".
+"""Majula's signaling server, through which nodes set up direct connections.
+
+Connection requests are mapped to relay's own signaling calls (see "Signaling" in ``docs/guides/peer-to-peer.md``).
 
     requesting node                           the core                        target node
     register ───────────────────────────────▶ hello: its ID is the user
@@ -7,8 +8,8 @@
     kcp_connection_response ◀─ push ◀──────── accepted, then $direct.signal ◀─ kcp_connection_response
                                               $direct.end
 
-As a result, a response reaches only the node that sent the request, and ``from`` is always the registered ID, whatever
-a node puts there. The UDP part is in ``relay.dialects.majula.address_echo``.
+As a result, a response reaches only the node that sent the request. The ``from`` field is always the sender's
+registered ID, whatever the sender puts there. UDP address discovery is in ``relay.dialects.majula.address_echo``.
 """
 
 from __future__ import annotations
@@ -193,7 +194,11 @@ class Signaling(DialectProtocol):
         return (pull,)
 
     def _respond(self, content: _Response, to: str) -> Iterable[Message]:
-        """Answer an invitation. The requester's ID is checked only if several share the ``invoke_id``."""
+        """Answer a call invitation.
+
+        The invitation is found by ``invoke_id``. The requester's ID is checked only if several invitations share that
+        value.
+        """
         found = [(seq, key[0], call) for seq, (key, call) in self._rung.items() if key[1] == content.invoke_id]
         if len(found) > 1:
             found = [each for each in found if each[1] in (content.from_node_id, content.to_node_id, to)]

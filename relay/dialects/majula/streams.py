@@ -6,12 +6,13 @@ A stream has a ``Stub`` on each of its two nodes::
     StreamEndpoint ◀──data─── Stub ── FRPAck ──▶
 
 Sent data is buffered until it is acknowledged. After each second without progress, the oldest and newest segments are
-retransmitted. Received data is acknowledged only once the endpoint has consumed it. Majula's sender keeps thousands of
-messages in flight regardless of the receiver, so data that exceeds the window is dropped and requested again later
-(FRPResendRequest).
+retransmitted. Received data is acknowledged only once the endpoint has consumed it. A Majula sender keeps thousands of
+messages in flight, however slow the receiver is. relay therefore drops data that exceeds its window, and requests it
+again later (FRPResendRequest).
 
-FRPClose carries a stub ID. Majula sends the sender's ID but looks up the receiver's, so relay sends the receiver's and
-accepts both. relay's IDs are random, so the two cannot be confused.
+FRPClose carries a stub ID, which Majula handles inconsistently: it sends the ID of the sending stub, but on receipt
+expects the ID of the receiving stub. relay therefore sends the receiving stub's ID, and accepts either. relay's IDs are
+random, so the two cannot be confused.
 """
 
 from __future__ import annotations
@@ -262,8 +263,8 @@ class Streams:
     def accept(self, node: str, peer: str, end: StreamEndpoint) -> Stub:
         """Create the local stub for a stream that ``node`` opened. Raises ``Full`` at the stream limit.
 
-        Majula gives all connections of a listener the same ID and delivers their data to the newest, so an older stream
-        with that ID is closed.
+        Any older stream with the same ID is closed. Majula gives all connections of a listener the same ID, and
+        delivers their data to the newest connection.
         """
         older = self.find(node, peer)
         if older is not None:

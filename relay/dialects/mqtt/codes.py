@@ -1,4 +1,7 @@
-"""MQTT 5 reason codes (section 2.4), mapped from relay's errors and close reasons and to MQTT 3.1.1 codes."""
+"""MQTT 5 reason codes (section 2.4).
+
+This module maps relay's errors and close reasons to reason codes, and reason codes to MQTT 3.1.1 return codes.
+"""
 
 from __future__ import annotations
 

@@ -74,7 +74,10 @@ class ConnectResult:
         return min(math.inf if wanted == FOR_EVER else wanted, self._options.session_s_max)
 
     def login(self) -> Login:
-        """Build the login. A password that looks like a JSON Web Token is used as one, whatever the user name."""
+        """Build the login.
+
+        A password that looks like a JSON Web Token is treated as a token, regardless of the user name.
+        """
         connect = self.connect
         user, info = connect.user, None
         password = text_or_none(connect.password or b"")
@@ -126,7 +129,10 @@ class ConnectResult:
 
 
 class PreConnackBuffer:
-    """A ``DialectOutput`` that buffers writes until CONNACK, which must be the first packet, has been sent."""
+    """A ``DialectOutput`` that buffers writes until CONNACK has been sent.
+
+    MQTT requires CONNACK to be the server's first packet.
+    """
 
     gate: Any = None
     session: Any = None

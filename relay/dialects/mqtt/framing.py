@@ -33,10 +33,14 @@ class PacketFramer:
         self._at = 0
 
     def next(self, bytes_max: int) -> tuple[int, int, int] | None:
-        """Return the next packet's first byte and the start and end of its body, or None if it is incomplete.
+        """Return the next packet, or None if it is incomplete.
+
+        Returns:
+            The packet's first byte, and the start and end offsets of its body in ``data``.
 
         Raises:
-            MqttProtocolError: The length is malformed or exceeds ``bytes_max``. Raised as soon as it is known.
+            MqttProtocolError: If the length is malformed or exceeds ``bytes_max``. This is raised as soon as the length
+                has been read.
         """
         data, at = self.data, self._at
         left = len(data) - at

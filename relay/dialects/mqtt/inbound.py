@@ -59,7 +59,9 @@ class InboundPublishes:
         """
 
     def plain(self, first: int, data: bytes, start: int, end: int) -> Message | None:
-        """Quickly convert a QoS 0 or 1 PUBLISH that has a cached topic and no properties.
+        """Convert a PUBLISH on the fast path.
+
+        This handles only packets with QoS 0 or 1, a cached topic and no properties.
 
         Returns:
             The message for the core, or None if the packet must go through ``publish``.

@@ -109,7 +109,10 @@ class OutboundPublishes:
         )
 
     def _as_others(self, grant: DeliveryOptions) -> bool:
-        """Return whether messages sent with ``grant`` need no per-client encoding or bookkeeping."""
+        """Return whether this client can use the frames shared with other clients.
+
+        It can if messages sent with the delivery options ``grant`` need no per-client encoding or bookkeeping.
+        """
         return not (self.counts or grant.numbers or grant.others) and self.bytes_max == PACKET_BYTES_MAX
 
     def _plain(self, encoded: EncodedPublish, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
@@ -169,7 +172,10 @@ class OutboundPublishes:
             self._numbered(next_number, again, waiting)
 
     def unfinished(self) -> Iterator[Message]:
-        """Yield undelivered shared-subscription messages. A QoS 2 delivery that has begun stays with this client."""
+        """Yield the undelivered messages of shared subscriptions, so that another subscriber can get them.
+
+        A QoS 2 delivery that has already begun stays with this client.
+        """
         yield from self.session_state.shared.values()
         for encoded, _, _ in self.session_state.window.waiting():
             if encoded.message.get(kinds.GROUP) is not None:

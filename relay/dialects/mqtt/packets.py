@@ -1,4 +1,7 @@
-"""The packets that MQTT clients send, and their decoder, which checks the rules that apply to a single packet."""
+"""The packets that MQTT clients send, and their decoder.
+
+The decoder checks only the protocol rules that apply to a single packet.
+"""
 
 from __future__ import annotations
 

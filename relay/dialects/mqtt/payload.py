@@ -52,9 +52,15 @@ _pairs: Final = msgspec.json.Decoder(list[tuple[str, str]]).decode
 def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
     """Choose the relay codec for a payload.
 
-    Valid JSON gets the JSON codec if its content type says so or, with ``guess``, if it has no content type and is an
-    object or array. Otherwise UTF-8 is text, provided that ``guess`` or the payload format indicator is set. Everything
-    else is raw.
+    An empty payload gets the raw codec. Otherwise, the first matching rule applies:
+
+    1. Valid JSON gets the JSON codec if its content type says that it is JSON.
+
+    2. If ``guess`` is set, a valid JSON object or array without a content type gets the JSON codec.
+
+    3. Valid UTF-8 gets the text codec if ``guess`` or the payload format indicator is set.
+
+    4. Everything else gets the raw codec.
     """
     if not payload:
         return kinds.RAW
@@ -89,7 +95,10 @@ def fields_of(properties: Properties) -> Fields | None:
 
 
 def properties_of(metadata: dict[str, str]) -> Properties:
-    """Convert metadata to MQTT properties, except for the expiry. Invalid values from other clients are dropped."""
+    """Convert metadata to MQTT properties, except for the expiry.
+
+    Other clients may set metadata values that are not valid in MQTT. Such values are dropped.
+    """
     found: Properties = {}
     form = metadata.get(FORMAT)
     if form in ("0", "1"):

@@ -1,4 +1,7 @@
-"""Inspects the start of an MQTT connection to see whether it needs a persistent session, before it is served."""
+"""Checks whether a new MQTT connection needs a persistent session.
+
+The check inspects the first bytes of the connection, before the connection is served.
+"""
 
 from __future__ import annotations
 

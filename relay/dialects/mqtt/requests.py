@@ -109,9 +109,10 @@ class SubscribeHandler:
                 yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), body)
 
     def _wanted(self, packet: Subscribe, answer: PendingAck) -> Iterator[PendingRequest]:
-        """Record the packet's subscriptions and yield a request for each of their relay patterns.
+        """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
-        Only a filter's first pattern decides its outcome: ``a/#`` succeeds even if the parent ``a`` is denied.
+        A topic filter can map to two patterns, and only the first decides whether it succeeds. For example, ``a/#``
+        succeeds even if access to the parent topic ``a`` is denied.
         """
         for place, request in enumerate(packet.requests):
             try:

@@ -1,4 +1,8 @@
-"""MQTT session state (MQTT 5 section 4.1), which survives reconnects and, with a store, node restarts."""
+"""MQTT session state (MQTT 5 section 4.1).
+
+The state survives reconnects. If the node has a store, it also survives restarts. A "session frame" is a message from
+the core that is counted, so that it can be replayed when the client resumes.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ class MqttSessionState:
         self.window.expect(frames)
 
     def skip(self, position: int) -> None:
-        """Abandon the session frames up to position ``position``."""
+        """Give up on the session frames up to ``position``, and count them as received."""
         self.window.skip(position)
         knows = self.window.knows
         self.exact = {number: released for number, released in self.exact.items() if knows(number)}

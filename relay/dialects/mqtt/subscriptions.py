@@ -1,8 +1,8 @@
 """Matches topics against one MQTT client's subscriptions, to decide how each message is delivered.
 
-The core stores each name or pattern once per session, and delivers a message once however many of them match. The
-MQTT-specific options are stored here. A message that matches several filters is sent once, with their highest QoS and
-all their subscription identifiers.
+The core stores each name or pattern once per session. It delivers a message only once, even if several of them match.
+This module stores the MQTT-specific subscription options. A message that matches several topic filters is sent once,
+with the highest QoS among them and all their subscription identifiers.
 """
 
 from __future__ import annotations
@@ -117,7 +117,11 @@ class Subscriptions:
         self._clear_cache()
 
     def remove(self, text: str) -> list[str] | None:
-        """Remove a subscription. Return the names that are no longer needed, or None if it did not exist."""
+        """Remove a subscription.
+
+        Returns:
+            The core's names and patterns that are no longer needed, or None if there was no such subscription.
+        """
         old = self._drop(text)
         return None if old is None else [name for name in old.filter.asks if name not in self._used]
 

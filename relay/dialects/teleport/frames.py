@@ -150,7 +150,10 @@ def read(version: Version, data: bytes, bytes_max: int) -> Frame:
 
 
 def read_plain(data: bytes) -> Frame | None:
-    """Quickly decode a ``V6`` frame that has no filters, status or metadata. Return None for any other frame."""
+    """Decode a simple version 6 or 7 frame on the fast path.
+
+    Returns None if the frame has filters, a status or metadata, or cannot be decoded. Use ``read`` for those.
+    """
     try:
         start = 6 + data[5]
         end = start + 2 + data[start + 1]

@@ -45,7 +45,7 @@ ROUTE_CHARACTERS_MAX: Final = 256
 def name_of(route: str) -> str:
     """Convert a route such as ``/group/home/test`` or ``group.home.test`` to the name ``group.home.test``.
 
-    An overlong route is truncated, but remains too long to be a valid name.
+    An overlong route is truncated. The result is still too long to be a valid name, so it is rejected later.
     """
     return _name_of(route[: ROUTE_CHARACTERS_MAX + 1])
 

@@ -40,7 +40,10 @@ NO_AUTH: Final = "unexpected AUTH_CALL; it is allowed only as the first frame, a
 
 
 class TeleportProtocol(LengthPrefixedProtocol[Frame]):
-    """The protocol state of one Teleport connection. Pending requests are tracked by their frame, without its body."""
+    """The protocol state of one Teleport connection.
+
+    For each pending request, the request's frame is kept with its body removed.
+    """
 
     name = "teleport"
 

@@ -153,7 +153,10 @@ class Broker:
             self.wamp.say(35, 0, {"subscription": old.id, "reason": errors.reason(message, "subscription")})
 
     def published(self, request: int, publication: int, reply: Message) -> None:
-        """Send PUBLISHED. If the channel has history, the publication ID is derived from its position there."""
+        """Send PUBLISHED.
+
+        If the channel has a history, the publication ID is derived from the publication's position in that history.
+        """
         self._unanswered.pop(publication, None)
         if self._unshared and not self._unanswered:
             self._share_all()
@@ -213,7 +216,10 @@ class Broker:
 
 
 def history_id_of(message: Message) -> int:
-    """Derive a publication ID from the history offset and as much of the epoch as fits. Return 0 without history."""
+    """Derive a publication ID from a position in a channel's history. Return 0 if there is no history.
+
+    The ID holds the offset, and as many bits of the history's epoch as fit.
+    """
     offset = message.get(kinds.OFFSET, 0)
     return (number(message.get(kinds.EPOCH, "")) % EPOCHS * OFFSETS + offset % OFFSETS) if offset else 0
 
@@ -238,9 +244,10 @@ def audience_of(options: PublishOptions) -> Audience | None:
 
 
 def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
-    """Build an audience list that includes ``roles`` if ``wanted`` is true, and otherwise excludes them.
+    """Build an audience list that selects subscribers by authentication role.
 
-    If the only roles are ``user`` and ``anonymous``, the list has the kind ``KNOWN``, which older nodes understand too.
+    The list includes ``roles`` if ``wanted`` is true, and excludes them otherwise. If the only roles are ``user`` and
+    ``anonymous``, the list has the kind ``KNOWN``, so that nodes running older versions understand it too.
     """
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):

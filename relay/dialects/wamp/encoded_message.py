@@ -30,7 +30,10 @@ class PublicationIds:
         self._id = 0
 
     def of(self, message: Message) -> int:
-        """Return an event's ID, from its history position or message ID, or else newly generated."""
+        """Return an event's publication ID.
+
+        The ID is derived from the event's history position or message ID. If it has neither, a new ID is generated.
+        """
         place = history_id_of(message)
         if place:
             return place

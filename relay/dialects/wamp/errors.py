@@ -1,7 +1,7 @@
-"""Converts relay errors to WAMP error URIs with args and kwargs, and callee errors to relay errors.
+"""Converts between relay errors and WAMP errors, which consist of a URI, args and kwargs.
 
-A callee's error travels in the ``{"message", "data"}`` format that clients of other protocols understand, with
-``{"error": URI, "args": […], "kwargs": {…}}`` as the data.
+Inside relay, a callee's error has the ``{"message", "data"}`` format that clients of other protocols understand. Its
+``data`` is ``{"error": URI, "args": […], "kwargs": {…}}``.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ def reason(message: Message, what: str) -> str:
 
 
 def split(text: str, otherwise: str) -> tuple[str, str]:
-    """Split a reason of the form ``URI: message``. Clients require a URI, so ``otherwise`` is the default."""
+    """Split a reason of the form ``URI: message`` into its two parts.
+
+    Clients require a URI, so ``otherwise`` is used if the reason has none.
+    """
     uri, _, words = text.partition(": ")
     return (uri, words) if "." in uri and is_uri(uri) else (otherwise, text)
 

@@ -1,4 +1,7 @@
-"""The WAMP features that relay announces in WELCOME. ``test_wamp.py`` names the test that covers each."""
+"""The WAMP features that relay announces in WELCOME.
+
+``test_wamp.py`` lists the test that covers each feature.
+"""
 
 from __future__ import annotations
 

@@ -134,7 +134,7 @@ class Handshake:
     def _realm(self, wanted: str) -> str:
         """Check the requested realm and return it. Raises ``HandshakeAborted`` if it is unknown.
 
-        An empty realm selects that of the listener or of the credentials.
+        If the requested realm is empty, the realm comes from the listener or from the client's credentials.
         """
         known = self._listener.wamp.realms or (self._listener.realm, TUTORIALS)
         if wanted and wanted not in known and self.method == ANONYMOUS:

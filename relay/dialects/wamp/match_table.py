@@ -27,7 +27,12 @@ _ANY: Final = {"": "*"}
 
 
 class MatchEntry(msgspec.Struct, frozen=True):
-    """A subscription or registration. ``name`` is its pattern in the core, narrowed to the prefix ``beginning``."""
+    """A subscription or registration.
+
+    Attributes:
+        name: Its name or pattern in the core.
+        beginning: For a prefix match, the prefix that a matching name must have. It narrows the pattern ``name``.
+    """
 
     id: int
     match: str
@@ -74,9 +79,10 @@ def beginning_of(each: MatchEntry) -> Fields | None:
 
 
 class MatchTable:
-    """A set of entries, with ``exact`` keyed by name and ``patterns`` by ID.
+    """One client's subscriptions or registrations.
 
-    Entries that the core has not confirmed yet do not match, but count against the pattern limit.
+    ``exact`` holds the exact-match entries by name, and ``patterns`` holds the others by ID. An entry that the core has
+    not confirmed yet matches nothing, but already counts against the pattern limit.
     """
 
     __slots__ = ("_expected", "_ids", "exact", "patterns")
@@ -97,7 +103,8 @@ class MatchTable:
     def check_room(self, new: MatchEntry, patterns_max: int) -> None:
         """Raise ``LimitExceeded`` if ``new`` would exceed the pattern limit.
 
-        The core's own check is not enough, because it counts patterns that share a name only once.
+        The core's own check is not enough: several WAMP patterns can map to one relay pattern, which the core counts
+        only once.
         """
         expected = sum(each.match != EXACT for each in self._expected)
         if new.match != EXACT and new.id not in self.patterns and len(self.patterns) + expected >= patterns_max:

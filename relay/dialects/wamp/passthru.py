@@ -1,4 +1,6 @@
-"""WAMP payload passthru: opaque, often encrypted, payloads that are forwarded with the options that describe them.
+"""WAMP payload passthru, which forwards opaque payloads without decoding them.
+
+Such payloads are often encrypted. They are forwarded together with the options that describe them.
 
     Options    args                            Feature                  Client
     ``ppt_…``  a list, usually of one binary   payload_passthru_mode    wampy.js, following the specification

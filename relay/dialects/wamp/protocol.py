@@ -64,7 +64,7 @@ class WampProtocol(DialectProtocol):
     """Whether pings are WAMP messages instead of the transport's."""
 
     def __init_subclass__(cls) -> None:
-        """Give subclasses that inherit ``encode`` the same encoding number, so they share encoded messages."""
+        """Give subclasses that inherit ``encode`` the same encoding number, so that they share encoded messages."""
         inherited = cls.encoding
         super().__init_subclass__()
         if "encode" not in cls.__dict__:
@@ -318,7 +318,7 @@ class WampProtocol(DialectProtocol):
         self.line.ping()
 
     def ponged(self) -> None:
-        """Handle the reply to a ping, and send another if more needs confirming."""
+        """Handle the reply to a ping. If frames were sent after that ping, send another to confirm them."""
         if self.session_state is not None and self.session_state.answered():
             self.ping()
 

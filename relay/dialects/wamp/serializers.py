@@ -138,7 +138,8 @@ def tail_of(form: Serializer, message: Message, bare: bool = False) -> Tail:
 class MsgPackSerializer:
     """The ``wamp.2.msgpack`` serializer.
 
-    For wampy.js, it reads the extension type for undefined values as null, and large IDs sent as floats as integers.
+    It has two workarounds for wampy.js. The extension type for undefined values is read as null, and large IDs that
+    arrive as floats are converted to integers.
     """
 
     text = False
@@ -204,8 +205,8 @@ CBOR_TAGS: Final = frozenset((0, 1, 37, 55799))
 class _TagFilter(dict[int, Callable[..., Any]]):
     """Overrides cbor2's decoder for every tag outside ``CBOR_TAGS``.
 
-    Its own decoders follow references, compile regular expressions and do arithmetic on numbers of any size, so a few
-    bytes could cost minutes and gigabytes.
+    cbor2's built-in tag decoders follow references, compile regular expressions and do arithmetic on numbers of any
+    size. With them, a few bytes of input could cost minutes of CPU time and gigabytes of memory.
     """
 
     def __missing__(self, tag: int) -> NoReturn:

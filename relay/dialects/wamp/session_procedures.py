@@ -1,4 +1,4 @@
-"""The WAMP meta procedures that concern a single session: testaments and event history.
+"""The WAMP meta procedures that concern a single session: testaments (last wills) and event history.
 
     wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
     wamp.session.flush_testaments(scope=)

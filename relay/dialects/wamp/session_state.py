@@ -51,7 +51,7 @@ class WampSessionState:
         return self._received
 
     def resumed(self) -> None:
-        """Prepare for a replay that starts at the first frame that ``received`` does not count."""
+        """Prepare for the core to replay all frames after the first ``received`` ones."""
         self.position = self._received
         self._asked = None
 
@@ -69,7 +69,10 @@ class WampSessionState:
         self._seen = max(self._seen, self.position)
 
     def ask(self) -> bool:
-        """Return whether to send a ping now, and if so record the position that its pong will confirm."""
+        """Return whether to send a ping now.
+
+        If so, also record how many frames the ping's pong will confirm.
+        """
         if self._asked is not None:
             return False
         self._asked = self.position

@@ -1,8 +1,10 @@
 """The receiving side of a session migration.
 
-The new node requests the session, recreates its subscriptions and registrations, and starts buffering. Once the cluster
-knows about them, it asks every node for a marker. It then joins the old node's buffer to its own, and the session is
-ready to be resumed.
+The new node requests the session, recreates its subscriptions and registrations, and starts buffering its messages.
+Once the cluster knows about those subscriptions and registrations, the new node asks every node for a marker. A marker
+divides a node's messages in two: the old node buffers those sent before it, and the new node those sent after it.
+
+Finally, the new node combines the old node's buffer with its own, and the session is ready to be resumed.
 """
 
 from __future__ import annotations
@@ -99,7 +101,7 @@ class IncomingMigration:
         return False
 
     def misses(self, message: Message) -> bool | None:
-        """Discard a message sent before its node's marker, since the old node buffers it."""
+        """Discard a message that its source node sent before the marker. The old node buffers such messages."""
         source = self._migrations.source.node
         return False if source and not source & self._marked else None
 
@@ -225,7 +227,7 @@ class IncomingMigration:
     # --- completion -------------------------------------------------------------------------------------------------
 
     def marked(self, node: int, text: str) -> None:
-        """Record the marker from ``node``. Its later messages are buffered here."""
+        """Record the marker from ``node``. This node buffers the messages that ``node`` sends from now on."""
         self._marked |= node
         self._try_complete()
 
@@ -348,9 +350,10 @@ def _close(migrations: MigrationManager, session: Session | None, reply: Message
 
 
 def _deduplication_key(message: Message) -> tuple[object, ...] | None:
-    """Return a key for detecting a duplicate of ``message``, if both the old and the new node could have buffered it.
+    """Return a key for detecting a duplicate of ``message``.
 
-    That is possible for messages that each node generates itself, from a shared history or from the cluster directory.
+    Duplicates are possible only if both the old and the new node could have buffered the message. That applies to
+    messages that each node generates itself, from a shared history or from the cluster directory.
     """
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)

@@ -1,8 +1,10 @@
-"""Finds and fetches the session that a client wants to resume, retrying while it migrates between other nodes.
+"""Finds and fetches the session that a client wants to resume.
+
+If the session is migrating between other nodes, the search is retried.
 
 A resume request (a hello) can go stale during the search: the client may give up and resume on another connection
-before this node notices. To keep a stale request from taking the session back, a session is never taken from a
-connection that sent a newer hello.
+before this node notices. A stale request must not take the session back, so a session is never taken from a connection
+that sent a newer hello.
 """
 
 from __future__ import annotations
@@ -51,9 +53,9 @@ class RecentResumes:
         self._wheel = wheel
         self._known: dict[Session, tuple[float, float, TimerEntry]] = {}
         self.held: dict[Connection | None, float] = {}
-        """When each connection arrived that was kept waiting during start-up.
+        """The arrival time of each connection that was kept waiting during start-up.
 
-        Its hello is treated as having arrived at that time too.
+        The connection's hello is treated as having arrived at that time too.
         """
 
     def holds(self, connection: Connection, within_s: float) -> None:
@@ -72,10 +74,10 @@ class RecentResumes:
         self._known[session] = now_s - waited_s, now_s, self._wheel.after(FETCH_S, lambda: self._known.pop(session))
 
     def overtaken(self, session: Session, waited_s: float) -> bool:
-        """Return whether the client has resumed ``session`` with a newer hello than the one that has waited
-        ``waited_s``.
+        """Return whether a newer hello has already resumed ``session``.
 
-        The result is False if the session has been disconnected again since.
+        ``waited_s`` is the age of the hello being checked. The result is False if the session has since been
+        disconnected again.
         """
         known = self._known.get(session)
         return known is not None and session.peer is not None and self._wheel.clock.seconds() - waited_s < known[0]
@@ -145,7 +147,7 @@ class SessionLookup:
     def _give_up(self, node: int) -> None:
         """Stop searching, and ask the old node to close the session.
 
-        Otherwise its registrations could conflict with those of the new session that the client starts instead.
+        The client will start a new session, whose registrations could conflict with those of the old one.
         """
         remote_nodes = self._migrations.remote_nodes
         if node > 0 and self._connection is not None and remote_nodes.knows(ORDER):

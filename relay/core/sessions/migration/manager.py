@@ -82,17 +82,19 @@ class MigrationManager:
         return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
 
     def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
-        """Register the function that waits for this node to catch up with shared histories.
+        """Register ``catch_up``, the function that waits for this node to catch up with shared histories.
 
-        ``catch_up`` calls back with True once this node has delivered everything that any node had delivered before the
-        call, or with False if that cannot be established soon.
+        This node has caught up once it has delivered every publication that any node had delivered before the call.
+        ``catch_up`` then calls back with True. It calls back with False if it cannot confirm this soon.
         """
         self._catch_up = catch_up
 
     # --- requests from local clients --------------------------------------------------------------------------------
 
     def fetch(self, wanted: messages.TakeoverRequest, done: Fetched, connection: Connection | None = None) -> bool:
-        """Migrate a session here for ``connection``. Return False, without calling ``done``, if no other node has it.
+        """Migrate a session to this node for ``connection``.
+
+        If no other node has the session, return False and do not call ``done``.
         """
         fetch = SessionLookup(self, wanted, done, connection)
         if not fetch.where() or not self.remote_nodes.knows("moves"):
@@ -109,7 +111,10 @@ class MigrationManager:
         return None if local_realm is None else local_realm.devices.get((user, device))
 
     def name_a_move(self) -> str:
-        """Return a unique migration name, so that late messages are not mistaken for the session's next migration."""
+        """Return a unique name for a migration.
+
+        The name keeps late messages of one migration from being mistaken for those of the session's next migration.
+        """
         return f"{self.prefix}.{next(self._numbers)}" if self.remote_nodes.knows(internode.ORDER) else ""
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
@@ -193,7 +198,9 @@ class MigrationManager:
     # --- bookkeeping ------------------------------------------------------------------------------------------------
 
     def catch_up(self, channels: Iterable[str], then: CaughtUp) -> None:
-        """Call ``then`` after catching up (see ``share``), or immediately if none of ``channels`` can have a history.
+        """Call ``then`` once this node has caught up with shared histories (see ``share``).
+
+        If none of ``channels`` can have a history, ``then`` is called immediately.
         """
         kept = (is_pattern(name) or (name[0] != "$" and self.hub.rule(name).history is not None) for name in channels)
         if self._catch_up is not None and any(kept):
@@ -206,16 +213,18 @@ class MigrationManager:
         return self.remote_nodes.find("-", Target(internode.ALL))
 
     def has_heirs(self) -> bool:
-        """Return whether there are nodes, other than this node's own workers, that can take its sessions."""
+        """Return whether any other node can take over this node's sessions. Its own workers do not count."""
         own = internode.node_of(self.remote_nodes.node)
         return any(each.bit and internode.node_of(each.node) != own for each in self.remote_nodes.others())
 
     def jam(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.
 
-        The function returns True while migrations are in progress and the number of disconnected sessions has grown by
-        at least ``moving_sessions_max`` since this call. If no migration is in progress, it returns False, because the
-        clients are then simply not reconnecting.
+        They are backed up if both of these conditions hold:
+
+        - The number of disconnected sessions has grown by at least ``moving_sessions_max`` since ``jam`` was called.
+
+        - A migration is in progress. If none is, the clients are simply not reconnecting.
         """
 
         def away() -> int:
@@ -237,7 +246,10 @@ class MigrationManager:
         self.went += 1
 
     def lasts(self, session: Session, dialect: str) -> None:
-        """Announce a session that holds state for a third-party protocol, so that any node can look it up by device."""
+        """Announce a session to the cluster, so that any node can look it up by device.
+
+        This is for sessions that hold the state of a third-party protocol.
+        """
         row = ROWS.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect

@@ -1,4 +1,7 @@
-"""The messages that nodes exchange to migrate a session. They use JSON, as stored subscription options do."""
+"""The messages that nodes exchange to migrate a session.
+
+They are encoded as JSON, like stored subscription options.
+"""
 
 from __future__ import annotations
 
@@ -195,9 +198,9 @@ def read(message: Message, type_: Any) -> Any:
 
 
 def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
-    """Encode messages as chunks of length-prefixed frames, with an empty frame for each dropped message.
+    """Encode messages as chunks of length-prefixed frames. A dropped message becomes an empty frame.
 
-    ``now_s`` uses the same clock as ``WORTH_UNTIL``.
+    ``now_s`` is the current time on the clock used for message expiry (``WORTH_UNTIL``).
     """
     part = bytearray()
     for message in messages:

@@ -1,8 +1,11 @@
 """The sending side of a session migration.
 
-The old node finishes the client's outstanding requests and sends the session's initial state. Once every node has sent
-its marker, it sends the final state and the resume buffer. It then forwards replies and cancellations until the
-session's in-flight calls have finished.
+The old node finishes the client's outstanding requests and sends the session's initial state. It then waits for a
+marker from every node. A marker divides a node's messages in two: the old node buffers those sent before it, and the
+new node those sent after it.
+
+Once all markers have arrived, the old node sends the final state and the resume buffer. It then forwards replies and
+cancellations until the session's in-flight calls have finished.
 """
 
 from __future__ import annotations
@@ -111,7 +114,7 @@ class OutgoingMigration:
         return self.gone
 
     def misses(self, message: Message) -> bool | None:
-        """Set aside a message sent after its node's marker, since the new node buffers it."""
+        """Set aside a message that its source node sent after the marker. The new node buffers such messages."""
         if self.gone:
             return self.sends(message)
         if self._migrations.source.node & self._marked:
@@ -271,7 +274,10 @@ class OutgoingMigration:
         self._finish_when_idle()
 
     def _clear(self) -> None:
-        """Send ``CLEAR`` once every node has received the session's earlier messages (see ``barrier``)."""
+        """Send the ``CLEAR`` step to the new node once every node has received the session's earlier messages.
+
+        See ``barrier`` for how that is confirmed.
+        """
         migrations = self._migrations
         if self._done or self.arrived:
             return
@@ -288,7 +294,10 @@ class OutgoingMigration:
             answered()
 
     def _unstore(self) -> None:
-        """Delete the stored copy, because the new node has stored the session or it will never arrive."""
+        """Delete this node's stored copy of the session.
+
+        Either the new node has stored the session, or the session will never arrive there.
+        """
         self.session.unacked = None
         self._migrations.sessions.stored.ended(self.session)
 
@@ -302,7 +311,7 @@ class OutgoingMigration:
 
     @property
     def busy(self) -> bool:
-        """Whether any request from or call to the session is still in flight on this node."""
+        """Whether this node still has a request from the session, or a call to it, in flight."""
         router, session = self._migrations.router, self.session
         return bool(session.calls or session.pending) or session in router.behind.lines or session in router.held
 

@@ -102,7 +102,10 @@ class PreviousNode:
             session.send(message)
 
     def stays(self, calls: Iterable[int], pending: Iterable[tuple[int, int]]) -> None:
-        """Recreate the session's outbound ``calls`` and inbound ``pending`` calls, which the old node still tracks."""
+        """Recreate the session's in-flight calls, which the old node still tracks.
+
+        ``calls`` are those that the session made, and ``pending`` are those that it must answer.
+        """
         session = self.session
         assert session is not None
         for seq in calls:
@@ -133,7 +136,10 @@ class PreviousNode:
                 each.finish()
 
     def rest(self) -> None:
-        """Release the old node once no forwarded calls remain, in case its final reply was lost."""
+        """Let the old node forget the session once no forwarded calls remain.
+
+        This is needed in case the old node's final reply was lost.
+        """
         if self.session is not None and not self.lost and self._left():
             self.session.hub.wheel.after(LINGER_S, self.rest)
         else:

@@ -1,11 +1,14 @@
-"""Reconciles a migrated watcher's channel member lists with those of its new node.
+"""Brings a session's view of channel presence up to date after it migrates to another node.
 
     the members it saw on the old node (``seen``) ─┐
     the members that the new node knows ───────────┴─▶ ``joined`` and ``left`` for the differences
 
-The lists are usually equal, because presence events follow the session during the migration. They differ if a third
-node has failed, or is linked to only one of the two nodes. The new node loads the member lists before any marker is
-sent (``prepare``), so it can recognize members that are only migrating and tell which ones left when a node fails.
+The two member lists are usually equal, because presence events follow the session during the migration. They differ if
+a third node has failed, or is linked to only one of the two nodes.
+
+The new node loads the member lists (``prepare``) before any node sends its marker, the message that switches delivery
+to the new node. This lets it recognize members that are only migrating, and work out which members left when a node
+fails.
 """
 
 from __future__ import annotations
@@ -98,8 +101,8 @@ def seen(migrations: MigrationManager, session: Session) -> dict[str, Members]:
 def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
     """Index the member lists in ``seen`` by member key, and bring them up to date.
 
-    ``own`` holds the messages that the new node has buffered for the session, whose presence events are applied to the
-    lists. Truncated lists are omitted, because they cannot show that a member is absent.
+    ``own`` holds the messages that the new node has buffered for the session. The presence events among them are
+    applied to the lists. Truncated lists are omitted, because they cannot show that a member is absent.
     """
     found = {name: _by_key(each) for name, each in seen.items() if each.count == len(each.members)}
     for message in own:

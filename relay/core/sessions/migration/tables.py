@@ -1,4 +1,7 @@
-"""Adds a migrating session to a node's tables, or removes it, without sending join or leave events to clients."""
+"""Adds a migrating session to a node's tables, or removes it from them.
+
+Clients receive no join or leave events for the migration.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,7 @@ def waits(migrations: MigrationManager, session: Session, window_s: float) -> No
 
 
 def _announce_move(migrations: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
-    """Report a member's move to the nodes that watch the channel, which track each member's node."""
+    """Report that a member has migrated. The nodes that watch the channel track which node each member is on."""
     name, hub = subscription.channel.name, migrations.hub
     if name.startswith("$") or hub.remote_nodes is None:
         return
