@@ -137,7 +137,9 @@ class Room:
         """Called when the room has closed, but not when it migrates to another node."""
 
     def save(self) -> Any:
-        """Return any data, besides ``state``, properties and members, that the room needs to migrate to another node.
+        """Return any extra data that the room needs after it migrates to another node.
+
+        ``state``, the properties and the members are transferred automatically.
         """
 
     def restore(self, saved: Any) -> None:

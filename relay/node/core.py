@@ -106,7 +106,10 @@ class CoreService(NodeService):
         self.listener_contexts: dict[str, ListenerContext] = {}
 
     def provide(self, instance: object) -> None:
-        """Expose an internal object's procedures to clients. Their prefix needs an access check in ``Hub.guards``."""
+        """Expose an internal object's procedures to clients.
+
+        ``Hub.guards`` must contain an access check for the prefix of the procedure names.
+        """
         self.application.add(instance, own=True)
         self.hub.provide(self.application.providers())
 
@@ -162,12 +165,15 @@ class CoreService(NodeService):
 
 
 def _is_member(node: NodeServices) -> bool:
-    """Return whether this process runs a cluster's Raft groups for slots (shards)."""
+    """Return whether this process runs the Raft groups that replicate the cluster's shards (slots)."""
     return node.config.cluster is not None and not node.config.cluster.alone and node.owns_data
 
 
 def _memory(node: NodeServices) -> Callable[[], IHistory]:
-    """Return a getter for the in-memory history store: this process's, the workers' or the cluster's."""
+    """Return a function that returns the in-memory history store.
+
+    The store belongs to this process, or is shared by the node's workers or by the cluster.
+    """
     if _is_member(node):
         from relay.node.cluster.service import ClusterNodeService
 
@@ -180,7 +186,10 @@ def _memory(node: NodeServices) -> Callable[[], IHistory]:
 
 
 def _durable(node: NodeServices) -> Callable[[], IHistory]:
-    """Return a getter for the durable history store. It is lazy because the cluster service is created later."""
+    """Return a function that returns the durable history store.
+
+    The lookup is deferred because the cluster service is created after this one.
+    """
     if node.place is not None and not _is_member(node):
         from relay.node.workers.shared_state import SharedStateService
 
@@ -216,7 +225,7 @@ def _memory_bytes_most() -> int:
 
 
 def _shared(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
-    """Return the Redis history store, if there is one, and the store of users' last-seen times."""
+    """Return the Redis history store (if one is configured) and the store that records when users were last seen."""
     if node.config.redis is None:
         return None, node[StorageService].presence
     from relay.node.bridges.redis_stores import RedisStorageService

@@ -1,4 +1,4 @@
-"""A node as a Twisted service that leaves the rest of the process alone."""
+"""A Twisted service that embeds a node in an application without changing process-wide state."""
 
 from __future__ import annotations
 
@@ -135,7 +135,10 @@ class RelayService(MultiService):
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
 
     def stopService(self) -> Deferred[Any]:
-        """Disconnect the clients in an orderly way and stop the node's services. Further calls wait for the first."""
+        """Disconnect the clients in an orderly way and stop the node's services.
+
+        If this is called again, the later call waits for the first to finish.
+        """
         if self._stopping is None:
             if self.parts is not None and self._ticker is not None and not self.parts.draining:
                 self._stopping = self.parts.drain().addCallback(lambda _: self._stop())
@@ -186,7 +189,10 @@ class RelayService(MultiService):
         return None
 
     def _has_defaults_only(self) -> bool:
-        """Return whether nobody has configured the node, which opens its API to local clients."""
+        """Return whether the node runs with the default configuration.
+
+        In that case, its API is open to local clients.
+        """
         return False
 
     def _plugin_failed(self) -> None:
@@ -242,7 +248,10 @@ class RelayService(MultiService):
         return live, restart
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:
-        """Return the file's configuration, both without and with the run-time listener overrides."""
+        """Read the configuration file and return two versions of the configuration.
+
+        Only the second includes the changes made to listeners at run time.
+        """
         whole = moved(load(self.path, os.environ), self._ports)
         config = parts[ListenersService].run_time.switched.over(whole)
         check(config)

@@ -13,7 +13,7 @@ log = Logger(namespace="relay.parts")
 
 
 class HandlerService(NodeService):
-    """Manages the lifecycle of plugins and handlers. The core is what calls them."""
+    """Starts and stops plugins and handlers. While the node runs, the core calls them directly."""
 
     def __init__(self, node: NodeServices) -> None:
         self._core = node[CoreService]

@@ -62,7 +62,7 @@ class ListenerOverrides:
         )
 
     def keep(self, config: Config) -> None:
-        """Reconcile the overrides with ``config``, the newly loaded file, dropping those that are obsolete."""
+        """Drop the overrides that a newly loaded configuration file, ``config``, has made obsolete."""
         known = {each.label: each for each in config.listeners}
         for label in known.keys() & self.started.keys():
             del self.started[label]
@@ -201,7 +201,10 @@ class ListenerControl:
 
 
 def _check(wanted: Config, config: Config) -> None:
-    """Raise ``Conflict`` if ``wanted``, which adds one listener to ``config``, has a new problem."""
+    """Raise ``Conflict`` if adding a listener introduces a configuration problem.
+
+    ``config`` is the configuration without the listener, and ``wanted`` is the one with it.
+    """
     from relay.node.checks.config import problems  # imported lazily: it loads most of relay
 
     place = f"listeners[{len(wanted.listeners) - 1}]."

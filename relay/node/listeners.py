@@ -51,7 +51,7 @@ log = Logger(namespace="relay.tap")
 
 @attrs.frozen
 class _AdminSource:
-    """Gives the ``AdminResource`` of an admin listener that listener's routes."""
+    """Supplies an admin listener's routes to its ``AdminResource``."""
 
     reactor: Any
     routes: RouteFinder
@@ -84,7 +84,10 @@ class ListenersService(NodeService, MultiService):
         self._descriptors.look()
 
     def drain(self) -> Deferred[None]:
-        """Stop accepting connections, after giving ``/readyz`` and gRPC health checks time to report the drain."""
+        """Stop accepting connections.
+
+        First wait briefly, so that ``/readyz`` and gRPC health checks can report that the node is shutting down.
+        """
         told = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
         wait_s = self._node.config.timing.unready_s if told else 0.0
         return deferLater(self._node.reactor, wait_s, self.stop_accepting)
@@ -238,7 +241,10 @@ class ListenersService(NodeService, MultiService):
 
 
 def _web(config: Config, listener: Listener) -> HttpLocation | None:
-    """Return where to direct HTTP clients of ``listener``: to itself, or to the first listener that serves HTTP."""
+    """Return where HTTP clients of ``listener`` should be directed.
+
+    This is the listener itself if it serves HTTP, and otherwise the first listener that does.
+    """
     for each in (listener, *config.listeners):
         found = endpoint(each.address)
         port = found.options.get("port", "0")

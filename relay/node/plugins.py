@@ -60,7 +60,10 @@ def add_config_directory_to_path(path: str | None) -> None:
 
 
 def attribute_of(reference: str, setting: str) -> Any:
-    """Import and return the object named by ``module:attribute``, or raise a ``ConfigError`` about ``setting``."""
+    """Import and return the object named by ``module:attribute``.
+
+    On failure, raise a ``ConfigError`` that names ``setting``.
+    """
     where = f"{setting}, {reference!r}"
     module_name, _, attribute = reference.partition(":")
     if not module_name or not attribute:

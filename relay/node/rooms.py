@@ -44,7 +44,10 @@ class RoomService(NodeService):
         self._rooms.start()
 
     def drain(self) -> Deferred[None]:
-        """Migrate the rooms. Close those that no node accepts, while their players can still be notified."""
+        """Migrate the rooms to other nodes.
+
+        A room that no node accepts is closed now, while its players can still be notified.
+        """
         return Deferred.fromCoroutine(self._drain())
 
     def stopService(self) -> None:

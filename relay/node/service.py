@@ -51,7 +51,7 @@ class NodeService(Service):
         """Create the service. ``node`` provides the configuration, the reactor and the earlier services."""
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        """Return ``found`` with the objects of this service that the hub calls."""
+        """Return ``found``, extended with any objects of this service that the hub needs to call."""
         return found
 
     def startService(self) -> None:
@@ -151,7 +151,10 @@ class NodeServices(MultiService):
         self.config = config
 
     def changed(self, config: Config, by: NodeService) -> None:
-        """Adopt ``config`` after service ``by`` changed it at run time, and pass it to the later services."""
+        """Adopt a configuration that the service ``by`` changed at run time.
+
+        The services that come after ``by`` are reconfigured with it.
+        """
         self.config = config
         made = list(self._made.values())
         for each in made[made.index(by) + 1 :]:

@@ -13,7 +13,10 @@ from relay.util.monotonic_clock import awake_or_asleep
 
 
 class StorageService(NodeService):
-    """Owns the node's stores. Those that the configuration needs are opened at start-up, to report errors early."""
+    """Owns the node's stores.
+
+    The stores that the configuration needs are opened at start-up, so that errors are reported early.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         config = node.config
@@ -31,7 +34,7 @@ class StorageService(NodeService):
             self._use_remote_stores(node, config.last_values.kind == "durable")
 
     def _use_remote_stores(self, node: NodeServices, last_values: bool) -> None:
-        """Use the primary worker's stores over RPC, because it owns the data directory."""
+        """Access the stores through RPC to the primary worker, which owns the data directory."""
         from relay.node.workers.links import WorkerLinkService
         from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
 

@@ -51,10 +51,10 @@ class ProtocolDetector(SetupProtocol):
     __slots__ = ()
 
     def connectionMade(self) -> None:
-        """Hand the connection over without waiting for data, if its protocol is already certain.
+        """Hand the connection to its protocol immediately if no detection is needed.
 
-        That is the case if the listener has a single protocol, whose clients may connect without sending anything. With
-        TLS, the handover waits for ``handshakeCompleted``.
+        Detection is skipped on a listener that has only one protocol, if that protocol's clients may connect without
+        sending anything. With TLS, the handover waits for ``handshakeCompleted``.
         """
         super().connectionMade()
         if self.arrival.listener_context.quiet and not self.arrival.secure:
@@ -158,7 +158,10 @@ class ProtocolDetector(SetupProtocol):
 
 @implementer(IProtocolFactory)
 class ProtocolDetectorFactory:
-    """Admits one listener's connections. While ``accepting`` is False, as in a drain, it closes them at once."""
+    """Admits the connections of one listener.
+
+    While ``accepting`` is False, for example during shutdown, new connections are closed immediately.
+    """
 
     noisy = False
 

@@ -54,7 +54,10 @@ class StreamFactory(ServerFactory):
 
 
 class _Rejected(TwistedProtocol):
-    """Closes a connection. Twisted's TLS endpoints fail if a factory returns None instead."""
+    """Closes a rejected connection.
+
+    The factory cannot return None instead, because that makes Twisted's TLS endpoints fail.
+    """
 
     def connectionMade(self) -> None:
         transport: Any = self.transport
@@ -97,7 +100,7 @@ class ListenerDatagramProtocol(DatagramProtocol):
             self._port.receive([(datagram, addr)])
 
     def stopProtocol(self) -> None:
-        """Stop serving. The node notices the loss of open connections by their heartbeats."""
+        """Stop serving. The node detects that open connections are gone when their heartbeats time out."""
         port, self._port = self._port, None
         if port is not None:
             port.socket_lost()
@@ -128,7 +131,7 @@ class QuicProtocol(ListenerDatagramProtocol):
 
 
 class _TransportSocket:
-    """Lets a ``DatagramPort`` send through the transport of a datagram protocol, which the application owns."""
+    """Lets a ``DatagramPort`` send through a Twisted UDP transport that the application owns."""
 
     def __init__(self, protocol: Any) -> None:
         self._protocol = protocol

@@ -84,7 +84,9 @@ class PendingGrpcConnection(SetupProtocol):
 
 
 class GrpcServer:
-    """Serves gRPC on one listener. ``answers`` provides the method table, which the first client may have to wait for.
+    """Serves gRPC on one listener.
+
+    ``answers`` provides the method table. The table is built on first use, so the first client may have to wait.
     """
 
     def __init__(self, listener_context: ListenerContext, answers: Callable[[], Deferred[GrpcMethods]]) -> None:
@@ -167,7 +169,10 @@ class GrpcServer:
 
 
 def with_token(hello: Message, token: str) -> Message:
-    """Return ``hello`` with ``token`` added, or unchanged if it has credentials or cannot be parsed."""
+    """Return ``hello`` with ``token`` added.
+
+    A hello that already has credentials, or that cannot be parsed, is returned unchanged.
+    """
     try:
         said = msgspec.json.decode(hello.body or b"{}", type=dict[str, msgspec.Raw])
     except msgspec.DecodeError:

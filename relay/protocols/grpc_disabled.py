@@ -1,4 +1,4 @@
-"""Answers a gRPC client on a port that does not serve gRPC with an error that explains how to enable it.
+"""Rejects gRPC clients on a port that does not serve gRPC. The error explains how to enable it.
 
 This needs no gRPC packages: the response is a single HEADERS frame (RFC 9113 section 6.2) of literal headers.
 """

@@ -4,7 +4,8 @@ The address is a Twisted endpoint string (``tcp:``, ``tcp6:``, ``unix:`` or ``sy
 datagram transports. A ``backlog``, and ``mode=660`` for Unix sockets, are added unless they are given. With
 ``reuse_port``, the socket is created here and adopted by the reactor, because SO_REUSEPORT must be set before binding.
 
-A stale Unix socket file from a killed node is removed. One that another process listens on is reported as in use.
+A stale Unix socket file from a killed node is removed. If another process is still listening on the file, the address
+is reported as in use.
 """
 
 from __future__ import annotations
@@ -232,7 +233,7 @@ class ListenerService(Service):
         return maybeDeferred(self._endpoint).addCallback(_listen_with, self.factory).addCallbacks(listening, failed)
 
     def stop_accepting(self) -> Deferred[None]:
-        """Close the socket but not its connections, and fire when it is closed."""
+        """Close the listening socket, leaving existing connections open. The result fires once the socket is closed."""
         self.factory.accepting = False
         if self.contexts is not None:
             self.contexts.stop()
@@ -297,7 +298,7 @@ class ListenerService(Service):
         self._begin()
 
     def startService(self) -> None:
-        """Start listening unless that happened before privileges were dropped. May raise ``ConfigError``."""
+        """Start listening, unless ``privilegedStartService`` has already done so. May raise ``ConfigError``."""
         super().startService()  # type: ignore[no-untyped-call]  # Service has no types
         self._begin()
 

@@ -102,7 +102,10 @@ class ConnectionHandoff(Protocol):
     """Hands connections to another worker process that must serve them."""
 
     def wants(self, protocol: str, data: bytes) -> bool | None:
-        """Return whether to hand off a ``protocol`` connection that starts with ``data``, or None if more is needed."""
+        """Return whether to hand off a connection, given its ``protocol`` and its first bytes, ``data``.
+
+        Return None if more bytes are needed to decide.
+        """
 
     def serve(self, arrival: PendingConnection) -> IProtocol:
         """Return the protocol that forwards a connection."""
@@ -121,8 +124,8 @@ class HttpLocation:
 class ListenerContext:
     """One listener's configuration, its counters and the node's objects that its connections need.
 
-    ``use`` replaces the listener's configuration. It, ``limits``, ``timing`` and ``slow`` may change at any time, which
-    affects future connections.
+    Call ``use`` to replace the listener's configuration. The configuration, ``limits``, ``timing`` and ``slow`` may
+    change at any time. Such changes affect future connections.
 
     Attributes:
         addresses: The connection counts of the whole node, by address.
@@ -280,7 +283,10 @@ class PendingConnection:
         self.local = on_this_machine(self.host, None)
 
     def speaks_for(self, host: str) -> bool:
-        """Count the connection under ``host``, the address that a proxy reported. Return whether it is admitted."""
+        """Count the connection under ``host``, the client address that a proxy reported.
+
+        Return whether that client is admitted.
+        """
         listener_context = self.listener_context
         admitted = not listener_context.crowded(host) and not listener_context.gate.admit(host, listener_context.name)
         listener_context.leave("")
@@ -317,7 +323,10 @@ class PendingConnection:
 
 @implementer(IProtocol)
 class SetupProtocol:
-    """The base class of the protocols that serve a connection until it has a peer. Input accumulates in ``data``."""
+    """Base class for the protocols that set up a connection before it is handed to the core.
+
+    Input accumulates in ``data``.
+    """
 
     __slots__ = ("arrival", "closing", "data", "transport")
 
@@ -399,8 +408,8 @@ def host_of(address: IAddress | None) -> str:
 def pass_on(transport: Any, protocol: IProtocol, data: bytes = b"") -> None:
     """Switch the connection to ``protocol``, and deliver ``data`` to it first.
 
-    No interface covers switching protocols. Twisted's and relay's transports store theirs in ``protocol``, and the TLS
-    wrapper in ``wrappedProtocol``.
+    Twisted has no interface for switching protocols, so this sets the transport's attribute directly. The attribute is
+    ``protocol`` on Twisted's and relay's transports, and ``wrappedProtocol`` on the TLS wrapper.
     """
     if isinstance(transport, ProtocolWrapper):
         transport.wrappedProtocol = protocol

@@ -117,10 +117,10 @@ class Peer(BufferedPeer):
         return self.outbox.queued_bytes
 
     def unsent(self) -> int:
-        """Return the number of session frames that certainly never reached the transport.
+        """Return how many of the session's frames are known never to have reached the transport.
 
-        This is 0 while the transport is open, because they may still be written. It is also 0 for dialects, which may
-        write any number of frames for one session frame.
+        The result is 0 while the transport is open, because the frames may still be written. It is also 0 for protocol
+        adapters (dialects), which may write any number of frames for one session frame.
         """
         return self.outbox.unsent() if self.machine is None else 0
 
@@ -155,7 +155,10 @@ class Peer(BufferedPeer):
                 self._io.resumeProducing()
 
     async def challenge(self, question: Any) -> Any:
-        """Send an authentication challenge and return the response. Reading resumes only while waiting for it."""
+        """Send an authentication challenge and return the response.
+
+        Reading is resumed until the response arrives, and is then paused again.
+        """
         if self._line is None:
             raise Unsupported(f"{self.dialect} has no challenges")
         asked = self._line.ask(question)
@@ -178,7 +181,10 @@ class Peer(BufferedPeer):
         return b""
 
     def end(self, why: str, last: bytes, orderly: bool = False) -> None:
-        """Start closing after sending ``last``. ``why`` is logged, and ``orderly`` means that the client asked to."""
+        """Send ``last`` and start closing.
+
+        ``why`` is the reason to log. ``orderly`` is true if the client asked to close.
+        """
         io = self._io
         if io is None or self.ended:
             return
@@ -226,7 +232,7 @@ class Peer(BufferedPeer):
 
 
 def _count_only(skip_frame: Callable[[int], Frame]) -> Callable[[int], bytes]:
-    """Wrap ``skip_frame`` so that it counts the gap but sends nothing."""
+    """Wrap ``skip_frame`` so that dropped frames are counted, but no notice is sent to the client."""
 
     def skipped(count: int) -> bytes:
         skip_frame(count)

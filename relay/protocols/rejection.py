@@ -34,7 +34,10 @@ _REQUEST: Final = re.compile(
 
 
 class RejectionProtocol(SetupProtocol):
-    """Sends ``reason`` and ``text`` to a rejected connection and closes it. It does not count towards the limits."""
+    """Sends ``reason`` and ``text`` to a rejected connection and closes it.
+
+    The connection does not count towards the connection limits.
+    """
 
     __slots__ = ("reason", "text")
 
@@ -68,7 +71,7 @@ class RejectionProtocol(SetupProtocol):
         self._close()
 
     def connectionLost(self, reason: object) -> None:
-        """Release the connection's slot in ``REJECTIONS_MAX``."""
+        """Stop counting this connection towards ``REJECTIONS_MAX``."""
         self.arrival.listener_context.told -= 1
         self.arrival.arrived()
         self.transport = None
@@ -89,7 +92,7 @@ def directions(arrival: PendingConnection, data: bytes) -> bytes:
 
 
 def help_for(arrival: PendingConnection, data: bytes) -> bytes:
-    """Return a help line for text typed by hand on a port that accepts JSON lines, or ``b""`` for other data."""
+    """Return a help line if ``data`` was typed by hand and the port accepts JSON lines. Otherwise return ``b""``."""
     listener_context = arrival.listener_context
     if (
         RELAY not in listener_context.listener.protocols

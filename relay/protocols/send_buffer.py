@@ -1,9 +1,12 @@
-"""Shrinks the send buffers below the outbox, where messages can no longer be replaced or dropped.
+"""Shrinks a connection's transport and kernel send buffers.
 
-By default, the transport and the kernel can buffer several megabytes. A connection whose messages are replaceable or
-expire quickly should keep them in its outbox while the network is congested. For those connections, TCP_NOTSENT_LOWAT
-limits the kernel to ``limits.unsent_bytes_max`` of unsent data, and the transport pauses the outbox as soon as the
-kernel is full. Other connections keep the defaults, under which bursts cost nothing.
+Outgoing messages first wait in the connection's outbox, where they can still be replaced or dropped. That is no longer
+possible in the transport and the kernel, which by default can buffer several megabytes.
+
+If a connection's messages are replaceable or expire quickly, they should stay in the outbox while the network is
+congested. For such a connection, TCP_NOTSENT_LOWAT limits the kernel to ``limits.unsent_bytes_max`` of unsent data, and
+the transport pauses the outbox as soon as the kernel is full. Other connections keep the default buffers, which absorb
+bursts at no cost.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 
 
 def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:
-    """Minimize the unsent data buffered in and below ``io``, which may be wrapped in TLS."""
+    """Minimize the unsent data that the transport ``io`` and the kernel buffer. ``io`` may be wrapped in TLS."""
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):
         io = io.transport

@@ -12,8 +12,9 @@
     stun           00                          a request (RFC 8489 section 5)
     grpc           PRI * HTTP/2.0              RFC 9113 section 3.4
 
-Dialects' prefixes are defined in ``relay.dialects.registry``, and those of the layers below them here. On one listener,
-no prefix starts with another, so the first match is the only one. A protocol that accepts any bytes is tried last.
+The prefixes of client protocols are defined in ``relay.dialects.registry``. This module defines those of lower layers,
+such as TLS. On one listener, no prefix starts with another, so the first match is the only one. A protocol that accepts
+any bytes is tried last.
 """
 
 from __future__ import annotations

@@ -150,7 +150,10 @@ class StreamProtocol:
                 log.failure("unexpected error while closing a connection")
 
     def _helped(self, data: bytes) -> bool:
-        """Send a help line and return True if ``data`` is text typed on a JSON connection, which then stays open."""
+        """Send a help line if ``data`` is text that a person typed on a JSON connection.
+
+        Return whether help was sent. If it was, the connection stays open.
+        """
         if self.peer.encoding != JSON_LINE or not is_typed(data):
             return False
         self.dialect = JsonLines(self.dialect.frame_bytes_max)
@@ -171,7 +174,8 @@ class StreamProtocol:
 class DialectStreamProtocol(StreamProtocol):
     """A ``StreamProtocol`` for third-party protocols.
 
-    Any input counts as a heartbeat, because the dialect may consume a frame, such as an acknowledgement, by itself.
+    Any input counts as a heartbeat, because the protocol adapter (dialect) handles some frames, such as
+    acknowledgements, without passing them to the core.
     """
 
     __slots__ = ()

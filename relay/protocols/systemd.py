@@ -1,8 +1,10 @@
 """Listens on sockets passed by systemd (``systemd:…``) without changing their descriptor, file or mode.
 
-Twisted's endpoint closes the descriptor after its first use, but a reload may recreate the listener. Twisted's port
-also makes a Unix socket's file world-writable, which only its owner may do, and removes the file on closing, which
-would leave systemd listening on an unreachable socket.
+Twisted's own endpoint and port are unsuitable for three reasons:
+
+- The endpoint closes the descriptor after its first use, but a reload may need it again.
+- The port makes a Unix socket's file world-writable, which only the file's owner is allowed to do.
+- The port removes that file on closing, which would leave systemd listening on an unreachable socket.
 """
 
 from __future__ import annotations

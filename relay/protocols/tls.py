@@ -1,8 +1,9 @@
 """TLS for listeners, with client certificates and automatic reloading of certificate files.
 
-The files are checked every ``reload_check_s``. A change in time, size or inode, which covers both overwriting and
-renaming, creates a new context for future connections. If the new files are unusable, the error is logged and the old
-context stays. That also covers the moment when only one of the key and the certificate has been replaced.
+The files are checked every ``reload_check_s``. If a file's modification time, size or inode has changed, a new context
+is created for future connections. This detects both overwritten and renamed files. If the new files are unusable, the
+error is logged and the old context stays in use. This can happen briefly during a renewal, when the key has been
+replaced but the certificate has not, or the reverse.
 
 Only TLS 1.2 and 1.3 are allowed (RFC 9325), with forward secrecy and authenticated encryption, and without
 renegotiation or compression. ALPN (RFC 7301) offers ``http/1.1`` and ``relay/1``, and ``h2`` if gRPC is enabled. Idle

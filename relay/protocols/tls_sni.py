@@ -1,8 +1,9 @@
 """Selects one of a listener's certificates by the server name that the client requests (SNI, RFC 6066 section 3).
 
 ``tls.directory`` holds ``NAME.crt`` and ``NAME.key`` pairs, or certbot's ``NAME/fullchain.pem`` and
-``NAME/privkey.pem``. The names are read from the certificates, and the later expiry wins if two cover the same name. An
-unusable pair is logged without affecting the others, and its last usable version stays active.
+``NAME/privkey.pem``. Server names are read from the certificates themselves. If two certificates cover the same name,
+the one that expires later is used. An unusable pair is logged without affecting the others, and its last usable version
+stays active.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Accepts a tunnel client's multiplexed connection on a listener and attaches it to its mux session."""
+"""Accepts a tunnel client's connection on a listener and attaches it to a mux session.
+
+A mux session multiplexes the client's tunnel streams over one connection, and survives reconnects.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ class MuxTarget(Protocol):
     """The interface of a mux session (``relay.nat.tunnels.mux_session``), which can outlive its connections."""
 
     def attach(self, line: MuxProtocol, received: int) -> None:
-        """Attach a connection that presented this session's ticket and has received ``received`` bytes so far."""
+        """Attach a connection that presented this session's ticket.
+
+        ``received`` is the number of bytes that the client has received from the session so far.
+        """
 
     def receive(self, data: bytes) -> None:
         """Handle bytes from the connection."""
@@ -119,7 +125,10 @@ class MuxProtocol(protocol.Protocol):
             below.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
     def dataReceived(self, data: bytes) -> None:
-        """Pass data to the session. Encrypted records arrive singly, so they are batched per reactor iteration."""
+        """Pass data to the session.
+
+        Encrypted records arrive one at a time, so they are collected and passed on once per reactor iteration.
+        """
         if not self._arrival.secure:
             self._hand_on(data)
             return

@@ -186,10 +186,12 @@ def denied(arrival: PendingConnection, path: str, page: str, host: str) -> tuple
 
 
 def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
-    """Resolve the client's address. Return an HTTP status and message if a proxied client is rejected, or None.
+    """Resolve the client's address.
 
-    A page that reaches this host through DNS rebinding is allowed to connect, but gets no session without a token. That
-    way it receives the reason, whereas browsers hide the status of a failed upgrade.
+    Return an HTTP status and message if a client behind a proxy is rejected, and None otherwise.
+
+    A page that reaches this host through DNS rebinding may connect, but gets no session without a token. Accepting the
+    connection lets the page see why it was rejected, because browsers hide the status of a failed upgrade.
     """
     client = arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
     arrival.local = client.local

@@ -80,8 +80,9 @@ class NativeDatagrams:
     def received(self, data: bytes, address: Any) -> None:
         """Deliver a datagram to the protocol, logging any exception.
 
-        uvloop starts reading when ``connection_made`` returns, even if that closed the transport. A port paused in its
-        first iteration may therefore still get datagrams, which it buffers until it is resumed.
+        uvloop starts reading when ``connection_made`` returns, even if that method closed the transport. A port that
+        was paused in its first reactor iteration may therefore still receive datagrams. They are buffered until the
+        port is resumed.
         """
         if self._receiver is None:
             if self.connected and not self._closing:
@@ -146,9 +147,7 @@ class Receiver(asyncio.DatagramProtocol):
             self._port.refused()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Arrange for the port to finish closing after this method returns, because only then does uvloop close the
-        descriptor.
-        """
+        """Let the port finish closing later, because uvloop closes the descriptor only after this method returns."""
         if self.when_closed is not None:
             self._turn.loop.call_soon(self.when_closed)
 

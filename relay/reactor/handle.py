@@ -1,4 +1,4 @@
-"""Helpers that give a uvloop transport's socket, addresses and log prefix in the form that Twisted expects."""
+"""Helpers that adapt a uvloop transport's socket, addresses and log prefix to Twisted's conventions."""
 
 from __future__ import annotations
 

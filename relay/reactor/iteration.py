@@ -32,7 +32,7 @@ _log = Logger(namespace="relay.reactor.turn")
 
 
 class Flushable(Protocol):
-    """An object with buffered output, which can be put on the dirty list."""
+    """An object with buffered output that can be flushed at the end of a reactor iteration."""
 
     def flush(self) -> None:
         """Send the data written during this iteration."""
@@ -51,9 +51,9 @@ class IReactorTurn(Interface):
     def callAtTurnEnd(callable: Callable[[], object]) -> None:  # noqa: N805 - an interface has no self
         """Run ``callable`` at the end of this reactor iteration, before buffered writes are sent.
 
-        Callbacks run in the order in which they were added. One added by another such callback runs at the end of the
-        next iteration. Exceptions are logged and do not affect the others. Call this only from the reactor thread. The
-        callback cannot be cancelled.
+        Callbacks run in the order in which they were added. If a callback adds another, the new one runs at the end of
+        the next iteration. An exception is logged and does not affect the other callbacks. Call this only from the
+        reactor thread. The callback cannot be cancelled.
         """
 
 
@@ -163,7 +163,10 @@ class IterationClock:
         return self._turn.reactor.seconds()
 
     def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kw: object) -> IDelayedCall:
-        """Run ``callable`` after ``delay`` seconds or, with no delay or keywords, at the end of the iteration."""
+        """Run ``callable`` after ``delay`` seconds.
+
+        If there is no delay and there are no keyword arguments, it runs at the end of the current iteration.
+        """
         if delay == 0 and not kw:
             return _AtTurnEnd(self._turn, callable, args)
         return self._turn.reactor.callLater(delay, callable, *args, **kw)

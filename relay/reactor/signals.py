@@ -14,7 +14,7 @@ from twisted.internet import process
 
 
 class Signals:
-    """Installs Twisted's signal handlers and a replacement for SIGCHLD.
+    """Installs Twisted's signal handlers, but uses its own handler for SIGCHLD.
 
     Args:
         others: The Twisted object that installs and uninstalls the handlers for SIGINT, SIGTERM and SIGBREAK.

@@ -405,7 +405,7 @@ class ReadBacklog:
 
 
 class NativeProtocolProxy(asyncio.BaseProtocol):
-    """Replaces a stream as uvloop's protocol, and forwards the callbacks that subclasses do not override."""
+    """Stands in for a stream as uvloop's protocol. By default, it forwards uvloop's callbacks to the stream."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

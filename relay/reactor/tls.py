@@ -1,8 +1,9 @@
 """Implements ``startTLS`` on an open stream, using Twisted's TLS protocol.
 
-Application writes must then go through the TLS protocol, and its own writes to the socket. To spare plain streams a
-check on every write, the stream's class is swapped for a subclass that overrides the five methods concerned. The TLS
-protocol gets a ``TlsBypass``, which calls the original methods.
+After ``startTLS``, the application's writes must go through the TLS protocol, while the TLS protocol's writes must go
+straight to the socket. Checking for this on every write would slow down plain streams. Instead, the stream's class is
+swapped for a subclass that overrides the five methods concerned. The TLS protocol gets a ``TlsBypass``, which calls the
+original methods.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 

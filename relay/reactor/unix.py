@@ -200,7 +200,10 @@ class UnixClient(ClientSide, UnixStream):
 
 
 class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
-    """Permanently replaces a stream as uvloop's protocol, to peek for file descriptors before each read."""
+    """Peeks for incoming file descriptors before each read.
+
+    It permanently takes the stream's place as uvloop's protocol.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._room = bytearray(1)

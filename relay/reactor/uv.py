@@ -180,8 +180,8 @@ class UvReactor(AsyncioSelectorReactor):
     def adoptStreamPort(self, fileDescriptor: int, addressFamily: int, factory: IProtocolFactory) -> IListeningPort:
         """Accept connections on an existing listening socket.
 
-        Its options and backlog are preserved, except that a UNIX socket, whose backlog cannot be queried, gets the
-        system maximum. A UNIX socket's file is left to its creator: its mode is not changed and it is not removed.
+        The socket's options and backlog are preserved. The backlog of a UNIX socket cannot be queried, so it is set to
+        the system maximum. A UNIX socket's file is left to its creator: its mode is not changed and it is not removed.
         """
         if addressFamily not in _STREAM_FAMILIES:
             raise UnsupportedAddressFamily(addressFamily)

@@ -9,7 +9,7 @@ As in Twisted, a streaming producer is paused while more than ``bufferSize`` byt
 of 0, it is paused exactly while the stream is blocked.
 
 While blocked, writes accumulate here until uvloop reports that its own buffer is empty (its watermarks are zero).
-Producers are resumed, and half-closes and closes performed, only when the output has drained, never inside ``write``.
+Resuming a producer, half-closing and closing all wait until the output has drained. They never happen inside ``write``.
 """
 
 from __future__ import annotations
@@ -112,7 +112,10 @@ class CoalescedOutput(asyncio.Protocol):
     # Called at the end of the iteration, and by uvloop
 
     def flush(self) -> None:
-        """Send the buffered data unless blocked, then run the drain actions if all of it was sent."""
+        """Send the buffered data, unless the kernel's buffer is full.
+
+        If everything was sent, resume the producer and carry on with any pending close.
+        """
         if self._blocked:
             return
         size = self._size

@@ -1,9 +1,9 @@
 """Measures the age of stored data safely when the system clock is changed.
 
-Stored data carries wall-clock timestamps; a monotonic clock alone would not do, because the data outlives it. To apply
-a duration (a history's maximum age, an idempotency window), we find the lowest value that the wall clock showed during
-that duration. Anything with an earlier timestamp is certainly older. A clock change therefore never expires data early,
-and expiry is punctual again one duration later::
+Stored data carries wall-clock timestamps, because a monotonic clock does not survive a reboot. To find the data that
+is older than some duration, such as a history's maximum age, we take the lowest value that the wall clock showed during
+that period. Anything with an earlier timestamp is certainly old enough. A clock change therefore never expires data
+early. It can delay expiry, but only until that duration has passed::
 
     the clock shows   10:00 ─ 11:00 ─┐      ┌─ 12:00 tomorrow ─ 13:00 tomorrow
                                      └──────┘                         │
@@ -60,5 +60,8 @@ class AgeClock:
         return min(least, since + steps[0][1])
 
     def end_ms(self, length_ms: int) -> int:
-        """Return the time to use as "now" when checking the deadline of something that lasts ``length_ms``."""
+        """Return the time to use as "now" when checking whether an item has expired.
+
+        ``length_ms`` is the item's lifetime.
+        """
         return self.before_ms(length_ms) + length_ms

@@ -86,7 +86,10 @@ class StoreFactory:
 
     @property
     def last_values(self) -> ILastValues | None:
-        """The store for last values of channels without history, or None without SQLite. Raises ``ConfigError``."""
+        """The store for the last values (retained messages) of channels that have no history.
+
+        It is None unless the store is SQLite. Raises ``ConfigError``.
+        """
         store = self._durable()
         return None if isinstance(store, MemoryStore) else store.last_values
 
@@ -97,7 +100,10 @@ class StoreFactory:
         return None if isinstance(store, MemoryStore) else store.sessions
 
     def transferable_history(self) -> TransferableHistory:
-        """Create a transferable in-memory history that shares the memory quota. The caller must sweep it."""
+        """Create an in-memory history that can be moved to another process.
+
+        It shares the memory store's quota. The caller must call its ``sweep`` method periodically.
+        """
         from relay.store.memory.history_transfer import TransferableHistory
 
         budget = self._in_memory().budget

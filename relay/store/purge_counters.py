@@ -1,8 +1,9 @@
-"""Counts deleted channels, to distinguish a channel that was always empty from one that lost its publications.
+"""Counts deleted channels, so that a client can tell whether an empty channel has lost publications.
 
-A purged or long-idle channel leaves no trace. A client that last saw it empty must not be told that it missed nothing,
-so the store counts deletions. A counter per channel could never be removed, so channels are hashed into ``SLOTS``
-shared counters.
+A channel that is purged, or is idle for a long time, is deleted without a trace. It then looks as if it had always been
+empty, and a returning client could wrongly conclude that it missed nothing. To prevent this, the store counts
+deletions. Per-channel counters would have to be kept forever, so channels are hashed into ``SLOTS`` shared counters
+instead.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Marker files that reveal when a data file or directory was restored from an older copy.
 
-The data has a *lineage*, which is a random ID, and a *moment*, which is a counter that only increases. A marker file
-next to it, ``NAME.mark-N``, records their latest values and the marker's own inode. Each start creates a marker with a
-new name and deletes the others, so a restored marker cannot overwrite the current one.
+The data contains a random ID, called its *lineage*, and a counter that only increases, called its *moment*. A marker
+file next to the data, ``NAME.mark-N``, records the latest values of both. It also records its own inode, so that a
+copied marker can be recognized. At each start-up, the node creates a marker with a new name and deletes the others.
+Restoring an old marker therefore cannot overwrite the current one.
 
 A marker is written after the state that it describes, so it is never ahead of the data. It is synced only on creation,
 so it may lag after a power failure.
@@ -46,8 +47,8 @@ class FileGeneration:
 class RollbackMarker:
     """The contents of a marker file.
 
-    ``copied`` is a value of the counter ``moment`` that the main data file is known to contain, without the help of its
-    write-ahead log.
+    ``moment`` is the data file's change counter. ``copied`` is a value of that counter that is known to have reached
+    the main data file, and not just its write-ahead log.
     """
 
     place: FileGeneration
@@ -87,9 +88,10 @@ class RollbackMarkers:
         return bool(self.read())
 
     def begin(self, place: FileGeneration) -> None:
-        """Create this run's marker for a file of generation ``place`` or later, and delete the other markers.
+        """Create the marker for this run of the process, and delete the other markers.
 
-        If the disk is full, the latest marker is reused instead. Raises ``OSError``.
+        The data file's generation must be ``place`` or later. If the disk is full, the latest marker is reused instead.
+        Raises ``OSError``.
         """
         others = [path for path, _ in self.read()]
         path = f"{self.path}{MARK_SUFFIX}{place.moment}"

@@ -254,10 +254,10 @@ class SnapshotStore:
         self._on_fatal = on_fatal
 
     def open(self) -> None:
-        """Create the directory if needed, and delete unfinished snapshots.
+        """Create the directory if needed, delete unfinished snapshots and sync the directory.
 
-        The directory is then synced. A process killed between renaming a snapshot and syncing the directory leaves an
-        entry that exists only in the page cache, and the log would discard entries on the strength of it.
+        The sync matters if the previous process was killed just after renaming a snapshot. The new name may then exist
+        only in the page cache. If the Raft log were compacted up to that snapshot, a power failure could lose both.
         """
         self.files.make_directory(self.directory)
         names = self.files.list(self.directory)

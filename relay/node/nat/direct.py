@@ -1,4 +1,7 @@
-"""The service for peer-to-peer paths between clients: signaling, with a TURN server as fallback (``relay.nat``)."""
+"""The service that sets up peer-to-peer paths between clients (``relay.nat``).
+
+It provides signaling, and a TURN server for clients that cannot reach each other directly.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +131,7 @@ class DirectPathService(NodeService):
         return Credentials(tuple(urls), *self.turn.credentials(realm, user, left_s), min(config.credentials_s, left_s))
 
     def _listeners(self) -> tuple[Listener, ...]:
-        """Return all of the node's listeners. A secondary worker's configuration lists only those that it serves."""
+        """Return all of the node's listeners, including those that this worker process does not serve."""
         place = self._node.place
         return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
 

@@ -18,7 +18,7 @@ REMEDY: Final = "raise it for the node: `ulimit -n`, or LimitNOFILE= of its syst
 
 
 def raise_fd_limit(connections_max: int) -> None:
-    """Raise the soft limit to the hard limit, and log a message if that is below ``connections_max``."""
+    """Raise the soft limit to the hard limit. Log a message if the result is still below ``connections_max``."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if 0 <= hard < connections_max:
@@ -27,7 +27,10 @@ def raise_fd_limit(connections_max: int) -> None:
 
 
 def at_most_half(wanted: int, setting: str) -> int:
-    """Cap ``setting``'s value ``wanted`` at half the descriptor limit, leaving the rest for connections and stores."""
+    """Return ``wanted``, capped at half the file descriptor limit.
+
+    The other half is left for connections and stores. ``setting`` names the setting that ``wanted`` comes from.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 <= soft // 2 < wanted:
         return wanted

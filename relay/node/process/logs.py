@@ -54,7 +54,8 @@ class LevelOverride(msgspec.Struct, frozen=True):
 
 @implementer(ILogFilterPredicate)
 class LogLevelFilter:
-    """Filters log events by the level configured for the longest prefix of their logger name.
+    """Filters log events by level. The longest configured prefix of an event's logger name determines the minimum
+    level.
 
     Prefixes match whole components: ``relay.core`` matches ``relay.core.sessions.manager`` but not ``relay.corex``.
     """
@@ -204,7 +205,8 @@ class _Stream:
 class LogWriter:
     """A log observer that writes the events that ``levels`` allows.
 
-    A write failure, such as a full disk, is reported to ``complaints`` once until a write succeeds again.
+    If a write fails, for example on a full disk, the failure is reported to ``complaints``. Further failures are not
+    reported until a write has succeeded.
 
     Attributes:
         lost: The number of events that could not be written.

@@ -42,7 +42,10 @@ def share_heaps() -> None:
 
 
 def trimmer() -> Callable[[], object]:
-    """Return a function that releases free pages. It does nothing without glibc, as other libraries do not need it."""
+    """Return a function that releases free memory pages.
+
+    Without glibc, the function does nothing, because other C libraries do not need trimming.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     return (lambda: None) if trim is None else (lambda: trim(ctypes.c_size_t(0)))
 

@@ -1,7 +1,8 @@
 """Support for dropping root privileges (``twistd --uid``) and for reporting start-up errors from a daemon.
 
-Ports and data files are opened as root, and the files are then transferred to the target user. Certificates that this
-user cannot read are reported at start-up rather than at their first renewal.
+Ports and data files are opened as root, and ownership of the files is then transferred to the target user. If that user
+cannot read a certificate, the node warns at start-up. Otherwise the problem would appear only when the certificate is
+renewed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class DaemonStartupTerminal:
 
 
 class _Terse:
-    """Wraps standard error to drop twistd's truncated copy of a ``ConfigError`` that was already printed."""
+    """Wraps standard error so that a ``ConfigError`` is printed only once. twistd would add a truncated copy."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -58,7 +59,7 @@ class _Terse:
 
 
 def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
-    """Transfer root's files in the data directory, and the log file, to ``uid``. May raise ``ConfigError``."""
+    """Make ``uid`` the owner of the log file and of root's files in the data directory. May raise ``ConfigError``."""
     data = Path(config.data)
     log = config.log.file or logfile
     try:

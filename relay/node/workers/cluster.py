@@ -1,9 +1,11 @@
 """Gives secondary workers access to the cluster through worker 0, the only process that runs Raft.
 
-- Worker 0 announces the leaders. Requests for queues and in-memory histories go directly to those leaders.
-- Durable histories go through worker 0, which passes on the publications that any node stores.
-- Worker 0 writes the workers' last values and table changes, and passes on those from the Raft log.
-- Wills are stored under the worker's own incarnation, so they are also published if that worker dies.
+- Worker 0 announces the Raft leaders. Requests for queues and in-memory histories go directly to those leaders.
+- Requests for durable histories go through worker 0. It also forwards the publications that any node stores.
+- Workers send last values (retained messages) and changes to shared tables to worker 0, which writes them. It
+  also forwards the changes that it reads from the Raft log.
+- A will is a message that is published when its client is lost. Wills are stored under the ID of the worker's
+  process (its incarnation), so they are also published if that worker dies.
 - Worker 0 answers ``$raft`` calls; see ``procedures``.
 """
 
@@ -191,9 +193,10 @@ class RemoteQueues(QueueTransport):
 
 @implementer(ISharedSessions)
 class RemoteSessions:
-    """A secondary worker's access to the replicated sessions. ``holder`` identifies the worker's incarnation.
+    """Gives a secondary worker access to the sessions that are replicated across the cluster.
 
-    Worker 0 adopts orphaned sessions, and they migrate to other workers from there.
+    ``holder`` identifies this run of the worker process. Sessions that have lost their owner are adopted by worker 0,
+    and can then migrate to other workers.
     """
 
     def __init__(self, work: InternalRpc, known: ClusterView, holder: str, first: int) -> None:
@@ -235,7 +238,10 @@ class RemoteSessions:
 
 
 def _pieces(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]]:
-    """Split ``batch`` into request-sized pieces. A large change's messages continue in the next piece."""
+    """Split ``batch`` into pieces that each fit in one request.
+
+    If a single change is too large, its messages are spread over several pieces.
+    """
     piece: list[SessionChange] = []
     size = 0
     for each in batch:

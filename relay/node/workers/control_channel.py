@@ -1,8 +1,10 @@
 """The control channel between worker 0 and a secondary worker.
 
 It carries messages and file descriptors over a socket pair that closes when either process exits. Worker 0 sends
-``configure``, ``drain`` and ``reopen``; ``configure`` includes a file with the configuration, followed by the sockets
-of ``listeners``. The secondary worker sends ``up``, or ``failed`` with an error text.
+``configure``, ``drain`` and ``reopen``. The secondary worker sends ``up``, or ``failed`` with an error text.
+
+A ``configure`` message comes with file descriptors. The first is a file that holds the configuration, and the rest are
+the sockets of the listeners named in the message.
 """
 
 from __future__ import annotations

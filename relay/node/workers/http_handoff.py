@@ -86,9 +86,9 @@ class HttpHandoff:
         pass_on(transport, self.serve(arrival), data)
 
     def wants(self, protocol: str, data: bytes) -> bool | None:
-        """Return whether an MQTT connection that starts with ``data`` belongs on worker 0, or None if more is needed.
+        """Return whether an MQTT connection must be handed to worker 0, judging by its first bytes, ``data``.
 
-        Plain HTTP requests are handed off later, by ``RequestHead``.
+        Return None if more bytes are needed to decide. Plain HTTP requests are handed off later, by ``RequestHead``.
         """
         if protocol == MQTT:
             return outlives(data)
@@ -133,7 +133,7 @@ class SpliceEnd(Protocol):
     other: SpliceEnd
 
     def connectionMade(self) -> None:
-        """Once both ends are connected, apply each one's backpressure to the other."""
+        """Link the flow control of the two ends once both are connected, so that a slow reader pauses the other end."""
         assert self.transport is not None
         if self.other.transport is None:
             self.transport.pauseProducing()  # type: ignore[attr-defined]  # all stream transports have it
@@ -193,7 +193,10 @@ class ClientEnd(SpliceEnd):
         self._deadline: TimerCall | None = None
 
     def close(self, transport: Any) -> None:
-        """Close with a deadline, because the connection no longer counts towards any limit."""
+        """Close the connection, with a timeout for flushing it.
+
+        The timeout is needed because the connection no longer counts towards any connection limit.
+        """
         self._deadline = self._listener_context.wheel.after(TAKE_S, transport.abortConnection)
         super().close(transport)
 
@@ -212,7 +215,10 @@ class ClientEnd(SpliceEnd):
 
 
 class HandoffReceiver(Protocol):
-    """Reads a handoff header in worker 0, then treats the connection as if it had been accepted there."""
+    """Receives a handed-off connection in worker 0.
+
+    After reading the handoff header, it treats the connection as if worker 0 had accepted it.
+    """
 
     def __init__(self, listener_contexts: dict[str, ListenerContext]) -> None:
         self._listener_contexts = listener_contexts

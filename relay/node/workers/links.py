@@ -121,7 +121,10 @@ class WorkerLinkService(NodeService):
             self.tables.serve_cluster(self.work, node[ClusterNodeService].shared)
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
-        """Register ``lost(worker)`` for workers that exit or go silent, and ``back(worker)`` for those that connect."""
+        """Register callbacks for changes in the other workers.
+
+        ``lost(worker)`` is called when a worker exits or stops responding, and ``back(worker)`` when one connects.
+        """
         self._lost.append(lost)
         self._back.append(back)
 

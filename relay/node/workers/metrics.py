@@ -27,7 +27,7 @@ FIRST: Final = ("process_start_time_seconds", "relay_last_values", "relay_last_v
 
 
 class MetricsAggregator:
-    """Gathers the metrics of all workers, and answers requests for this worker's own ``families``."""
+    """Gathers the metrics of all workers. It also supplies this worker's metrics, from ``families``, on request."""
 
     def __init__(self, node: NodeServices, families: Callable[[], Iterable[Metric]]) -> None:
         assert node.place is not None

@@ -35,7 +35,10 @@ ReplyBody = tuple[bytes, int]
 
 @implementer(ILocalProvider)
 class ProcedureProxy:
-    """Provides the procedures in a secondary worker. ``local`` is whether clients on this host may call them."""
+    """Offers the forwarded procedures in a secondary worker.
+
+    If ``local`` is true, clients on this host may call them.
+    """
 
     def __init__(self, hub: Hub, work: InternalRpc, local: bool) -> None:
         self._work = work

@@ -45,7 +45,11 @@ NUMBER_BITS: Final = 62
 
 @implementer(IQueueRouting)
 class PrimaryQueueRouting(QueueTransport):
-    """Routes all queue requests to worker 0, whose number on the links is ``first``. It leads once ``is_open()``."""
+    """Routes all queue requests to worker 0.
+
+    ``first`` is worker 0's node number on the links between workers. Worker 0 acts as the leader of the queues once
+    ``is_open()`` returns True.
+    """
 
     def __init__(self, first: int, exchange: MessageExchange, is_open: Callable[[], bool]) -> None:
         super().__init__(exchange.delivery.node, exchange)
@@ -65,8 +69,8 @@ class SharedStateService(NodeService):
     """Serves the shared state in worker 0, and accesses it remotely in the other workers.
 
     Attributes:
-        ready: Fires in a secondary worker once it is linked and has the current state. A client that subscribed
-            earlier would miss that state.
+        ready: Fires in a secondary worker once it is connected to worker 0 and has received the current state. A
+            client that subscribed before then would miss that state.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -108,9 +112,9 @@ class SharedStateService(NodeService):
         return self._histories[kind]
 
     def _catch_up(self, then: Callable[[bool], object]) -> None:
-        """Call ``then(True)`` once local clients have been sent everything stored so far.
+        """Call ``then(True)`` once every publication stored so far has been sent to this worker's clients.
 
-        A round trip to worker 0 is enough, because its reply follows those publications on the link.
+        One round trip to worker 0 is enough, because the link delivers those publications before the reply.
         """
         if self._number:
             self._work.request(0, "told", None, None, lambda found, error: then(error is None))
@@ -250,7 +254,10 @@ class SharedStateService(NodeService):
             self._learnt.found(found, _nothing)
 
         def missed(worker: int, content: None, answer: Answer) -> None:
-            """Disconnect history subscribers so that they recover the publications that this worker missed."""
+            """Disconnect the subscribers of channels that have a history, after this worker has missed publications.
+
+            The clients recover those publications when they reconnect.
+            """
             histories, hub = self._core.router.histories, self._core.hub
             for realm in list(hub.realms.values()):
                 kept = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]

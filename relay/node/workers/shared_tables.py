@@ -32,7 +32,10 @@ ROWS_MAX: Final = 1000
 
 @implementer(ISharedTables)
 class WorkerTables:
-    """Worker ``number``'s copy of the shared tables. ``tables`` maps each table to its change handler."""
+    """One worker's copy of the shared tables.
+
+    ``number`` is the worker's number, and ``tables`` maps each table to its change handler.
+    """
 
     def __init__(self, number: int, count: int, tables: Mapping[str, Changed], work: Callable[[], InternalRpc]) -> None:
         self._number = number
@@ -50,7 +53,10 @@ class WorkerTables:
             work.register("want", Row, self._put)
 
     def serve_cluster(self, work: InternalRpc, shared: ReplicatedTables) -> None:
-        """Register worker 0's handlers in a cluster, where Raft orders the changes and rows use the cluster's keys."""
+        """Register worker 0's RPC handlers for a node that is part of a cluster.
+
+        In a cluster, Raft orders the changes, and rows are identified by the cluster's keys.
+        """
 
         def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:
             def failed(failure: Failure) -> None:

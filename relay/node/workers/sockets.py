@@ -31,8 +31,9 @@ Key = tuple[str, str]
 
 
 class SharedSockets:
-    """One process's listening sockets. Worker 0 creates them for all ``count`` workers; the others are ``given``
-    theirs.
+    """The listening sockets of one process.
+
+    Worker 0 creates the sockets for all ``count`` workers. Each secondary worker receives its own from worker 0.
     """
 
     def __init__(self, count: int = 0, given: dict[Key, socket.socket] | None = None) -> None:
@@ -60,7 +61,7 @@ class SharedSockets:
         return found
 
     def give_up(self, number: int) -> None:
-        """Close the TCP sockets of a worker that will be down for a while, so that other workers get its connections.
+        """Close the TCP sockets of a worker that will be down for a while, so that new connections go to other workers.
 
         Sockets on privileged ports stay open, because they could not be bound again. UDP sockets also stay open, so
         that each client's datagrams continue to reach the same worker.
@@ -133,7 +134,7 @@ def _key(listener: Listener) -> Key:
 
 
 def _at_port(listener: Listener, port: int) -> Listener:
-    """Return ``listener`` with ``port`` filled in, so that all workers bind the port that the first was given."""
+    """Return ``listener`` with its port set to ``port``, so that all workers bind the same port as the first socket."""
     words = endpoint_words(listener.address)
     if words[0] == "udp":
         return msgspec.structs.replace(listener, address=":".join([*words[:-1], str(port)]))

@@ -68,10 +68,10 @@ class DatagramDemuxRegistry:
     def join(
         self, port: DemuxedPort, transport: str, address: str, reuse_port: bool, given: socket.socket | None
     ) -> tuple[socket.socket, DatagramDemux]:
-        """Add ``port`` to the demultiplexer for ``address``, and return its socket and that demultiplexer.
+        """Add ``port`` to the demultiplexer for ``address``. Return the port's socket and the demultiplexer.
 
-        The socket is ``given``, or a duplicate of another transport's socket, or a newly bound one. Binding may raise
-        ``ConfigError`` or ``OSError``.
+        The port uses the socket ``given`` if there is one. Otherwise it duplicates the socket of another transport on
+        that address, or binds a new one. Binding may raise ``ConfigError`` or ``OSError``.
         """
         door = self._doors.get(datagram_address(address))
         if given is None and door is not None and transport not in door.members:

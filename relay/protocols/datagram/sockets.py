@@ -1,8 +1,11 @@
 """A UDP socket that reads many datagrams per wake-up and sends many per system call.
 
-On Linux 5.0 and later, UDP_GRO and UDP_SEGMENT move equal-sized datagrams for one address through the kernel in blocks
-of up to 64 KiB, which handles 1.5 million a second instead of 250,000. Otherwise each datagram takes one call.
-Datagrams that the kernel rejects are dropped, as on a network, and the protocols above retransmit what matters.
+On Linux 5.0 and later, it uses UDP_GRO and UDP_SEGMENT. With these options, datagrams that have the same size and
+address pass through the kernel in blocks of up to 64 KiB. This raises throughput from 250,000 to 1.5 million datagrams
+a second. Without them, each datagram takes one system call.
+
+Datagrams that the kernel rejects are dropped, as they might be on a network. The protocols above this layer retransmit
+what they need.
 
 The reactor must provide ``IReactorFDSet``.
 """
@@ -103,7 +106,7 @@ class DatagramSender:
         self._segmented = _can(made, _UDP_SEGMENT, 0)
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:
-        """Send datagrams to one address, using one system call for each run of equal size."""
+        """Send datagrams to one address. Consecutive datagrams of the same size share one system call."""
         count = len(datagrams)
         if count == 1:
             self._send_one(datagrams[0], place)

@@ -1,9 +1,11 @@
 """Runs the deadlines of many connections on a single reactor timer, set for the earliest deadline.
 
-``relay.util.timer_wheel`` ticks continuously every 50 ms. Transports that retransmit after 30 ms need finer deadlines
-that cost nothing while all connections are idle. Entries with the same deadline share a bucket, so a port with
-thousands of connections rounds deadlines to a ``grain`` and wakes up less often. Moving a deadline earlier leaves a
-stale entry in the old bucket, which is skipped.
+Transports that retransmit after 30 ms cannot use ``relay.util.timer_wheel``, which ticks every 50 ms. They need finer
+deadlines, and a timer that costs nothing while all connections are idle.
+
+Entries with the same deadline share a bucket. A port with thousands of connections rounds its deadlines to a multiple
+of ``grain`` seconds, so that it wakes up less often. Moving a deadline earlier leaves a stale entry in the old bucket,
+and that entry is skipped.
 """
 
 from __future__ import annotations

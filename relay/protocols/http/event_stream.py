@@ -139,7 +139,10 @@ class SseFormat:
         return encode(ServerSentEvent(msgspec.json.encode(about).decode(), name=name, retry_ms=back_ms or None))
 
     def begin(self, place: str) -> bytes:
-        """Return the first bytes, which make browsers fire "open". They record an ID without firing an event."""
+        """Return the first bytes of the stream, which make browsers fire their "open" event.
+
+        These bytes set the last event ID without delivering a message.
+        """
         return b"id: %b\n\n" % place.encode() if place else BEAT
 
 
@@ -210,7 +213,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         """The error that prevented the stream from starting."""
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """Yield the hello, subscriptions and ping that the request stands for. This is called once."""
+        """Yield the hello, subscribe and ping messages that are equivalent to the HTTP request. This is called once."""
         request = self._request
         yield write(kinds.HELLO, Login(token=self._token, client="http"))
         for seq, (name, since) in enumerate(zip(request.channels, request.since, strict=True), 1):

@@ -1,11 +1,12 @@
 """Serves HTTP/1.1 on a listener, and routes WebSocket upgrades to ``relay.protocols.websocket``.
 
 ``RequestHead`` inspects the first request's headers before any HTTP or Autobahn object is created, so WebSocket
-connections never pay for one. A keep-alive connection, typically from a proxy, can also upgrade later: the route for
-the WebSocket path then hands it over.
+connections avoid the cost of those objects. A keep-alive connection, typically from a proxy, can also upgrade in a
+later request. The route for the WebSocket path then hands it over.
 
-The first request's headers must arrive within the handshake timeout, and later ones within ``http.idle_timeout_s`` of
-the previous response. ``http.request_bytes_max`` bounds the headers, and each route's ``RouteLimits`` bound the rest.
+The headers of the first request must arrive within the handshake timeout. Those of a later request must arrive within
+``http.idle_timeout_s`` of the previous response. ``http.request_bytes_max`` limits the size of the headers, and each
+route's ``RouteLimits`` apply to the rest of the request.
 """
 
 from __future__ import annotations
@@ -89,7 +90,10 @@ class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
 
 
 class AdmittedRoutes:
-    """Routes the requests of one listener, after applying admission control to a client behind a trusted proxy."""
+    """Routes the requests of one listener.
+
+    If a request comes through a trusted proxy, admission control is first applied to the real client.
+    """
 
     def __init__(self, context: ListenerContext, routes: RouteFinder) -> None:
         self._context = context
@@ -100,7 +104,7 @@ class AdmittedRoutes:
 
 
 def _is_admitted(context: ListenerContext, request: Request) -> bool:
-    """Return whether the client that a trusted proxy names may connect. The proxy itself was checked earlier."""
+    """Return whether the real client behind a trusted proxy may connect. The proxy itself was checked earlier."""
     address = request.caller.address
     return address == request.client.host or not context.gate.admit(address, context.name)
 

@@ -1,11 +1,12 @@
-"""Streaming HTTP responses that act as connections to the core, each with a full session.
+"""Streaming HTTP responses that the core treats as client connections, each with a full session.
 
-The request, and any follow-up requests, are the connection's input, and the response body is its output. Such a client
-is therefore limited, throttled, monitored and shown to operators like any other. The response has no length and ends
-when the connection closes, which also works with HTTP/1.0 clients and proxies.
+The connection's input is the request and any follow-up requests. Its output is the response body. The client is
+therefore limited, throttled, monitored and shown to operators like any other. The response has no length and ends when
+the connection closes, which also works with HTTP/1.0 clients and proxies.
 
-``streaming_response`` starts a streaming response. ``long_poll`` implements long polling, which buffers the output and
-leaves the connection with HTTP. ``upgraded`` turns a request that a route has checked into a WebSocket.
+``streaming_response`` starts a streaming response. ``long_poll`` buffers the output and returns it as an ordinary
+response, so the HTTP server keeps the connection. ``upgraded`` turns a request into a WebSocket after its route has
+checked it.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ PREFLIGHT_S: Final = b"7200"
 
 
 class HttpStreamWriter(StreamOutput):
-    """Writes each of a dialect's frames as an event or a line of the response."""
+    """Writes each frame of a protocol adapter (dialect) as an event or a line of the response."""
 
     __slots__ = ("answer", "later")
 
@@ -147,7 +148,10 @@ def arrival_of(request: Request) -> PendingConnection:
 
 
 def streaming_response(request: Request, machine: HttpStreamProtocol, data: bytes = b"") -> Response:
-    """Stream ``machine``'s output as the response, with ``data`` as its first input. May raise ``HttpError``."""
+    """Start a streaming response that carries the output of the protocol adapter ``machine``.
+
+    ``data`` is the adapter's first input. May raise ``HttpError``.
+    """
     arrival = arrival_of(request)
     denial = located(arrival, request.headers)
     if denial is not None:
@@ -163,7 +167,9 @@ def streaming_response(request: Request, machine: HttpStreamProtocol, data: byte
 
 
 def upgraded(request: Request, machine: DialectProtocol) -> Response:
-    """Upgrade the request to a WebSocket for ``machine``, with no subprotocol or extension (RFC 6455 section 4.2).
+    """Upgrade the request to a WebSocket (RFC 6455 section 4.2) that the protocol adapter ``machine`` serves.
+
+    No subprotocol or extension is negotiated.
 
     Raises:
         HttpError: If the request is not a valid upgrade or the client is not admitted.
@@ -221,10 +227,11 @@ class BufferingTransport:
 
 
 async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float) -> bytes:
-    """Long-poll: return the output of the first reactor iteration in which ``machine`` writes.
+    """Wait until the protocol adapter ``machine`` writes something, and return that output.
 
     Returns:
-        The bytes written, or ``b""`` if nothing was written within ``wait_s``.
+        All bytes written in the same reactor iteration as the first write, or ``b""`` if nothing was written within
+        ``wait_s``.
 
     Raises:
         HttpError: If a client behind a proxy has too many connections.

@@ -44,7 +44,7 @@ class WebSiteServer:
 
 
 def listener_peer(request: Any) -> HttpPeer:
-    """Return the client of a request that a ``WebSiteServer`` received, as its listener knows it."""
+    """Return the listener's information about the client of a request that came through a ``WebSiteServer``."""
     arrival: PendingConnection = request.channel.arrival
     return ListenerHttpPeer(
         arrival.remote, arrival.host, arrival.secure, arrival.listener_context.name, arrival.certificate,

@@ -1,4 +1,4 @@
-"""Creates the port for a listener with ``transport: kcp``, with its session options and cipher."""
+"""Creates the port, session options and cipher for a listener with ``transport: kcp``."""
 
 from __future__ import annotations
 

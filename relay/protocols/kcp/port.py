@@ -6,10 +6,11 @@
                                                 ├─▶ a session that migrated (authenticated ciphers only)
                                                 └─▶ a new session, if the segment is PUSH 0 and the client is admitted
 
-A datagram that fails decryption, is not entirely valid KCP or belongs to no session creates no state. Until a peer has
-proved that it receives at its address, it is sent at most three times the bytes that came from there, and at most
-``unproven_max`` sessions may be in that state. The proof is an echoed timestamp, so the clock has a random origin that
-makes timestamps impossible to guess.
+A datagram that fails decryption, is not entirely valid KCP or belongs to no session creates no state.
+
+A new peer must prove that it can receive at its address by echoing a timestamp. Until it does, it is sent at most three
+times as many bytes as it has sent. At most ``unproven_max`` sessions may be waiting for this proof. The clock starts at
+a random value, so that timestamps cannot be guessed.
 
 Retransmissions use a deadline heap, which costs nothing while it is empty. Idle sessions are checked together every
 ``SWEEP_S`` seconds.
@@ -137,7 +138,10 @@ class KcpPort(ConnectionPort[KcpTransport]):
             self._at_turn_end(self._flush)
 
     def _arrived(self, payload: bytes, place: Address, known: KcpTransport | None, now: int) -> KcpTransport | None:
-        """Find or create the session for a payload that does not match its address's conversation, or return None."""
+        """Find or create the session for a payload, or return None.
+
+        This is called when the payload's KCP conversation ID does not match a session at the sender's address.
+        """
         plain = first_payload(payload)
         first = segment.first_of(plain)
         if first is None:

@@ -51,11 +51,11 @@ class SmuxSession:
         self._over = function
 
     def beat(self, alive_every: int, silent_max: int) -> None:
-        """Run the keepalive logic at each of the port's sweeps.
+        """Run the keepalive logic. This is called on every sweep, the port's periodic check of its sessions.
 
         Args:
             alive_every: The number of sweeps between keepalives.
-            silent_max: The number of sweeps without input after which to abort the session.
+            silent_max: The session is aborted after this many sweeps without input.
         """
         self.silent = 0 if self.machine.heard else self.silent + 1
         self.machine.heard = False

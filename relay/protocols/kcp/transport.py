@@ -33,7 +33,8 @@ class KcpTransport(DatagramTransport):
 
     Attributes:
         place: The peer's current address.
-        unproven: Whether the peer has yet to prove that it receives at that address. Until then, ``budget`` applies.
+        unproven: True until the peer proves that it can receive at that address. Meanwhile, ``budget`` limits how many
+            bytes are sent to it.
     """
 
     __slots__ = ("_paused", "heard_at", "place", "session", "unproven")
@@ -86,7 +87,10 @@ class KcpTransport(DatagramTransport):
     # --- ITransport, IConsumer, IPushProducer ---------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send ``data`` now, or at the end of the reactor iteration if the session received data during it."""
+        """Send ``data``.
+
+        If the session has received data in this reactor iteration, sending is deferred to the end of the iteration.
+        """
         if self.protocol is None or self._closing:
             return
         session = self.session

@@ -1,4 +1,4 @@
-"""Creates the port for a listener with ``transport: quic``, with its certificates and key log.
+"""Creates the port for a listener with ``transport: quic``, and sets up its certificates and TLS key log.
 
 aioquic is optional (``pip install relay-messaging[quic]``), so it is imported only when a listener uses QUIC.
 """

@@ -46,7 +46,10 @@ WASTED_S: Final = 1.0
 
 
 class QuicAcceptor:
-    """Handles the first datagrams of a port's connections. ``configuration`` returns aioquic's settings for each."""
+    """Handles the first datagram of each new connection on a port.
+
+    ``configuration`` returns the aioquic settings for a new connection.
+    """
 
     def __init__(
         self,

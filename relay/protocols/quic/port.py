@@ -3,7 +3,7 @@
 ::
 
     datagram ─▶ looked up by connection ID, whatever its source address ─▶ its connection
-             └▶ Initial ─┬─ too many handshakes, or always ─▶ Retry       no state is stored
+             └▶ Initial ─┬─ address must be validated ──────▶ Retry       no state is stored
                          ├─ invalid ────────────────────────▶ ignored     no state is stored
                          └─▶ an unvalidated connection, which is sent at most three times the bytes received
 
@@ -208,9 +208,9 @@ class QuicPort(ConnectionPort[QuicTransport]):
             self._service(transport)
 
     def _sweep(self) -> None:
-        """Schedule the connection deadlines that fall before the next sweep.
+        """Set timers for the connections whose deadlines fall before the next periodic sweep.
 
-        An idle connection has only later deadlines, so it needs no timer.
+        An idle connection's deadlines are all later than that, so it needs no timer.
         """
         now = self.now_s()
         for transport in list(self.transports):

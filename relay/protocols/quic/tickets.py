@@ -1,8 +1,8 @@
 """Single-use session tickets for QUIC (RFC 8446 section 8.1).
 
-Using a ticket removes it, so a recorded first flight and its early data cannot be replayed. Tickets live in this
-process's memory. After a restart, or on another worker, the client needs a full handshake, but replay is still
-impossible.
+Using a ticket removes it, so an attacker cannot replay a client's first packets and the early data in them. Tickets
+live in this process's memory. After a restart, or on another worker, the client needs a full handshake, but replay is
+still impossible.
 """
 
 from __future__ import annotations

@@ -63,7 +63,10 @@ class QuicTransport(DatagramTransport):
 
     @property
     def carries_apart(self) -> tuple[Callable[[bytes, str | None], None] | None, int]:
-        """The values for ``IPeer.loose`` and ``IPeer.apart``, or (None, 0) if the client accepts no DATAGRAM frames."""
+        """The ``IPeer.loose`` and ``IPeer.apart`` values, which let the core send messages outside the stream.
+
+        They are (None, 0) if the client does not accept DATAGRAM frames.
+        """
         return (self.loosely, APART) if self.link.connection.datagram_bytes_max else (None, 0)
 
     def getPeerCertificate(self) -> Any:  # noqa: N802 - The name that TLS transports use.

@@ -1,7 +1,8 @@
 """The UDP port for ``transport: stun``. It tells clients their public address, and carries TURN if that is enabled.
 
-Binding requests are stateless, and ``transport: udp`` listeners answer them too. Four STUN ports, on two addresses and
-two port numbers, form an RFC 5780 server in which each can respond for the others.
+Binding requests are stateless, and ``transport: udp`` listeners answer them too. NAT behaviour discovery (RFC 5780)
+needs four STUN ports, one for each combination of two addresses and two port numbers. Each of the four can then respond
+to a request that another one received.
 """
 
 from __future__ import annotations
@@ -94,10 +95,10 @@ class StunPort(DatagramPort):
             (self if told.origin is None else ports[told.origin]).send([told.datagram], (*told.to, *place[2:]))
 
     def _reflect(self, datagram: bytes, place: Address) -> None:
-        """Answer Majula's address query.
+        """Answer an address query from a client of the Majula protocol.
 
-        The source address may be forged, so the response is truncated to the amplification limit unless that address
-        has a connection.
+        The source address may be forged. Unless that address has a connection, the response is therefore truncated, so
+        that it cannot be used to amplify an attack.
         """
         host, port = plain(place)
         known = is_loopback(host) or self.factory.listener_context.addresses.of(host)
@@ -115,7 +116,10 @@ class StunPort(DatagramPort):
 
 
 def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | None:
-    """Return the RFC 5780 alternate address for ``own``, or None unless all four address and port pairs are open."""
+    """Return the RFC 5780 alternate address for ``own``.
+
+    Return None unless a port is open for all four combinations of address and port number.
+    """
     for host, port in ports:
         if host != own[0] and port != own[1] and (":" in host) == (":" in own[0]):
             if (host, own[1]) in ports and (own[0], port) in ports and {host, own[0]}.isdisjoint(ANYWHERE):

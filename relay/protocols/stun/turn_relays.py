@@ -58,7 +58,8 @@ class RelayPortPool:
         self._selector.close()
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
-        """Bind ``count`` consecutive ports, the first of them in ``ports``. Return an empty list on failure."""
+        """Bind ``count`` consecutive ports, starting at a port in the range ``ports``. Return an empty list on failure.
+        """
         first = secrets.randbelow(len(ports) or 1)
         for index in range(min(len(ports), TRIES_MAX)):
             port = ports[(first + index) % len(ports)]
@@ -108,7 +109,8 @@ class RelayPortPool:
     def doRead(self) -> None:
         """Read from the ports that are ready.
 
-        Most have a single datagram, so polling the selector again is cheaper than a failed second read on each.
+        Most ports have only one datagram waiting. Polling the selector again is therefore cheaper than trying a second
+        read on each port.
         """
         batches: dict[Allocation, Batch] = {}
         for reads in (range(1), range(READS_MAX)):

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 
 class UdpAcceptor:
-    """Handles one port's handshakes. ``in_handshake`` counts secure connections that have not finished theirs."""
+    """Handles the handshakes of one port.
+
+    ``in_handshake`` is the number of secure connections whose handshake is still in progress.
+    """
 
     def __init__(self, port: UdpPort, settings: Udp, random_bytes: Callable[[int], bytes]) -> None:
         self.in_handshake = 0

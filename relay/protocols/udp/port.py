@@ -38,7 +38,8 @@ class UdpPort(ConnectionPort[UdpTransport]):
 
     Attributes:
         ignored: The number of datagrams that were invalid or belonged to no connection.
-        dropped: The number of outgoing frames that were too large, or were unreliable and met a full buffer.
+        dropped: The number of outgoing frames that were dropped. A frame is dropped if it is too large, or if it is
+            sent unreliably while the send buffer is full.
     """
 
     def __init__(

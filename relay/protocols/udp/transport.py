@@ -5,8 +5,9 @@
     datagrams ─▶ UdpPort ─▶ UdpTransport ─▶ UdpLink ─▶ frames ─▶ StreamProtocol ─▶ core
     core ─▶ outbox ─▶ write (length-prefixed frames) ─▶ UdpLink ─▶ contents ─▶ encrypted ─▶ UdpPort
 
-Each write must consist of one or more complete frames in the binary stream encoding. A frame that does not fit into a
-datagram is replaced: a response by the error ``too_large``, and anything else by a notice that one frame was skipped.
+Each write must consist of one or more complete frames in the binary stream encoding. A response that does not fit into
+a datagram is replaced by the error ``too_large``. Any other oversized frame is replaced by a notice that one frame was
+skipped.
 """
 
 from __future__ import annotations
@@ -44,7 +45,11 @@ _KINDS_ANSWERING: Final = frozenset((kinds.REPLY, kinds.ERROR))
 
 
 class DatagramFrames(BinaryMessages):
-    """Decodes bare frames but encodes length-prefixed ones, so that a joined write can be split into frames again."""
+    """A codec for frames over UDP.
+
+    Incoming frames have no length prefix. Outgoing frames get one, so that the transport can separate frames that were
+    joined into a single write.
+    """
 
     __slots__ = ()
     encoding = BINARY_STREAM
@@ -56,7 +61,8 @@ class UdpTransport(DatagramTransport):
 
     Attributes:
         place: The client's current address.
-        unproven: Whether the client has yet to answer a challenge at that address. Until then, ``budget`` applies.
+        unproven: True until the client answers a challenge sent to that address. Meanwhile, ``budget`` limits how many
+            bytes are sent to it.
     """
 
     __slots__ = (
@@ -211,7 +217,10 @@ class UdpTransport(DatagramTransport):
             self._port.mark(self)
 
     def pauseProducing(self) -> None:
-        """Stop delivering frames. They are buffered up to a limit, and then ignored so that the client retransmits."""
+        """Stop delivering frames.
+
+        Incoming frames are buffered up to a limit. Further ones are ignored, so the client will retransmit them.
+        """
         if self._paused is None:
             self._paused = []
 

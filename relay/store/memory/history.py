@@ -60,7 +60,7 @@ _EPOCH_FIELD: Final = kinds.EPOCH
 
 
 class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
-    """A stored event without fields, kept as the parts of its frame.
+    """A stored publication that has no optional fields. Its frame is kept in parts and encoded only when it is read.
 
     Attributes:
         size: Length of the encoded frame.
@@ -404,9 +404,9 @@ class MemoryHistory:
         return append.offset > 0
 
     def _room(self, channel: ChannelLog, append: HistoryAppend, size: int) -> bool:
-        """Return whether the publication fits, after trimming the older publications that it would displace.
+        """Return whether the publication fits within the quota. If it does not, set ``append.error``.
 
-        If it does not fit, set ``append.error``.
+        Older publications that the new one would displace are trimmed first.
         """
         if append.retained:
             size *= 2  # once in the history, once as the last value

@@ -1,7 +1,7 @@
-"""An in-memory history that can be moved to another process with its epochs, offsets and idempotency keys.
+"""An in-memory history that can be moved to another process.
 
-``pieces()`` yields MessagePack chunks of about ``PIECE_BYTES`` each. Pass them, in order, to ``take`` on an empty
-history.
+The move preserves its epochs, offsets and idempotency keys. ``pieces()`` yields MessagePack chunks of about
+``PIECE_BYTES`` each. Pass them, in order, to ``take`` on an empty history.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ _decode: Final = msgspec.msgpack.Decoder(list[ChannelRecord | PublicationRecord 
 class TransferableHistory(MemoryHistory):
     """A ``MemoryHistory`` that can export and import its contents.
 
-    Its purge counters start at a random value, so they match those of another history only if they were imported from
-    it. A client that last saw an empty channel uses its counter to tell whether it has missed anything. If every
-    history started at 0, a counter from an unrelated history could match and hide a gap.
+    Purge counters count deleted channels. A client that last saw an empty channel compares counters to find out whether
+    it has missed anything. If every history started at 0, a counter from an unrelated history could match by chance and
+    hide a gap. The counters therefore start at a random value, and match only between a history and its imported copy.
     """
 
     always_reports_purges = True

@@ -5,8 +5,8 @@ checkpoint that starts when the log is already fully checkpointed, while a concu
 checkpoint mistakes the new log for the old one, and marks frames as copied that were not.
 
 :class:`Checkpointer` therefore starts a checkpoint only if something was logged since the last complete one. The first
-transaction after a complete checkpoint always changes a row. It is recorded both before and after its COMMIT, because a
-checkpoint may run concurrently::
+transaction after a complete checkpoint always changes a row. That transaction is reported to the checkpointer both
+before and after its COMMIT, because a checkpoint may run concurrently::
 
     idle ─▶ begun = 7 ─▶ COMMIT ─▶ ended = 7 ─▶ a checkpoint may start ─▶ it completes: copied = begun ─▶ idle
 
@@ -49,8 +49,9 @@ def log_bytes(path: str) -> int:
 class Checkpointer:
     """Runs checkpoints for the database at ``path``. It may be used from any thread, but runs one checkpoint at a time.
 
-    Commits are identified by the file's "moment", a counter that is stored in the file and only increases (see
-    ``relay.store.sqlite.rollback_markers``). ``moment`` is its initial value, at which the file is fully checkpointed.
+    Commits are identified by a counter that is stored in the file and only increases (see
+    ``relay.store.sqlite.rollback_markers``). The argument ``moment`` is the counter's initial value. The file must be
+    fully checkpointed at that point.
     """
 
     def __init__(self, path: str, moment: int) -> None:
@@ -70,7 +71,7 @@ class Checkpointer:
         return self._ended <= self._copied
 
     def begin(self, moment: int) -> None:
-        """Record that a transaction that is certain to write to the log is about to commit."""
+        """Record that a transaction is about to commit. The transaction must write to the log."""
         self._begun = moment
 
     def end(self) -> None:

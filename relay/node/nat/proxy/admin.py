@@ -1,4 +1,7 @@
-"""Admin operations on the reverse proxy's routing table. Each change creates and validates a new version."""
+"""Admin operations on the reverse proxy's routing table.
+
+Each change creates a new version of the table and validates it.
+"""
 
 from __future__ import annotations
 

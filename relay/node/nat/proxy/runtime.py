@@ -79,10 +79,12 @@ class ProxyListener:
 
 
 class ProxyRuntime:
-    """Owns the proxy, its table versions, ACME certificate orders and the optional external driver.
+    """Owns the reverse proxy, the versions of its routing table and its ACME certificate orders.
 
-    With several workers, only the primary proxies requests; the others hand their connections to it. The constructor
-    may raise ``ConfigError``.
+    It also owns the driver, which controls an external proxy if one is configured.
+
+    With several workers, only the primary worker proxies requests. The others hand their connections to it. The
+    constructor may raise ``ConfigError``.
     """
 
     def __init__(self, node: NodeServices, config: Config, folder: Path) -> None:
@@ -209,10 +211,10 @@ class ProxyRuntime:
         return "" if not ports or "443" in ports else f":{ports[0]}"
 
     def _own_address(self) -> str:
-        """Return the address to which a local external proxy can forward requests for the built-in proxy.
+        """Return the address at which an external proxy on this host can reach the built-in proxy.
 
-        It is the address of the first listener that has trusted proxies and uses neither TLS nor the PROXY protocol, or
-        "" if there is no such listener.
+        This is the address of the first suitable listener, or "" if there is none. A listener is suitable if it has
+        trusted proxies and uses neither TLS nor the PROXY protocol.
         """
         for listener in self._listeners():
             found = endpoint(listener.address)

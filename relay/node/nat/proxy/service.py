@@ -1,4 +1,7 @@
-"""The reverse proxy service (``relay.nat.proxy``). The proxy is loaded when a listener, table or tunnel needs it."""
+"""The reverse proxy service (``relay.nat.proxy``).
+
+The proxy is loaded only when a listener, a routing table or a tunnel needs it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ FOLDER: Final = "proxy"
 
 
 class ProxyService(NodeService):
-    """Creates the proxy on demand and manages its lifecycle. ``made`` is its runtime, or None until then."""
+    """Creates the proxy on demand and manages its lifecycle.
+
+    Attributes:
+        made: The proxy's runtime, or None if it has not been created yet.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node

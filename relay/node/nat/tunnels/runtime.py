@@ -1,4 +1,7 @@
-"""Runs the tunnel registry and gives each tunnel its ingress: a TCP or UDP port, or a route in the proxy."""
+"""Runs the tunnel registry and opens an ingress for each tunnel.
+
+An ingress is where external clients connect: a TCP port, a UDP port or a route in the reverse proxy.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +125,10 @@ class TunnelRuntime:
 
 
 def _base(config: Config) -> str:
-    """Return the proxy's URL with ``{}`` for the host, preferring TLS. Raise ``Unsupported`` if there is none."""
+    """Return a template for the proxy's URL, with ``{}`` in place of the host.
+
+    A TLS listener is preferred. Raise ``Unsupported`` if the proxy has no suitable listener.
+    """
     if config.proxy.driver != "builtin":
         places = [("http", config.proxy.outside.listen.rpartition(":")[2])]
     else:
@@ -136,7 +142,7 @@ def _base(config: Config) -> str:
 
 
 def _ends(connection: IngressConnection) -> bool:
-    """Return whether the connection has a deadline running, as it does while flushing its last bytes."""
+    """Return whether a timeout is pending on the connection, for example while it flushes its last bytes."""
     return connection.bucket is not None
 
 

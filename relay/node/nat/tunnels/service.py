@@ -46,7 +46,11 @@ class TunnelService(NodeService):
         return MuxHandshake(arrival, self._find)
 
     def reconfigure(self, config: Config) -> None:
-        """Apply new limits to future tunnels and new quotas to all. Close all tunnels if the section is gone."""
+        """Apply the new tunnel settings.
+
+        Limits apply to future tunnels, and quotas apply to all tunnels. If the ``tunnels`` section was removed, all
+        tunnels are closed.
+        """
         self._on = config.tunnels is not None
         if config.tunnels is None:
             if self.made is not None:

@@ -1,7 +1,7 @@
 """The public UDP port of a tunnel.
 
-Each sending address is a flow that stays with one tunnel client. That client's direct UDP path
-(``relay.wire.tunnels.datagram_path``) uses the same port.
+The datagrams from one external address form a flow, and each flow is always sent to the same tunnel client. A tunnel
+client can also exchange datagrams with this port directly over UDP (``relay.wire.tunnels.datagram_path``).
 """
 
 from __future__ import annotations
