@@ -81,7 +81,10 @@ class CallTimer:
             self._report(operation.label, total_s, operation.blocked_s)
 
     def failed(self, label: str, what: str, failure: Failure | None = None) -> None:
-        """Count an unexpected exception (``failure``, or the one being handled), and log it with rate limiting."""
+        """Count an unexpected exception and log it, with rate limiting.
+
+        If ``failure`` is omitted, the exception currently being handled is used.
+        """
         self.errors[label] += 1
         others = self._throttle.due(f"failed {label}")
         if others is not None:
@@ -109,7 +112,7 @@ class CallTimer:
             )
 
     def _look(self) -> None:
-        """Log each call that has been running for too long, once."""
+        """Log the calls that have been running for too long. Each is logged only once."""
         self._timer = None
         now = self.now()
         for operation in list(self._watched):

@@ -19,7 +19,7 @@ LOOK_S: Final = 0.25
 This is also the longest that a clock jump can delay a wall-clock deadline.
 """
 STEP_S: Final = 0.25
-"""Smaller differences are not reported until they add up to this."""
+"""The smallest clock jump to report, in seconds. Smaller ones accumulate until they reach this size."""
 STEP_LOGGED_S: Final = 2.0
 
 log = Logger(namespace="relay.core.clock_watch")
@@ -28,8 +28,8 @@ log = Logger(namespace="relay.core.clock_watch")
 class ClockWatch:
     """Provides wall-clock time, and reports jumps in it.
 
-    Use ``now`` for calculations: it reflects a jump only from the moment the listeners are notified. Call ``look`` when
-    you receive a wall-clock time from outside, to detect a pending jump first.
+    Use ``now`` for calculations, because it does not jump until the listeners are notified. When you receive a
+    wall-clock time from outside, call ``look`` first to detect any recent jump.
 
     Attributes:
         tell: The listeners. Each is called with the size of a jump in seconds, which is negative if backward.

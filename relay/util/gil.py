@@ -1,4 +1,7 @@
-"""Tunes how often threads exchange the GIL. This is process-wide, so an embedded node leaves it to its application."""
+"""Tunes how often threads exchange the GIL.
+
+The setting affects the whole process, so a node that is embedded in another application does not change it.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ _DOTTED: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
 
 
 def redact(text: str) -> str:
-    """Mask JSON Web Tokens, API keys, credentials in URLs, and JSON members that are named like a secret."""
+    """Mask JSON Web Tokens, API keys, credentials in URLs, and JSON values whose key suggests a secret."""
     for pattern, mask in _AFTER_PREFIX:
         text = pattern.sub(rf"\1{mask}", text)
     return _DOTTED.sub(lambda found: MASK if found[1] else found[0], text)
@@ -36,5 +36,5 @@ def redact_bytes(data: bytes) -> bytes:
 
 
 def is_secret_name(name: str) -> bool:
-    """Return whether a free-form option, such as ``sasl.password``, is named like a secret."""
+    """Return whether the name of a free-form option suggests that it holds a secret, as ``sasl.password`` does."""
     return _SECRET_NAME.search(name) is not None

@@ -20,7 +20,10 @@ from typing import Final, TypeVar
 NUMBER_MAX: Final = 0xFFFF_FFFF
 """Request numbers are 32 bits on the wire. They start at 1, because 0 means that no answer is wanted."""
 NEVER: Final = math.inf
-"""The deadline of a request that waits until it is answered, is cancelled or loses its node."""
+"""The deadline of a request that never expires.
+
+Such a request ends only when it is answered or cancelled, or when its node is lost.
+"""
 
 
 class TrackedRequest:
@@ -66,7 +69,7 @@ class RequestTable(dict[int, Request]):
     def next_number(self) -> int:
         """Return a number that no pending request has.
 
-        Store the request under it only once it has been encoded, so that an encoding error leaves nothing behind.
+        Encode the request before you store it under this number, so that an encoding error leaves nothing in the table.
         """
         number = self._last_number % NUMBER_MAX + 1
         while number in self:
@@ -75,7 +78,7 @@ class RequestTable(dict[int, Request]):
         return number
 
     def pop_lost(self, node: int) -> Iterator[Request]:
-        """Remove and yield the requests that end because ``node`` is lost. It may have executed them."""
+        """Remove and yield the requests that fail because ``node`` is lost. The node may already have executed them."""
         return self._pop_where(lambda request: request.lose_node(node))
 
     def pop_expired(self, now: float) -> Iterator[Request]:

@@ -19,7 +19,8 @@ class TokenBucket:
         self._at = now
 
     def take(self, amount: float, now: float) -> float:
-        """Remove ``amount`` tokens. Return the seconds until the debt is repaid, or 0.0 if there is none."""
+        """Remove ``amount`` tokens, and return the seconds until the balance is no longer negative (0.0 if it is not).
+        """
         tokens = min(self.depth, self._tokens + (now - self._at) * self.rate) - amount
         self._tokens = tokens
         self._at = now

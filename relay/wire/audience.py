@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import msgspec
 
 SESSION: Final = 1
-"""Match on ``number_of`` the session ID."""
+"""Match on the session ID, converted to an integer by ``number_of``."""
 USER: Final = 2
 """Match on the user name."""
 KNOWN: Final = 3
@@ -45,14 +45,20 @@ _COMMON: Final = {"user": True, "anonymous": False}
 
 
 class AudienceList(msgspec.Struct, array_like=True, frozen=True):
-    """An allow list (``wanted`` is True) or deny list of ``values`` for the session attribute ``what``."""
+    """An allow list or deny list for one attribute of a session.
+
+    ``what`` selects the attribute, and ``values`` are the listed values. It is an allow list if ``wanted`` is True.
+    """
 
     what: int
     wanted: bool
     values: frozenset[int | str | bool]
 
     def has(self, session: Subscriber) -> bool:
-        """Return whether ``session`` passes. An unknown attribute, sent by a newer node, matches no session."""
+        """Return whether ``session`` passes this list.
+
+        If the list came from a newer node and names an unknown attribute, no session passes.
+        """
         match self.what:
             case 1:
                 return (number_of(session.id) in self.values) is self.wanted

@@ -172,7 +172,7 @@ _WRITERS: Final = {number: _field_writer(number, type_) for number, (_, type_) i
 
 
 _epoch: Final = lru_cache(maxsize=256)(_WRITERS[kinds.EPOCH])
-"""Cached, because all events of a channel and the replies to their publishers share one epoch."""
+"""Cached, because the same epoch (history ID) recurs in all of a channel's events and publish replies."""
 _offset: Final = _WRITERS[kinds.OFFSET]
 
 
@@ -217,7 +217,10 @@ def _read_fields(data: bytes, at: int, end: int) -> Fields:
 
 
 def write_fields(fields: Fields, stamped: bool = False) -> bytes:
-    """Encode a field section, omitting ``from_…`` if ``stamped``. Raises ``BadBody`` for an invalid value."""
+    """Encode a field section. Raises ``BadBody`` for an invalid value.
+
+    If ``stamped`` is true, the ``from_…`` fields are omitted, because the server supplies the sender's identity.
+    """
     parts = []
     try:
         for number, value in fields.items():
@@ -242,7 +245,7 @@ def stamp(sender: Sender) -> bytes:
 
 
 def _section(fields: Fields | None, sender: Sender | None) -> bytes:
-    """Encode a message's field section, including the sender's stamp."""
+    """Encode a message's field section, including the ``from_…`` fields that identify its sender."""
     section = b"" if sender is None else sender.binary
     if not fields:
         return section
@@ -372,9 +375,10 @@ def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message
 
 
 def is_loose_frame(frame: bytes) -> bool:
-    """Compute ``is_loose(decode_frame(frame))`` from the header alone, in 0.2 us instead of 1.5.
+    """Return whether an encoded frame may be sent unreliably, outside the session's ordered stream.
 
-    The result is unspecified for an invalid frame.
+    This equals ``is_loose(decode_frame(frame))``, but reads only the header, which takes 0.2 us instead of 1.5 us. The
+    result is unspecified for an invalid frame.
     """
     if len(frame) < HEADER_BYTES:
         return False
@@ -425,7 +429,10 @@ class BinaryDecoder:
         return messages
 
     def joined(self, data: bytes) -> bytes:
-        """Append ``data`` to the buffer, then drain and return the buffer. Return b"" if more bytes are needed."""
+        """Append ``data`` to the buffer. If enough bytes have now arrived, empty the buffer and return its contents.
+
+        Otherwise, return b"".
+        """
         self.held += data
         if len(self.held) < self._need:
             return b""

@@ -43,8 +43,10 @@ def encode_body(value: Any, codec: int) -> bytes:
 def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
     """Decode ``body`` as ``type``, which may be any type that msgspec supports.
 
-    The raw codec yields bytes, text a string, json and msgpack the encoded value, and wamp a dictionary of args and
-    kwargs. Raises ``BadBody`` if the body is malformed, does not match ``type``, or has an unsupported codec.
+    The ``raw`` codec yields bytes, and ``text`` yields a string. ``json`` and ``msgpack`` yield the value that was
+    encoded. ``wamp`` yields a dictionary of args and kwargs.
+
+    Raises ``BadBody`` if the body is malformed, does not match ``type``, or has an unsupported codec.
     """
     try:
         if codec in (kinds.JSON, kinds.WAMP):
@@ -61,7 +63,10 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
 
 
 def body_of(value: Any) -> tuple[bytes, int]:
-    """Encode bytes as raw, a string as text and anything else as JSON. Return the body and the codec."""
+    """Encode ``value``, choosing the codec from its type. Return the body and the codec.
+
+    Bytes use the ``raw`` codec, strings use ``text``, and anything else uses ``json``.
+    """
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), kinds.RAW
     if isinstance(value, str):

@@ -22,8 +22,10 @@ GRPC: Final = 6  # a length-prefixed gRPC message
 DISCLOSE: Final = "wamp.disclose"
 """Metadata key that discloses the sender to WAMP clients. The node sets its value to the sender's role."""
 OTHER_POLICY: Final = "share it by the policy"
-"""Identifies the ``Conflict`` raised when a procedure's providers use another policy. Some dialects have their own
-error for it.
+"""Identifies the ``Conflict`` raised when a provider registers a procedure with a different sharing policy than its
+existing providers.
+
+Some dialects have their own error for this case.
 """
 ALL_BUSY: Final = "all providers answer as many calls as they take at a time"
 """Identifies the ``LimitExceeded`` raised when every provider is at its concurrency limit."""

@@ -1,6 +1,7 @@
-"""The application's view of messages: builds them from values and keywords, and exposes received ones as ``Event``.
+"""The application's view of messages.
 
-Both the clients and in-process applications use this module.
+This module builds outgoing messages from values and keyword arguments, and presents received ones as ``Event`` objects.
+Both the clients and in-process applications use it.
 """
 
 from __future__ import annotations

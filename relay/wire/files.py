@@ -29,10 +29,13 @@ CHUNK_BYTES: Final = 1_048_576
 HASH_BYTES: Final = 32
 PIECE_BYTES: Final = 262_144
 WINDOW_BYTES: Final = 3 * PIECE_BYTES
-"""Bytes in flight through a node, which by default buffers 1 MiB per receiver."""
+"""The number of bytes that may be in flight when a transfer passes through a node.
+
+By default, a node buffers 1 MiB per receiver.
+"""
 SIZE_MAX: Final = 2**40
 NAME_BYTES_MAX: Final = 200
-"""Leaves space for the suffix of a partial file."""
+"""The maximum length of a file name. It leaves space for the suffix that marks a partial file."""
 HASHES_MAX: Final = 4096
 """The maximum number of chunk hashes in one reply from the store."""
 HEAD: Final = Struct(f"!8sII{HASH_BYTES}s")
@@ -48,7 +51,8 @@ Transfer = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """Offers a file for transfer.
 
-    For uploads to the store, ``to`` names the recipient and ``keep_s`` the retention time (0 for the node's own).
+    For uploads to a node's store, ``to`` names the recipient, and ``keep_s`` is how long to keep the file. A ``keep_s``
+    of 0 selects the node's default.
     """
 
     name: str
@@ -122,7 +126,10 @@ def read_piece(body: bytes) -> ChunkPart:
 
 
 def check_file_name(name: str) -> None:
-    """Raise ``BadName`` unless ``name`` is a safe file name on every platform and cannot disguise itself on screen."""
+    """Raise ``BadName`` unless ``name`` is a safe file name.
+
+    A safe name is valid on every platform, and has no characters that could make it look like a different name.
+    """
     if "/" in name or "\\" in name or ":" in name or name in ("", ".."):
         why = "it must not contain a directory, a drive or `..`"
     elif name.startswith((".", "-", " ")) or name.endswith((".", " ")):

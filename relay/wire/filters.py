@@ -127,7 +127,10 @@ _by_number: Final[dict[int, Filter]] = {each.number: each for each in _own}
 
 
 def register(filter_: Filter) -> None:
-    """Register a custom filter. Raises ``ValueError`` if its number is not in 64-127 or its number or name is taken."""
+    """Register a custom filter.
+
+    Raises ``ValueError`` if its number is outside 64-127, or if its number or name is already in use.
+    """
     if filter_.number not in APPLICATION_NUMBERS:
         raise ValueError(f"filter {filter_.name}: number {filter_.number} is not in 64-127")
     if filter_.number in _by_number or any(filter_.name == each.name for each in _by_number.values()):
@@ -169,8 +172,8 @@ def wrap(body: bytes, numbers: Iterable[int]) -> bytes:
 def unwrap(body: bytes, numbers: Iterable[int], ratio_max: int, bytes_max: int) -> bytes:
     """Undo the filters ``numbers``, listed outermost first.
 
-    Raises ``FilterError`` if a filter is unknown, a check fails, or any step would produce more than ``bytes_max``
-    bytes or more than ``ratio_max`` times the size of ``body``.
+    Raises ``FilterError`` if a filter is unknown, a check fails, or the output of any step is too large. The limits are
+    ``bytes_max`` bytes and ``ratio_max`` times the size of ``body``.
     """
     bytes_max = min(bytes_max, len(body) * ratio_max)
     for each in _chosen(numbers):

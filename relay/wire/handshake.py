@@ -59,7 +59,9 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Login(Hello, frozen=True, omit_defaults=True):
-    """The hello that a protocol adapter (``relay.dialects.base``) builds, with options that native clients cannot set.
+    """A hello with extra options that native clients cannot set.
+
+    Protocol adapters (``relay.dialects.base``) build it on behalf of their clients.
 
     Attributes:
         go_on: Take over an existing session of the same user and device instead of replacing it.
@@ -120,7 +122,10 @@ class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of a bind request: a token, a user name (which requires permission), or neither to unbind."""
+    """The body of a bind request, which sets the session's user.
+
+    It holds a token or a user name. Binding by name requires permission. With neither, the session is unbound.
+    """
 
     token: str = ""
     user: str = ""

@@ -158,12 +158,12 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def origin_prefix(self) -> str:
-        """MARK: the session ID prefix of the node that the session is leaving."""
+        """MARK: identifies the node that the session is leaving, by the prefix of that node's session IDs."""
         return self.text
 
     @property
     def linked_nodes(self) -> str:
-        """MARKED: the new node's report of its links. See ``OutgoingMigration.marked``."""
+        """MARKED: the nodes that the session's new node is linked to. See ``OutgoingMigration.marked``."""
         return self.text
 
 
@@ -206,9 +206,9 @@ class NodeInfo(NamedTuple):
     """Describes a peer node.
 
     Attributes:
-        bit: The node's bit in routing bitmasks, or 0 if it is unreachable.
-        knows: The feature flags that its version supports.
-        unlisted: Whether its members of locally watched channels are being fetched again.
+        bit: The bit that stands for this node in bitmasks of nodes, or 0 if the node is unreachable.
+        knows: The feature flags that the node's version supports.
+        unlisted: Whether the node's presence lists are being fetched again, for the channels that are watched locally.
     """
 
     node: int
@@ -218,12 +218,12 @@ class NodeInfo(NamedTuple):
 
 
 class MessageOrigin:
-    """The context of the fan-out message that is currently being handled.
+    """The context of the message that is currently being delivered to subscribers.
 
     Attributes:
-        node: The sending node, as a one-bit node mask, or 0 if there is none.
-        when_stored: Set during a reactor iteration that changed persistent sessions. It schedules a function to
-            run once those changes are durable.
+        node: A bitmask with only the sending node's bit set, or 0 if there is no such node.
+        when_stored: Set if the current reactor iteration has changed persistent sessions. Pass it a function to run
+            once those changes are durable.
     """
 
     __slots__ = ("node", "when_stored")
@@ -242,16 +242,17 @@ LEFT: Final = 5
 
 
 class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
-    """Accompanies a message to the node that leads a queue.
+    """Describes a queue request that is forwarded to the queue's leader node. It is sent along with the message.
 
     Attributes:
-        what: ``FRAME`` for a session's frame. The other values report that the session disconnected, resumed,
-            was cut off, ended, or left the queue named in the message.
+        what: ``FRAME`` if the message is a frame from a session. The other values report that the session
+            disconnected, resumed, was cut off, ended, or left the queue named in the message.
         queue: The queue's stored name.
         key: The idempotency key of an enqueue, remembered for at least ``key_s`` seconds.
-        held: The messages that a consumer still holds from a previous leader.
+        held: The messages that a previous leader delivered to the consumer, and that the consumer still holds.
         away: Whether the consumer's session is disconnected and waiting to be resumed.
-        anew: Whether ``held`` is complete. The consumer's node then forwards no messages until the reply.
+        anew: Whether ``held`` is the complete list. If so, the consumer's node forwards no further messages until it
+            receives the reply.
     """
 
     what: int = FRAME
@@ -292,8 +293,8 @@ class PresenceQuery(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         what: ``MEMBERS`` lists channel ``name`` and returns ``Members``, without the list if ``limit`` is 0.
             ``PRESENCE`` looks up user ``name`` and returns ``UserPresence``.
-        watch: Whether join and leave events will follow. The result must then include every member that was
-            reported as joined and not as left, even on a node that is currently unreachable.
+        watch: Whether join and leave events will follow. If so, the result must agree with the events sent so far: it
+            includes every member that has joined and not left, even if the member's node is currently unreachable.
     """
 
     what: str

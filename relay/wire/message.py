@@ -69,10 +69,10 @@ class Message(msgspec.Struct, gc=False):
 
 
 def counted(message: Message, apart: int) -> Message:
-    """Return ``message`` without the flags in ``apart``, which would send it out of band.
+    """Return ``message`` with the flags in ``apart`` cleared, so that it is not sent out of band.
 
-    The result travels on the session's ordered stream, and is counted for resuming. Messages that are resent after a
-    resume or returned from history need this to stay in order.
+    The result travels on the session's ordered stream, and counts towards the position from which a session resumes.
+    This keeps messages in order when they are resent after a resume or returned from history.
     """
     if not is_loose(message, apart):
         return message
@@ -80,21 +80,26 @@ def counted(message: Message, apart: int) -> Message:
 
 
 def place_of(message: Message) -> str:
-    """Return the key under which a newer message replaces ``message``: its kind, name and conflation key.
+    """Return a key made of the message's kind, name and conflation key.
 
-    Names cannot contain control characters, so the key is unambiguous.
+    A newer message with the same key replaces this one. Names cannot contain control characters, so the key is
+    unambiguous.
     """
     return f"{message.kind} {message.name}\n{message.get(CONFLATION_KEY, '')}"
 
 
 def latest_key(message: Message) -> str | None:
-    """Return the key under which only the newest out-of-band message is delivered, or None to deliver all."""
+    """Return the message's ``place_of`` key if it has the ``LATEST`` flag, or else None.
+
+    Of the out-of-band messages with the same key, only the newest is delivered.
+    """
     return place_of(message) if message.flags & LATEST else None
 
 
 def is_loose(message: Message, apart: int = UNRELIABLE) -> bool:
-    """Return whether ``message`` travels out of band, and so is not counted as a session frame.
+    """Return whether ``message`` travels out of band, that is, outside the session's ordered stream.
 
-    ``apart`` holds the flags that the transport sends out of band: ``UNRELIABLE`` for a lossy transport.
+    Such a message does not count towards the position from which a session resumes. ``apart`` holds the flags that make
+    this transport send a message out of band. For a lossy transport, that is ``UNRELIABLE``.
     """
     return bool(message.flags & apart) and not message.seq and message.kind >= SESSION_KIND_MIN

@@ -20,7 +20,10 @@ T = TypeVar("T")
 
 
 class _Node(Generic[T]):
-    """A trie node. It holds the names directly below its prefix or, at ``DEPTH``, all names below it."""
+    """A trie node, which holds the names that have one more segment than its prefix.
+
+    A node at the maximum depth, ``DEPTH``, holds all names that start with its prefix.
+    """
 
     __slots__ = ("below", "values")
 

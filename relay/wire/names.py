@@ -112,7 +112,10 @@ _NO_WILDCARDS: Final[Mapping[str, str]] = {}
 
 
 def to_segment(text: str) -> str:
-    """Escape ``text`` reversibly as one literal segment. A leading ``$`` is not escaped, so it must not come first."""
+    """Escape ``text`` reversibly as one literal segment of a name.
+
+    A leading ``$`` is not escaped, so do not use the result as the first segment.
+    """
     return _ESCAPED.sub(_written, text)
 
 
@@ -174,12 +177,14 @@ class _Node(Generic[T]):
     """A trie node for the patterns that share a prefix.
 
     Attributes:
-        segments: The edge from the parent, whose ``following`` is keyed by the first segment.
+        segments: The segments on the edge from the parent to this node.
+        following: The child nodes, each keyed by the first of its ``segments``.
         depth: The number of segments from the root.
         ending: Values of patterns that end here.
         deep: Values of patterns that end here with ``**``.
-        pick: Extracts from a name the segments at the edge's remaining literal positions, so that they can be
-            compared with ``wanted`` in one step. None if there are no such positions.
+        wanted: The literal (non-wildcard) segments of the edge, other than its first segment.
+        pick: Extracts the corresponding segments from a name, so that they can be compared with ``wanted`` in one
+            step. None if there is nothing to compare.
     """
 
     __slots__ = ("deep", "depth", "ending", "following", "pick", "segments", "wanted")
@@ -210,10 +215,12 @@ class _Node(Generic[T]):
 class PatternTable(Generic[T]):
     """Stores hashable values under patterns, and finds those whose pattern matches a name.
 
-    This is a compressed trie: every node except the root has values or at least two children, so a pattern of any
-    length adds at most two nodes. The cost of ``match`` depends only on the patterns that match a prefix of the name.
-    Each node is visited at most once, which bounds it at two steps per pattern. (An uncompressed trie would be walked
-    to the end of the name below each of the 2^n prefixes made of ``a`` and ``*``.)
+    This is a compressed trie: every node except the root has values or at least two children. A pattern of any length
+    therefore adds at most two nodes. ``match`` visits each node at most once, so it takes at most two steps for each
+    pattern that matches a prefix of the name.
+
+    Without compression, patterns that begin with every combination of ``a`` and ``*`` would be costly. Each of the 2^n
+    combinations would be followed, one segment at a time, to the end of the name.
 
     Results for up to ``names_max`` names are cached until the table changes. ``len`` returns the number of (pattern,
     value) pairs.

@@ -147,7 +147,10 @@ def _comment(about: str, indent: str) -> Iterator[str]:
 
 
 class GeneratedClasses:
-    """The message classes generated for some files, indexed by unqualified name, and their reflection data."""
+    """Holds the message classes generated from some ``.proto`` files, and the data for gRPC reflection.
+
+    The classes are indexed by unqualified name.
+    """
 
     def __init__(self, *files: File) -> None:
         from google.protobuf import descriptor_pool, message_factory

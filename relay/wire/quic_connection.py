@@ -52,14 +52,19 @@ DATAGRAM_OVERHEAD_BYTES: Final = 64
 """The maximum packet overhead around a DATAGRAM payload: header, tag, frame type and length, and an ACK."""
 
 _SILENT: Final = logging.Logger("quic")
-"""aioquic logs a warning for every protocol violation, which would let any peer flood the log.
+"""A logger that discards aioquic's messages.
+
+aioquic logs a warning for every protocol violation, which would let any peer flood the log.
 ``BoundedConnection.outcome`` reports the reason instead.
 """
 _SILENT.disabled = True
 
 
 class _Pacer(QuicPacketPacer):
-    """A pacer that lets the token bucket go negative by ``PACER_GRAIN_S``, then waits until it is back at zero."""
+    """A pacer that avoids very short waits.
+
+    It lets the token bucket run up a debt of ``PACER_GRAIN_S`` seconds, and then waits until the debt is repaid.
+    """
 
     def next_send_time(self, now: float) -> float:
         if self.packet_time is not None:
@@ -196,7 +201,10 @@ class BoundedConnection(QuicConnection):
 
     @property
     def shown(self) -> tuple[Any, list[Any]]:
-        """The peer's certificate (or None) and chain. The peer holds the key, but the chain is not verified."""
+        """The peer's certificate (or None) and its chain.
+
+        The peer has proved that it holds the certificate's private key, but the chain has not been verified.
+        """
         return self.tls._peer_certificate, self.tls._peer_certificate_chain
 
     # --- aioquic overrides ------------------------------------------------------------------------------------------

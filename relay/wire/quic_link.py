@@ -59,7 +59,8 @@ class Sink(Protocol):
         """Handle the end of the connection or of the session stream."""
 
     def named(self, connection_id: bytes, yes: bool) -> None:
-        """Handle a local connection ID being issued (``yes``) or retired."""
+        """Handle a change to the local connection IDs: ``connection_id`` was issued if ``yes``, and otherwise retired.
+        """
 
 
 class QuicLink:
@@ -148,8 +149,9 @@ class QuicLink:
             self.connection.send_stream_data(SESSION_STREAM, data)
 
     def send_apart(self, frame: bytes, key: str | None) -> None:
-        """Send a length-prefixed frame out of band. An unreliable frame supersedes earlier frames with the same
-        ``key``.
+        """Send a length-prefixed frame out of band.
+
+        An unreliable frame supersedes earlier frames with the same ``key``.
         """
         connection = self.connection
         if connection.over:
@@ -177,7 +179,7 @@ class QuicLink:
             self.connection.send_stream_data(SESSION_STREAM, b"", end_stream=True)
 
     def close(self, code: int = NO_ERROR, reason: str = "") -> None:
-        """Close the connection with the next datagrams."""
+        """Close the connection. The peer is notified in the next datagrams that are sent."""
         self.connection.close(error_code=code, reason_phrase=reason)
 
     def fail(self, reason: str) -> None:
@@ -189,7 +191,8 @@ class QuicLink:
 def first_frame_bytes(data: bytes) -> int:
     """Return the size of the first frame or line of a session stream, including the preface.
 
-    Return 0 if it is not known yet, or for other protocols, which may not send early data.
+    Return 0 if the size is not known yet. Also return 0 if the stream is not relay's own protocol, because other
+    protocols are not allowed to send early (0-RTT) data.
     """
     if data[:1] == kinds.PREFACE[:1]:
         start = len(kinds.PREFACE)

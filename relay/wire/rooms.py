@@ -37,7 +37,10 @@ UNFINISHED_MAX: Final = 8
 """The number of incomplete bodies for which a client buffers pieces."""
 
 UNCONFIRMED_MAX: Final = 64
-"""The number of snapshots that a room remembers per client. A client that confirms none gets the full state again."""
+"""The number of unconfirmed state snapshots that a room remembers per client.
+
+A client that confirms none of them is sent the full state again.
+"""
 
 State = dict[str, Any]
 Name = Annotated[str, Meta(max_length=255)]
@@ -67,7 +70,10 @@ class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
 
 
 class Seat(msgspec.Struct, frozen=True):
-    """A member's seat in a room. ``key`` reclaims it from another session; ``code`` admits others to a private room."""
+    """A member's seat in a room.
+
+    The member can use ``key`` to reclaim the seat from a new session. ``code`` lets other clients join a private room.
+    """
 
     room: str
     member: str
@@ -90,7 +96,11 @@ class RoomListing(msgspec.Struct, frozen=True):
 
 
 class Input(msgspec.Struct, omit_defaults=True):
-    """A client's input. ``tick`` is the newest state it has. ``seq`` numbers the inputs, and is 0 if there is none."""
+    """A client's input to a room.
+
+    ``tick`` identifies the newest state that the client has. ``seq`` numbers the inputs, and is 0 if the message
+    carries no input.
+    """
 
     room: Name
     tick: Number = 0
@@ -99,9 +109,10 @@ class Input(msgspec.Struct, omit_defaults=True):
 
 
 class StateUpdate(msgspec.Struct, omit_defaults=True):
-    """The room's state at ``tick``: complete or, if ``base`` is set, a delta from that tick.
+    """The room's state at ``tick``.
 
-    ``time`` is the room's clock in seconds. ``input`` is the ``seq`` of the member's last processed input.
+    If ``base`` is set, the update is a delta from the state at that tick. Otherwise it is the complete state. ``time``
+    is the room's clock in seconds. ``input`` is the ``seq`` of the member's last processed input.
     """
 
     room: str
@@ -165,7 +176,10 @@ def pieces(body: bytes, picture: bool, size: int) -> Iterator[bytes]:
 
 
 class Reassembler:
-    """Reassembles ``$room.piece`` pushes in any order. Pieces from repeated sends of one body are combined."""
+    """Reassembles a body from ``$room.piece`` pushes, which may arrive in any order.
+
+    If the same body is sent several times, pieces from the different attempts are combined.
+    """
 
     def __init__(self) -> None:
         self._pictures: dict[tuple[int, int], dict[int, bytes]] = {}

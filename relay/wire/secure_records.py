@@ -32,7 +32,10 @@ REKEY_RECORDS: Final = 2**32
 REKEY_S: Final = 3600.0
 """The maximum lifetime of a key. The I/O layer enforces it by calling ``rekey``."""
 REPLAY_WINDOW: Final = 1024
-"""How far behind the newest number a datagram is still accepted. Long paths reorder UDP by a few hundred packets."""
+"""How many numbers a datagram may lag behind the newest one and still be accepted.
+
+Long network paths can reorder UDP by a few hundred packets.
+"""
 
 _CONTROL: Final = 0x8000
 _REKEY: Final = b"\x01"
@@ -92,7 +95,7 @@ class StreamSealer:
         return head + sealed
 
     def end(self) -> bytes:
-        """Return the final record, whose absence lets the receiver detect truncation."""
+        """Return the final record. A receiver that does not get it knows that the stream was truncated."""
         rekeyed = self.rekey() if self._number >= self.records_max - 1 else b""
         return rekeyed + b"".join(self._sealed(_END, _CONTROL))
 

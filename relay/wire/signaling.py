@@ -1,5 +1,7 @@
-"""The signaling messages that set up a peer-to-peer call between two clients. See ``docs/guides/peer-to-peer.md``,
-"Signaling"."""
+"""The signaling messages that set up a peer-to-peer call between two clients.
+
+See ``docs/guides/peer-to-peer.md``, "Signaling".
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,10 @@ class CallAccepted(msgspec.Struct, omit_defaults=True):
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """The reply to ``$turn.credentials``. It is an ``RTCIceServer`` whose ``urls`` omit the host, which is the node."""
+    """The reply to ``$turn.credentials``, in the form of an ``RTCIceServer``.
+
+    Its ``urls`` omit the host, because the TURN server is the node itself.
+    """
 
     urls: tuple[str, ...]
     username: str

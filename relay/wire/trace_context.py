@@ -24,7 +24,10 @@ SAMPLED: Final = 0x01
 INVALID_VERSION: Final = "ff"
 STATE_MEMBERS_MAX: Final = 32
 STATE_LETTERS_MAX: Final = 512
-"""The length that every implementation must propagate. Longer values lose their last members."""
+"""The ``tracestate`` length that every implementation must propagate.
+
+Longer values are shortened by dropping entries from the end.
+"""
 
 _PARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.DOTALL)
 _MEMBER: Final = re.compile(
@@ -92,7 +95,7 @@ def fields_of_headers(parent: bytes, state: bytes) -> Fields:
 
 
 def continued(fields: Fields | None, cause: Fields | None) -> Fields | None:
-    """Return ``fields`` with the trace context of ``cause`` added, unless they already have their own."""
+    """Return ``fields`` with the trace context of ``cause`` added. If ``fields`` already has one, it is kept."""
     if not cause or kinds.TRACEPARENT not in cause or (fields and kinds.TRACEPARENT in fields):
         return fields
     trace: Fields = {number: cause[number] for number in (kinds.TRACEPARENT, kinds.TRACESTATE) if number in cause}

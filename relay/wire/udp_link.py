@@ -58,9 +58,15 @@ STREAMS_MAX: Final = 1024
 """The number of ``latest`` streams to track. The oldest stream is evicted first."""
 TOKEN_BYTES: Final = 8
 TRIES_MIN: Final = 3
-"""The minimum number of transmissions before giving up, since a busy process may not have read the replies yet."""
+"""The minimum number of times a frame is sent before the peer is considered gone.
+
+Elapsed time alone is not enough, because a busy process may not have read the replies yet.
+"""
 FRAME_PATIENCE: Final = 6
-"""While the peer is responsive, a frame may stay unacknowledged for this multiple of the silence timeout."""
+"""Limits how long a frame may stay unacknowledged while other packets still arrive from the peer.
+
+The limit is the silence timeout multiplied by this number.
+"""
 TIMER_SLACK_S: Final = 0.0005
 """Timers within this margin count as due, to allow for clock rounding."""
 
@@ -319,9 +325,10 @@ class UdpLink:
         return []
 
     def acknowledged(self, content: bytes, now: float) -> tuple[int, int, int]:
-        """Process only the acknowledgements in ``content``, and return its number, kind and place.
+        """Process only the acknowledgements in a packet's payload, ``content``.
 
-        Raises ``RemoteProtocolError`` if the payload is invalid.
+        Return the ``number``, ``kind`` and ``place`` fields of its header. Raises ``RemoteProtocolError`` if the
+        payload is invalid.
         """
         if len(content) < CONTENT_BYTES:
             raise RemoteProtocolError("a packet that is cut off")
@@ -438,8 +445,8 @@ class UdpLink:
 def is_lost(link: UdpLink, now: float, silence_s: float) -> bool:
     """Return whether the peer should be considered gone.
 
-    That is the case if frames are unacknowledged and it has been silent for ``silence_s``, or if it is responsive but
-    has left a frame unacknowledged for ``FRAME_PATIENCE`` times as long.
+    The peer is gone if it has been silent for ``silence_s`` while frames are unacknowledged. A peer that keeps sending
+    is gone if it leaves a frame unacknowledged for ``FRAME_PATIENCE`` times ``silence_s``.
     """
     oldest = _oldest(link)
     if oldest is None or oldest.tries < TRIES_MIN:

@@ -109,10 +109,10 @@ def decode_accept(data: bytes) -> Accept:
 
 
 class Cookies:
-    """Issues and verifies cookies, which show that a client can receive at its address without any server state.
+    """Issues and verifies cookies, which prove that a client can receive datagrams at its address.
 
-    ``secret`` is 32 random bytes per process. ``address`` is any byte string that identifies the sender, and ``now`` is
-    monotonic time in seconds.
+    The server needs no per-client state to verify one. ``secret`` is 32 random bytes per process. ``address`` is any
+    byte string that identifies the sender, and ``now`` is monotonic time in seconds.
     """
 
     __slots__ = ("_secret",)

@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 EARLIER_MAX: Final = 8
-"""The number of earlier transmissions to remember per frame, since they may be delayed rather than lost."""
+"""The number of earlier transmissions to remember per frame.
+
+They may still be acknowledged, if they were delayed rather than lost.
+"""
 
 
 class InflightFrame:
@@ -66,9 +69,9 @@ class RetransmitHistory:
         self.window = 0.0
 
     def arrived(self, ack: int, acks: int) -> list[tuple[InflightFrame, float]]:
-        """Remove and return the frames whose earlier packet is now acknowledged, each with that packet's send time.
+        """Find the retransmitted frames for which an earlier packet has now been acknowledged.
 
-        Bit n of ``acks`` represents packet ``ack - n``.
+        Remove them, and return each with the send time of that packet. Bit n of ``acks`` represents packet ``ack - n``.
         """
         found = []
         while acks:

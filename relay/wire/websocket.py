@@ -258,7 +258,7 @@ class WebSocketMachine:
             raise RemoteProtocolError("unexpected continuation frame, or a new message before the previous one ended")
 
     def _long_length(self, data: bytes, at: int, form: int) -> int:
-        """Read an extended payload length of two bytes (``form`` 126) or eight (127)."""
+        """Read an extended payload length. It has two bytes if ``form`` is 126, and eight if ``form`` is 127."""
         length: int
         if form == 126:
             (length,) = _U16.unpack_from(data, at)

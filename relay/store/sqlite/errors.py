@@ -27,7 +27,7 @@ PROBE_SUFFIX: Final = ".room"
 PROBE_BYTES: Final = 65_536
 """The size of the test write that checks for a full disk.
 
-It is more than SQLite writes at once. If the test write fails, SQLite's own write had little or no space either.
+This is more than SQLite writes at once, so a failed test write shows that SQLite had little or no space either.
 """
 PERHAPS_FULL: Final = (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
 
@@ -53,7 +53,7 @@ def is_busy(error: BaseException) -> bool:
 
 
 def is_interrupted(error: BaseException) -> bool:
-    """Return whether a read was interrupted because the WAL grew too large."""
+    """Return whether ``error`` means that a read was aborted because SQLite's write-ahead log (WAL) grew too large."""
     return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_INTERRUPT
 
 
@@ -66,7 +66,10 @@ def left_in_log(error: sqlite3.Error) -> bool:
 
 
 def can_grow(path: str) -> bool:
-    """Return whether a probe file next to ``path`` can grow beyond the size of the store's largest file."""
+    """Return whether the store's files have room to grow.
+
+    The test writes to a temporary file next to ``path``, at an offset beyond the size of the store's largest file.
+    """
     sizes = [os.stat(each).st_size for each in (path, f"{path}-wal") if os.path.exists(each)]
     probe = path + PROBE_SUFFIX
     try:

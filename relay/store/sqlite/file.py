@@ -51,7 +51,10 @@ class StoreFile:
         self._lock: File | None = None
         self.marks = RollbackMarkers(path)
         self.doubt = ""
-        """Why the file appears to have been replaced or rolled back, or "". If set, all epochs have been reset."""
+        """The reason to suspect that the file was replaced or rolled back, or "".
+
+        If it is set, every channel has been given a new epoch (the ID of its history).
+        """
 
     def open(self) -> sqlite3.Connection:
         """Open or create the file and return the writer's connection. Raises ``ConfigError``."""
@@ -165,8 +168,9 @@ class StoreFile:
 def _checkpoint_wal(connection: sqlite3.Connection, path: str) -> bool:
     """Checkpoint and sync the previous run's WAL before serving any data. Return whether that completed.
 
-    A killed process leaves commits that exist only in the page cache, and after a failed sync a second sync may report
-    success without writing them. The checkpoint writes them again, to a different location.
+    A killed process leaves commits that exist only in the page cache. Syncing them is not enough: if an earlier sync
+    failed, the next may report success without writing anything. The checkpoint writes the commits again, to the main
+    file.
     """
     try:
         busy: int = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]

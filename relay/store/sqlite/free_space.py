@@ -13,11 +13,14 @@ from typing import Final
 
 RESERVE_BYTES: Final = 4_194_304
 RESERVE_SHARE: Final = 20
-"""SQLite may exceed the limit by ``RESERVE_BYTES`` plus this fraction (1/n), for operations that free space."""
+"""SQLite's hard limit exceeds the configured limit by ``RESERVE_BYTES`` plus the limit divided by this number.
+
+The reserve is for operations that free space.
+"""
 MEASURE_EVERY: Final = 64
 """Number of transactions between measurements."""
 NEAR_BYTES: Final = 16_777_216
-"""With less free space than this, every transaction measures it."""
+"""Below this many free bytes, the free space is measured in every transaction."""
 
 
 class FreeSpace:
@@ -53,7 +56,7 @@ class FreeSpace:
         self._transactions = 0
 
     def begin(self, refusing: str = "") -> None:
-        """Start a transaction. A non-empty ``refusing`` is the reason for rejecting all new data in it."""
+        """Start a transaction. If ``refusing`` is not empty, reject all new data with that error message."""
         self.refusing = refusing
         if refusing:
             self.bytes = 0

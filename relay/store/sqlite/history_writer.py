@@ -48,7 +48,7 @@ class ChannelWriter:
         """Channels that exceed their retention limits and need trimming."""
 
     def keys_of(self, batch: Iterable[HistoryAppend]) -> list[tuple[int, int, str]]:
-        """Return the idempotency keys in ``batch`` that need an ``IdempotencyKeys.look_up``."""
+        """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
         wanted = []
         for each in batch:
             if each.key:
@@ -106,10 +106,11 @@ class ChannelWriter:
         self, realm: str, name: str, epoch: str, last: int, publications: Iterable[HistoryAppend],
         retained: HistoryAppend | None
     ) -> None:  # fmt: skip
-        """Import a channel's publications, oldest first, with their existing offsets, and its last value.
+        """Import a channel's publications and its last value (retained message).
 
-        The channel must be new or already have this ``epoch``. Offsets that it already has are skipped, and new
-        publications continue after ``last``.
+        The publications must be ordered oldest first, and they keep their offsets. The channel must be new or already
+        have this ``epoch``. Offsets that the channel already has are skipped, and new publications continue after
+        ``last``.
         """
         channel = self._names.channel(realm, name, self._options.channels_max)
         if channel is None:
@@ -151,7 +152,7 @@ class ChannelWriter:
         self.over.clear()
 
     def _find(self, append: HistoryAppend, size: int) -> ChannelRow | None:
-        """Find or create the publication's channel. At a limit, set ``append.error`` and return None."""
+        """Find or create the publication's channel. If a limit prevents that, set ``append.error`` and return None."""
         names = self._names
         channel = names.channel(append.realm, append.channel, 0)
         if channel is not None:
@@ -166,9 +167,9 @@ class ChannelWriter:
         return None
 
     def _fits(self, channel: ChannelRow, append: HistoryAppend, size: int) -> bool:
-        """Return whether the publication fits, after trimming the older publications that it would displace.
+        """Return whether there is space for the publication. If there is not, set ``append.error``.
 
-        If it does not fit, set ``append.error``.
+        To make space, this may first trim the older publications that the new one would displace.
         """
         if append.retained:
             size = 2 * size - channel.retained_bytes  # once in the history, once as the last value

@@ -47,7 +47,7 @@ class IdempotencyKeys:
         self._count = self._connection.execute("SELECT count(*) FROM keys").fetchone()[0]
 
     def look_up(self, wanted: Sequence[tuple[int, int, str]]) -> None:
-        """Load the given (realm, owner, key) entries, so that ``find`` can see them."""
+        """Load the given (realm, owner, key) entries for ``find``. The owner identifies a channel or queue."""
         rows = [(place, *each) for place, each in enumerate(wanted)]
         numbers = [int(each) for each in _FIND.texts(self._connection, rows)]
         for index in range(0, len(numbers), 4):
@@ -86,7 +86,10 @@ class IdempotencyKeys:
             self.recount()
 
     def trim(self, rows_max: int) -> int:
-        """Delete up to ``rows_max`` keys, first expired ones and then the oldest surplus ones. Return the count."""
+        """Delete up to ``rows_max`` keys, and return how many were deleted.
+
+        Expired keys go first. If there are still too many keys, the oldest go next.
+        """
         removed = self._remove(self._age_clock.end_ms(KEYS_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
         return removed + (self._remove(_FOR_EVER_MS, surplus) if surplus > 0 else 0)

@@ -1,8 +1,10 @@
-"""Persists last values (retained messages) of channels without history in SQLite.
+"""Stores last values (retained messages) in SQLite, for channels that have no history.
 
 The core holds all last values in memory. They are written in the background and read once, when the store opens.
-Channels with history write theirs to the ``retained`` table, which this module only reads. In a cluster, last values
-arrive through the Raft log (``write``) and are read once the node has caught up (``ReplicaLastValues``).
+Channels that do have a history keep their last values in the ``retained`` table, which this module only reads.
+
+In a cluster, last values arrive through the Raft log and are stored by ``write``. ``ReplicaLastValues`` reads them once
+the node has caught up with the log.
 """
 
 from __future__ import annotations
@@ -28,8 +30,8 @@ if TYPE_CHECKING:
 _KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 5)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
 _EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
-"""Deletes expired last values. It also compares the expiry time, so that it does not delete a newer value that has
-arrived through the Raft log.
+"""Deletes expired last values. The expiry time must match too, which protects a newer value that has arrived through
+the Raft log.
 """
 _ALL: Final = (
     "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '' FROM last_values l JOIN realms r ON r.id = l.realm"
@@ -65,13 +67,19 @@ class SqliteLastValues:
 
 
 class ReplicaLastValues(SqliteLastValues):
-    """Last values in a Raft replica. ``keep`` is used only for expiry, which each node detects independently."""
+    """The last values in a Raft replica.
+
+    ``keep`` is used only to delete expired values, because each node detects expiry independently.
+    """
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load nothing, because the file may lag behind the Raft log."""
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
-        """Call ``done`` with all last values (none if the store is closed) once applied entries are written."""
+        """Call ``done`` with all last values, once the Raft entries applied so far have been written.
+
+        If the store is closed, ``done`` receives no values.
+        """
 
         def settled(_: object) -> None:
             self._store.ask(ReadOp(lambda reader: reader.last_values(_ALL), done, lambda error: ()))

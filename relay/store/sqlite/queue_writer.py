@@ -1,4 +1,4 @@
-"""Writes queue messages to SQLite, assigning message numbers in put order."""
+"""Writes queue messages to SQLite, numbering them in the order in which they were enqueued."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _WRITE: Final = BulkStatement(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}",
 
 
 def _find(table: str) -> BulkStatement:
-    """Build a query for the row ID and frame length of each requested message, or (0, 0) if it is missing."""
+    """Build a query that returns each requested message's row ID and frame length. A missing message gives (0, 0)."""
     mine = "realm = w.realm AND queue = w.queue AND generation = w.generation AND number = w.number"
     sql = (
         f"WITH w ({_KEY}) AS (VALUES {{rows}}) SELECT group_concat(ifnull("
@@ -58,10 +58,11 @@ _REVIVE: Final = BulkStatement(
 
 
 class QueueWriter:
-    """Handles puts, settlements, purges and pauses in the writer thread.
+    """Enqueues and settles messages, and purges and pauses queues. It runs in the writer thread.
 
-    Consecutive puts, or consecutive settlements with the same action, are buffered until a different kind of operation
-    arrives or ``flush`` is called.
+    A put enqueues a message. A settlement records the outcome of a delivery, such as an acknowledgement. Consecutive
+    puts are buffered, and so are consecutive settlements with the same action. The buffer is written when a different
+    kind of operation arrives or ``flush`` is called.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class QueueWriter:
         self._settled: dict[tuple[int, int], tuple[QueueRow, QueueSettlement]] = {}  # by queue and number
 
     def keys_of(self, batch: Iterable[QueuePut]) -> list[tuple[int, int, str]]:
-        """Return the idempotency keys in ``batch`` that need an ``IdempotencyKeys.look_up``."""
+        """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
         wanted = []
         for each in batch:
             if each.key:
@@ -144,7 +145,10 @@ class QueueWriter:
             self._settled[place] = queue, each
 
     def purge(self, realm: str, name: str, *, dead: bool) -> int | RelayError:
-        """Purge the waiting messages or dead letters by starting a new generation, and return their count."""
+        """Purge a queue's waiting messages or its dead letters, and return how many there were.
+
+        This only advances the queue's generation number. Rows of older generations are deleted later.
+        """
         self.flush()
         queue = self._names.queue(realm, name, 0)
         if queue is None:
@@ -193,7 +197,7 @@ class QueueWriter:
     # --- helpers --------------------------------------------------------------------------------------------------
 
     def _find(self, put: QueuePut, size: int) -> QueueRow | None:
-        """Find or create the message's queue. At a limit, set ``put.error`` and return None."""
+        """Find or create the message's queue. If a limit prevents that, set ``put.error`` and return None."""
         queue = self._names.queue(put.realm, put.queue, 0)
         if queue is not None:
             return queue
@@ -242,7 +246,7 @@ class QueueWriter:
         self._write_settled(table, found)
 
     def _count(self, queue: QueueRow, size: int) -> None:
-        """Update the queue's counters for settling one message of ``size`` bytes with the current action."""
+        """Update the queue's counters after the current settlement action is applied to a message of ``size`` bytes."""
         action = self._action
         if action == RETRY:
             return

@@ -113,7 +113,8 @@ class SqliteReader:
         return number
 
     def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
-        """Read up to ``limit`` waiting messages, or dead letters, numbered above ``after``."""
+        """Read up to ``limit`` of a queue's waiting messages or dead letters, starting after message number ``after``.
+        """
         execute = self._connection.execute
         execute("BEGIN")
         try:
@@ -173,7 +174,7 @@ class SqliteReader:
 
 
 class ReadOp:
-    """A read operation, created and completed in the reactor and executed by the reader thread."""
+    """A read operation. The reactor creates and completes it, and the reader thread executes it."""
 
     __slots__ = ("_ask", "_done", "_failed", "_result")
 

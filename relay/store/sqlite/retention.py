@@ -1,11 +1,14 @@
-"""Deletes rows that exceed a retention limit, have expired or were purged, a few with each commit.
+"""Deletes rows that exceed a retention limit, have expired or were purged. Each commit deletes a few.
 
-Every transaction trims the channels that appends have pushed over their limit by more than a margin. A periodic tick
-schedules the rest: exact trimming; expired publications, last values, queue messages and idempotency keys; purged rows;
-old or idle channels; empty queues; and surplus users.
+Every transaction trims the channels that are well over their retention limit. A periodic tick schedules the other
+tasks:
 
-Each transaction works through that list until it has deleted ``store.trim_rows`` rows, and a task leaves the list when
-it finds nothing. A transaction that deletes nothing writes nothing and needs no sync.
+- trimming channels to their exact limit
+- deleting expired publications, last values, queue messages and idempotency keys
+- deleting purged rows, old or idle channels, empty queues and surplus users
+
+Each transaction works through these tasks until it has deleted ``store.trim_rows`` rows. A task is finished when it
+finds nothing to delete. A transaction that deletes nothing writes nothing and needs no sync.
 """
 
 from __future__ import annotations
@@ -36,8 +39,9 @@ SLACK_SHARE: Final = 8
 SLACK_MIN: Final = 16
 SLACK_MAX: Final = 1000
 SLACK_BYTES_MIN: Final = 16_384
-"""Between ticks, a channel may exceed its retention by an eighth, within these bounds. Deleting many publications at
-once costs no more than deleting one.
+"""Between ticks, a channel may exceed its retention limit by an eighth. These constants bound that margin.
+
+Deleting many publications at once costs no more than deleting one.
 """
 OVER_MAX: Final = 64
 """Maximum number of channels trimmed per transaction."""
@@ -51,7 +55,7 @@ channel's index page.
 SWEEP_CHANNELS: Final = 1000
 """Channels checked for age per tick, so 100,000 channels take 100 ticks."""
 USERS_EVERY: Final = 60
-"""Ticks between counts of the users, which take a few milliseconds per 100,000."""
+"""The number of ticks between two counts of the users. Counting takes a few milliseconds per 100,000 users."""
 
 _EXPIRED: Final = "INDEXED BY {table}_expiring WHERE expires_ms > 0 AND expires_ms <= ? ORDER BY expires_ms LIMIT ?"
 _SWEEP: Final = (
@@ -170,7 +174,7 @@ class Trimmer:
         return prune(self._connection, self._names, channel, nothing, rows_max)
 
     def _over(self, over: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
-        """Trim the next channels in ``over``. Those that still exceed their limit move to the end."""
+        """Trim the next few channels that exceed their limit. Any that still exceed it move to the end of ``over``."""
         channels = list(islice(over, OVER_MAX))
         due = exact or not all(map(_within_slack, channels))
         surplus = sum(map(_surplus, channels))
@@ -309,7 +313,10 @@ class Trimmer:
         return max(1, removed)  # there may be more
 
     def _empty_queues(self, now_ms: int, rows_max: int) -> int:
-        """Delete the empty queues in the next batch, once per tick, if there are nearly too many queues."""
+        """Check the next batch of queues, and delete the empty ones.
+
+        This runs once per tick, and only when the number of queues is close to its limit.
+        """
         names = self._names
         if names.queues < self._options.queues_max * FORGET_SHARE:
             return 0

@@ -47,13 +47,16 @@ _RESET_EPOCHS: Final = (
 
 
 def place_of(connection: sqlite3.Connection) -> FileGeneration | None:
-    """Return the generation recorded in the file, or None if there is none. Raises ``sqlite3.Error``."""
+    """Return the file's ID and counter (lineage and moment), or None if it has none. Raises ``sqlite3.Error``."""
     found = dict(connection.execute(_PLACE))
     return FileGeneration(found["lineage"], found["moment"]) if "lineage" in found else None
 
 
 def refuse_foreign_log(marks: RollbackMarkers) -> None:
-    """Raise ``ConfigError`` if the file is older than its WAL. Call this first, or SQLite will mix the two."""
+    """Raise ``ConfigError`` if the database file is older than its WAL.
+
+    Call this before opening the database, or SQLite will apply the WAL to the wrong file.
+    """
     found = [mark for _, mark in marks.read()]
     if not found or not log_bytes(marks.path) or not os.path.exists(marks.path):
         return
@@ -110,10 +113,10 @@ def reset_epochs(connection: sqlite3.Connection) -> None:
 
 
 def _place_without_log(path: str) -> FileGeneration | None:
-    """Read the generation from the main database file, ignoring its WAL.
+    """Read the lineage and moment from the main database file, ignoring its WAL.
 
-    Call this only while no other connection is open. Closing the file releases the locks of all of this process's
-    connections to it.
+    Call this only while no other connection is open. Closing the file releases every lock that this process holds on
+    it.
     """
     connection = connect(path, 0, without_log=True)
     try:

@@ -33,7 +33,11 @@ _WRITE_QUEUES: Final = BulkStatement("REPLACE INTO queues VALUES {rows}", 10)
 
 
 class ChannelRow:
-    """A row of ``channels``. ``bytes`` counts frames only, while ``retained_bytes`` includes the overhead."""
+    """A row of the ``channels`` table.
+
+    ``bytes`` counts only the stored frames. ``retained_bytes``, the size of the last value, also includes the
+    per-message overhead.
+    """
 
     __slots__ = (
         "before", "bytes", "changed", "epoch", "gone", "kept", "last", "number", "realm", "retained_bytes",
@@ -207,7 +211,10 @@ class RowCache:
         return found
 
     def channel(self, realm: str, name: str, channels_max: int) -> ChannelRow | None:
-        """Find or create a channel. Return None if creating it would exceed ``channels_max``; 0 means never create."""
+        """Find or create a channel.
+
+        Return None if creating it would exceed ``channels_max``. Pass 0 to look up a channel without creating it.
+        """
         in_realm = self.realm(realm, create=channels_max > self.channels)
         if in_realm is None:
             return None
@@ -263,7 +270,7 @@ class RowCache:
     def forget_channel(self, channel: ChannelRow, name: str) -> None:
         """Delete a channel. The next publication under its name creates a new channel with a new epoch.
 
-        Its publications are recorded as garbage and deleted incrementally.
+        The old channel's publications are recorded as garbage and deleted incrementally.
         """
         realm = channel.realm
         if not channel.changed:
@@ -287,7 +294,10 @@ class RowCache:
         )
 
     def queue(self, realm: str, name: str, queues_max: int) -> QueueRow | None:
-        """Find or create a queue. Return None if creating it would exceed ``queues_max``; 0 means never create."""
+        """Find or create a queue.
+
+        Return None if creating it would exceed ``queues_max``. Pass 0 to look up a queue without creating it.
+        """
         in_realm = self.realm(realm, create=queues_max > self.queues)
         if in_realm is None:
             return None

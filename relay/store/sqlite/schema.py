@@ -45,10 +45,10 @@ PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
 DEAD_MESSAGES: Final = "dead"
 FORGOTTEN: Final = "forgotten"
-"""The name of the counter of deleted channels. ``forgotten.N`` is the counter for slot N (see
-``relay.store.purge_counters``).
+"""The name of the counter that counts deleted channels. ``forgotten.N`` is the counter for slot (shard) N. See
+``relay.store.purge_counters``.
 
-It starts at a random value, so that a new file can be distinguished from a lost file that it replaces.
+The counter starts at a random value. If the file is lost, its replacement can therefore be told apart from it.
 """
 
 ADVANCE: Final = (

@@ -200,8 +200,9 @@ class SqliteStore:
     def submit(self, op: Op) -> None:
         """Queue a write operation.
 
-        Beyond ``store.waiting_bytes_max``, the operation is rejected, but still completes in order. Once the rejected
-        operations also exceed that limit, further ones complete immediately.
+        If more than ``store.waiting_bytes_max`` bytes are pending, the operation is rejected. It still waits in the
+        queue, so that results are reported in order. If the waiting rejections alone exceed that limit, further ones
+        are reported immediately.
         """
         if self._stopped is not None or self.failed is not None:
             op.fail(Unavailable("the store is closed"))
@@ -280,7 +281,7 @@ class SqliteStore:
         return bool(self.waiting) or (self._writer is not None and self._writer.trimmer.busy and self._stopped is None)
 
     def take(self) -> list[Op]:
-        """Dequeue the operations for the next transaction. An empty list means that it only trims."""
+        """Dequeue the operations for the next transaction. If there are none, the transaction only trims old data."""
         ops: list[Op] = []
         left = self.options.commit_messages_max
         waiting = self.waiting
@@ -320,7 +321,7 @@ class SqliteStore:
         self._full_seen = met
 
     def _warn_if_wal_large(self) -> None:
-        """Warn that the WAL is not being reset, once each time it grows too large."""
+        """Log a warning each time the WAL becomes too large, which means that SQLite is not resetting it."""
         size = log_bytes(self.path)
         much = size > self.options.wal_bytes * WAL_WARNING_FACTOR
         if much and not self._wal_warned:

@@ -196,10 +196,10 @@ class SqliteWriter:
         """Write additional state just before COMMIT. This is a hook for subclasses."""
 
     def _overwrite_failed(self) -> None:
-        """Overwrite a transaction whose COMMIT failed after it was fully written to the WAL.
+        """Overwrite a transaction that reached the WAL in full although its COMMIT failed.
 
-        Otherwise crash recovery would treat it as committed. It is overwritten with a dummy transaction, which does no
-        harm if it fails in the same way.
+        Otherwise crash recovery would treat it as committed. A dummy transaction is written in its place. No harm is
+        done if the dummy's COMMIT fails in the same way.
         """
         try:
             self._connection.execute("BEGIN IMMEDIATE")
@@ -233,8 +233,8 @@ class SqliteWriter:
     def _write(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` in order.
 
-        Appends and puts do not affect each other, so a consecutive run of them is merged into one batch of appends and
-        one batch of puts.
+        Channel appends and queue puts do not affect each other. Where they follow one another, they are merged into one
+        batch of appends and one batch of puts.
         """
         appends: list[Sequence[HistoryAppend]] = []
         puts: list[Sequence[QueuePut]] = []

@@ -55,7 +55,8 @@ SYNCED_BYTES = _SYNCED.size + 4
 class RecordType(IntEnum):
     """The record types. The comments describe how each uses ``index``, ``term`` and the payload.
 
-    An entry's record type is its Raft entry type plus 1, and a copy's is 4 more, so both convert by arithmetic.
+    The record type of a Raft entry is its entry type plus 1. The record type of a copied entry is its entry type plus
+    5. Converting between them therefore needs no table.
     """
 
     ENTRY = 1  # a Raft entry; replaces the group's entries from this index on
@@ -112,7 +113,10 @@ class Record:
 
 
 class SyncPosition(NamedTuple):
-    """The contents of the hint file: segment ``sequence`` was synced up to ``offset`` when it was written."""
+    """The contents of the hint file, which records how far the log has been synced.
+
+    When the file was written, segment ``sequence`` had been synced up to ``offset``.
+    """
 
     sequence: int
     salt: int
@@ -209,12 +213,13 @@ def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 
 
 
 def encode_mark(salt: int, offset: int, sequence: int) -> bytes:
-    """Encode a mark: a record asserting that all earlier segments, and this one up to ``offset``, are synced."""
+    """Encode a mark record. It states that the log is synced up to ``offset`` in this segment, earlier ones included.
+    """
     return encode_record(salt, offset, RecordType.MARK, 0, sequence, offset, _U64.pack(salt))
 
 
 def find_mark(data: bytes, start: int, salt: int) -> int | None:
-    """Return the offset of the first valid mark at or after ``start`` in a whole segment, or None.
+    """Search a segment for the first valid mark record at or after ``start``. Return its offset, or None.
 
     A mark's payload is the segment's salt, so candidates are found by searching for those eight bytes.
     """

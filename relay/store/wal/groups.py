@@ -1,4 +1,7 @@
-"""Tracks the Raft groups in the write-ahead log: validates writes, applies durable ones, and pins segments."""
+"""Tracks the Raft groups in the write-ahead log.
+
+It validates each group's writes, applies them once they are durable, and records which segments are still needed.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ class GroupTable:
         return log
 
     def age_cache(self) -> None:
-        """Evict the entries that were already cached at the previous call."""
+        """Evict from the entry cache everything that was already there when this method was last called."""
         self._cache.age()
 
     def recovered(self, group: int) -> GroupLog:
@@ -67,7 +70,7 @@ class GroupTable:
             log.forget()
 
     def settle(self) -> None:
-        """Initialize each group's tail and pin after recovery."""
+        """After recovery, initialize each group's record of where its log ends and which segment it still needs."""
         for log in self._logs.values():
             log.tail = log.last_index()
             self._pin(log)

@@ -198,11 +198,11 @@ class WriteAheadLog:
     def submit(
         self, writes: Sequence[GroupWrite], done: Callable[[], object] | None = None, *, must_sync: bool = True
     ) -> None:
-        """Queue ``writes``, of which at most one per group may contain entries.
+        """Queue ``writes``. For each group, at most one of the writes may contain entries.
 
-        ``complete`` calls ``done`` once all of them are durable and readable. If ``must_sync`` is false, they wait for
-        a submission that sets it, or until the queue is half full. Use that for data that may be lost, such as a commit
-        index alone.
+        ``complete`` calls ``done`` once all the writes are durable and readable. If ``must_sync`` is false, the writes
+        stay queued until a later submission sets ``must_sync`` or the queue is half full. Use that for data that can
+        safely be lost, such as a change to the commit index alone.
 
         Raises LogFull, LogStopped, LimitExceeded, or ValueError for an invalid write. Nothing is queued in that case.
         """
@@ -226,7 +226,10 @@ class WriteAheadLog:
 
     @property
     def disk_full(self) -> str | None:
-        """The reason why no new segment can be created, or None. When it is set, snapshot and compact groups."""
+        """The reason why no new segment can be created, or None.
+
+        While it is set, the caller should free space by snapshotting and compacting groups.
+        """
         return self._supply.disk_full if self._supply is not None else None
 
     def _check_reserve(self, size: int) -> None:
@@ -237,9 +240,10 @@ class WriteAheadLog:
             raise LogFull(self.disk_full or "")
 
     def complete(self, batch: Batch) -> None:
-        """Publish a durable ``batch`` to the groups' storage, release old segments and run the callbacks.
+        """Finish a ``batch`` that has become durable.
 
-        If a callback raises, the others still run, and the first exception is raised at the end.
+        This makes its writes visible in the groups' storage, releases old segments and runs the callbacks. If a
+        callback raises, the others still run, and the first exception is raised at the end.
         """
         segment = batch.segment
         assert segment is not None
@@ -271,7 +275,7 @@ class WriteAheadLog:
             raise first_error
 
     def holding_oldest(self) -> list[int]:
-        """Return the groups whose entries pin the oldest segment. Compact these first."""
+        """Return the groups that still have entries in the oldest segment. Compact these first."""
         oldest = self.table.oldest_needed()
         return [] if oldest is None else sorted(log.group for log in self.table.holding(oldest))
 
@@ -283,7 +287,7 @@ class WriteAheadLog:
             self.on_maintenance()
 
     def _find_oldest(self, active: int) -> None:
-        """Arrange for the next batch to record the oldest segment that any group needs."""
+        """Arrange for the next batch to record which segment is the oldest one still needed."""
         assert self._writer is not None
         needed = self.table.oldest_needed()
         oldest = active if needed is None else min(active, needed)
@@ -293,7 +297,7 @@ class WriteAheadLog:
             self.on_work()
 
     def _copy_out(self) -> None:
-        """Copy the entries of groups with small logs out of the oldest segment.
+        """Move the entries of small groups out of the oldest segment, by copying them to the end of the log.
 
         Otherwise an idle group would prevent that segment, and all later ones, from being deleted.
         """
@@ -324,7 +328,7 @@ class WriteAheadLog:
         return self._guarded(self._writer.write, batch)
 
     def sync(self, batch: Batch) -> None:
-        """Make ``batch`` durable, and record that in the hint file."""
+        """Make ``batch`` durable. Then update the hint file, which records how far the log has been synced."""
         assert batch.segment is not None and self._hint is not None
         self._guarded(batch.segment.file.sync_data)
         self._guarded(self._hint.write, batch.segment)
@@ -359,10 +363,10 @@ class WriteAheadLog:
     # --- without threads ------------------------------------------------------------------------------------------
 
     def run_once(self) -> bool:
-        """Take, write, sync and complete one batch in the calling thread, then ``maintain``.
+        """Process one batch in the calling thread: take, write, sync and complete it. Then call ``maintain``.
 
-        Return False if nothing was queued. Raises LogFull, leaving the batch queued, if there is no space for a new
-        segment.
+        Return False if nothing was queued. If there is no space for a new segment, raise LogFull and leave the batch
+        queued.
         """
         batch = self.queue.take()
         if batch is None:

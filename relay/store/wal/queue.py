@@ -41,7 +41,11 @@ class SubmissionQueue:
     def put(
         self, writes: Sequence[GroupWrite], done: Callable[[], object] | None, size: int, *, must_sync: bool
     ) -> bool:
-        """Add a submission. Return whether to wake the writer, for ``must_sync`` or a queue over half full."""
+        """Add a submission, and return whether the writer should be woken.
+
+        It should be woken if ``must_sync`` is set or the queue is more than half full. Such a submission is called
+        urgent.
+        """
         self.pending_bytes += size
         self._length += 1
         options = self._options

@@ -50,12 +50,12 @@ def decode_conf_state(payload: bytes) -> ConfState:
 
 
 def without_data(snapshot: Snapshot) -> Snapshot:
-    """Return ``snapshot`` with only the index, term and configuration, which are all that the log stores."""
+    """Return ``snapshot`` without its data. The log stores only a snapshot's index, term and configuration."""
     return Snapshot(b"", snapshot.index, snapshot.term, snapshot.conf_state)
 
 
 class EntryCache:
-    """The memory budget that all groups share for cached entries, with their order for eviction."""
+    """The memory budget for cached entries, shared by all groups. It also tracks which to evict first."""
 
     __slots__ = ("bytes", "bytes_max", "group_bytes_max", "holders")
 
@@ -66,9 +66,9 @@ class EntryCache:
         self.holders: dict[CachedEntries, None] = {}  # in the order of their last append
 
     def age(self) -> None:
-        """Evict the entries that were already cached at the previous call.
+        """Evict the entries that were already cached when this method was last called.
 
-        Only lagging nodes still need such entries, and they can be read from disk.
+        Only lagging nodes still need such entries, and the entries can be read from disk for them.
         """
         for holder in list(self.holders):
             holder.keep(holder.fresh)
@@ -201,10 +201,13 @@ class GroupLog:
         return self._terms[at]
 
     def entries(self, low: int, high: int, size_max: int = NO_LIMIT) -> tuple[Entry, ...]:
-        """Return the entries ``low`` to ``high - 1``, limited to ``size_max`` bytes but at least one.
+        """Return the entries from ``low`` to ``high - 1``.
 
-        Uncached entries are read from disk. Raises Compacted, Unavailable or RaftInvariantError like the Raft core's
-        in-memory storage, and LogDamaged if the data on disk is corrupt.
+        The result is limited to ``size_max`` bytes, but always includes the first entry. Uncached entries are read from
+        disk.
+
+        Raises Compacted, Unavailable or RaftInvariantError in the same cases as the Raft core's in-memory storage.
+        Raises LogDamaged if the data on disk is corrupt.
         """
         base = self._base
         last = base + len(self._terms)

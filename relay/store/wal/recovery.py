@@ -107,8 +107,9 @@ class SegmentScan:
             yield record
 
     def holds_records(self) -> bool:
-        """Return whether a segment has a valid first record or a mark record. A segment of zeros with a flipped bit
-        counts as empty.
+        """Return whether a segment contains records: either its first record is valid, or it has a valid mark record.
+
+        A segment of zeros with a flipped bit therefore counts as empty.
         """
         salt = self.segment.salt
         return isinstance(decode_record(self.data, HEADER_BYTES, salt), Record) or (
@@ -149,7 +150,10 @@ def read_hint(files: FileSystem, directory: str) -> SyncPosition | None:
 
 
 class SyncedHint:
-    """The hint file of an open log. It is rewritten after every sync, but is itself synced only on close."""
+    """The hint file of an open log, which records how far the log has been synced.
+
+    The file is rewritten after every sync of the log. The file itself is synced only on close.
+    """
 
     __slots__ = ("file",)
 
@@ -253,7 +257,10 @@ def _check_end(last: SegmentScan) -> None:
 
 
 def _cut(found: RecoveryResult, spoiled: list[tuple[Segment, int]], repair: bool) -> None:
-    """Measure and optionally zero the torn bytes in the last segment and the empty ones after it (rules 5 and 6)."""
+    """Measure the bytes left by a torn write, and optionally zero them (rules 5 and 6).
+
+    They may be in the last segment that has records, or in the segments after it.
+    """
     for segment, used_to in spoiled:
         torn = max(0, used_to - segment.end)
         found.torn_bytes += torn
@@ -264,9 +271,11 @@ def _cut(found: RecoveryResult, spoiled: list[tuple[Segment, int]], repair: bool
 def _rewrite(segments: list[Segment], last_writes: list[int]) -> None:
     """Write the log's last batch again, so that the following sync makes it durable.
 
-    A killed process leaves valid records that exist only in the page cache, and they must not be used until they are
-    durable. If it exited because fdatasync failed, the kernel has marked those pages clean without writing them, and
-    another sync would do nothing. Only the last write can be affected. It may have been an end record, so the previous
+    A killed process leaves valid records that exist only in the page cache. They must not be used until they are
+    durable, and a sync alone may not achieve that. If the process exited because fdatasync failed, the kernel has
+    marked the pages clean without writing them.
+
+    Only the last write can be affected. That write may have been the end record of the previous segment, so that
     segment is rewritten too.
     """
     for segment, start in list(zip(segments, last_writes, strict=True))[-2:]:

@@ -1,11 +1,12 @@
 """Detects that a cluster node's write-ahead log was restored from an older copy.
 
 A node that has lost a vote or an acknowledged entry must not rejoin: two leaders could be elected, and committed data
-could be lost. A log that is older than its marker (see ``relay.store.rollback_markers``) is therefore rejected. The
-marker records the position up to which the log has been synced, as found in the hint file, and is updated once a
-second.
+could be lost. Once a second, the node therefore records in a *marker* file how far the log has been synced (see
+``relay.store.rollback_markers``). It takes that position from the log's hint file. A log that is older than its marker
+is rejected.
 
-A directory that was copied as a whole may have simply been moved, or may be stale. That case only logs a warning.
+If the whole directory was copied, the copy may be stale, or the directory may just have been moved. In that case the
+node only logs a warning.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ log = Logger(namespace="relay.store.wal_marks")
 
 
 class LogRollbackMarkers:
-    """Maintains the markers of ``directory``, for the node ``incarnation`` whose log is in ``log_directory``."""
+    """Maintains the rollback markers in ``directory``.
+
+    They protect the log in ``log_directory``, which belongs to the node incarnation ``incarnation``.
+    """
 
     def __init__(
         self,

@@ -52,9 +52,10 @@ class LogThreads:
         self._writer.start()
 
     def stop(self, stopped: Callable[[], object]) -> None:
-        """Write the queued submissions and exit. ``stopped`` is called in the reactor after all completions.
+        """Write the queued submissions, and then stop the threads.
 
-        Close the log after that. If the disk is full, queued submissions are neither written nor acknowledged.
+        ``stopped`` is called in the reactor after every batch has been completed. Close the log after that. If the disk
+        is full, queued submissions are neither written nor acknowledged.
         """
         with self._wake:
             self._stopped = stopped
@@ -101,7 +102,10 @@ class LogThreads:
         return queue.take()
 
     def _written(self, batch: Batch) -> bool:
-        """Write ``batch``, waiting for a new segment if needed. Return False if stopped while the disk is full."""
+        """Write ``batch``, waiting for a new segment if needed.
+
+        Return False if the log is stopped while it is waiting for disk space.
+        """
         while not self._log.write(batch):
             self._segment_made.clear()
             self._maintenance.set()

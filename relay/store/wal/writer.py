@@ -1,11 +1,12 @@
 """Encodes batches of submissions and appends them to the active segment of the write-ahead log.
 
-A batch is a single write to one segment: ``mark · records``. If it does not fit, the segment is closed with an end
-record and synced. The batch then goes into the next segment, after a mark and a checkpoint with every group's hard
-state, snapshot and compaction point.
+A batch is a single write to one segment. It starts with a *mark*, a record which states that all earlier data is
+synced. If the batch does not fit, the segment is closed with an end record and synced. The next segment then gets a
+mark, a checkpoint and the batch. The checkpoint holds every group's hard state, snapshot and compaction point.
 
-An old segment is therefore needed only for its entries. A segment without live entries can be deleted once a later
-batch has recorded that it is no longer needed. If a segment is missing and there is no such record, the log is corrupt.
+An old segment is therefore needed only for its entries. Once no group needs those, a later batch records that the
+segment is obsolete, and it can then be deleted. If a segment is missing and there is no such record, the log is
+corrupt.
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ class Batch:
 
 @attrs.define
 class _Head:
-    """A group's state for the next checkpoint, as of the last record written, whether synced or not."""
+    """The state of a group that the next checkpoint will record. It includes records that are not yet synced."""
 
     hard_state: HardState | None = None
     snapshot: Snapshot | None = None

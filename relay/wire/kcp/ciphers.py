@@ -44,7 +44,7 @@ GCM_TAG_BYTES: Final = 16
 KEY_BYTES: Final = 32
 
 INITIAL_VECTOR: Final = bytes.fromhex("a7734f9c12ac1b01a415f2c1fc78e66b")
-"""Fixed in kcp-go, where the random nonce at the start of the plaintext serves as the IV."""
+"""The IV, which is a constant in kcp-go. The random nonce at the start of the plaintext does the job of an IV."""
 XOR_SALT: Final = b"sH3CIVoF#rWLtJo6"
 XOR_ROUNDS: Final = 32
 PASSWORD_SALT: Final = b"kcp-go"
@@ -77,7 +77,10 @@ def key_of_password(password: str) -> bytes:
 
 
 def key_of(secret: str) -> bytes:
-    """Return the 32-byte key for ``hex:`` followed by 64 digits, or for a passphrase. Raises ``ConfigError``."""
+    """Convert a configured key to 32 bytes. Raises ``ConfigError``.
+
+    The key is either ``hex:`` followed by 64 hexadecimal digits, or a passphrase.
+    """
     if not secret.startswith("hex:"):
         return key_of_password(secret)
     try:
@@ -90,7 +93,10 @@ def key_of(secret: str) -> bytes:
 
 
 def cipher_of(name: str, key: bytes) -> DatagramCipher:
-    """Create the cipher ``name`` with a 32-byte key, which ``none`` and ``null`` ignore. Raises ``ConfigError``."""
+    """Create the cipher called ``name`` with a 32-byte key. Raises ``ConfigError``.
+
+    The ciphers ``none`` and ``null`` ignore the key.
+    """
     if name == "null":
         return Null()
     if name == "none":

@@ -18,8 +18,8 @@ THRESHOLD_MIN: Final = 2
 WINDOW_START: Final = 10
 """The initial congestion window, from RFC 6928.
 
-The reference implementation, ``ikcp.c``, starts with a window of 1 and with the slow start threshold that it would use
-after a loss.
+This differs from the reference implementation, ``ikcp.c``, which starts as if a loss had just occurred: with a window
+of 1 and a low slow-start threshold.
 """
 BURST_BYTES_MIN: Final = 16_384
 """The minimum token bucket size, so that a medium-sized message is sent without delay."""
@@ -57,7 +57,9 @@ class RoundTrip:
 
 
 class Congestion:
-    """Slow start and congestion avoidance based on acknowledged data (RFC 3465), used when ``nc`` is off.
+    """Slow start and congestion avoidance, based on the amount of acknowledged data (RFC 3465).
+
+    It is used unless the ``nc`` (no congestion control) option is set.
 
     Attributes:
         window: The number of segments that may be in flight.

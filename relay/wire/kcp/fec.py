@@ -31,7 +31,10 @@ FEC_BYTES: Final = 8
 NUMBER_MAX: Final = 0xFFFF_FFFF
 
 GAP_MS_MAX: Final = 500
-"""A group whose packets are further apart than this gets no parity, which would arrive too late to help."""
+"""A group gets no parity packets if its data packets are more than this far apart.
+
+The parity would arrive too late to help.
+"""
 SHARDS_HELD_MAX: Final = 256
 """The maximum number of packets buffered for incomplete groups.
 
@@ -41,7 +44,10 @@ packets.
 DONE_MAX: Final = 32
 """The number of completed groups to remember, so that their remaining packets can be ignored."""
 PULSES_MAX: Final = 768
-"""The number of packet types to remember while inferring k and m: three times the largest group."""
+"""The number of recent packets whose type (data or parity) is remembered in order to infer k and m.
+
+It is three times the size of the largest group.
+"""
 
 _HEADER: Final = Struct("<IHH")
 
@@ -166,9 +172,10 @@ class FecDecoder:
         return out
 
     def _learn(self, number: int, kind: int) -> None:
-        """Infer k and m from a complete group that has parity before it and data after it.
+        """Infer k and m, the numbers of data and parity packets per group, from the packets seen so far.
 
-        Skipped parity leaves a gap in the numbers, so such a run is never mistaken for a group.
+        This needs one complete group, together with the parity packet before it and the data packet after it. When a
+        sender skips a group's parity, it leaves a gap in the packet numbers, so two groups are never mistaken for one.
         """
         pulses = self._pulses
         assert pulses is not None

@@ -129,8 +129,8 @@ class Kcp:
     def flush(self, now: int, bytes_max: int | None = None) -> list[bytes]:
         """Return the payloads to send now, each of which fits in one datagram.
 
-        ``bytes_max`` is the send allowance, including headers, until the peer is ``proven``. It limits only new
-        segments; the caller must drop any excess.
+        Until the peer's address is validated (``proven``), at most ``bytes_max`` bytes may be sent, including headers.
+        This method applies the limit only to new segments, so the caller must drop any excess.
         """
         out: list[bytes] = []
         options, mtu = self._options, self._mtu
@@ -267,7 +267,7 @@ class Kcp:
         return bool(ready) and (self._options.stream or len(ready) > ready[0][0])
 
     def fresh(self, cmd: int, sn: int, una: int) -> bool:
-        """Return whether a segment with these wire numbers carries new data or a new acknowledgement."""
+        """Return whether a segment with these header values would carry new data or a new acknowledgement."""
         sn, una = near(sn, self.expected), near(una, self.next_sn)
         within = self.expected <= sn < self.expected + self._options.receive_window
         return (cmd == PUSH and within and sn not in self._early) or self.una < una <= self.next_sn
@@ -292,7 +292,7 @@ class Kcp:
             self._early[sn] = (frg, payload[at:end])
 
     def _advance(self) -> None:
-        """Move what is next in order from ``early`` to ``ready``, as far as the window has room."""
+        """Move segments that are now in order from ``early`` to ``ready``, as far as the receive window allows."""
         early, ready = self._early, self._ready
         sn = self.expected
         while sn in early and len(ready) < self._options.receive_window:
@@ -364,10 +364,10 @@ class Kcp:
         return parts
 
     def _room_for_validation(self) -> int:
-        """Allow one segment of a single byte to be sent if nothing is in flight. Its ack validates the peer's address.
+        """If nothing is in flight, allow a one-byte segment to be sent. Its ack validates the peer's address.
 
-        This avoids a deadlock. The amount sent to an unvalidated peer is limited by the amount received from it, and a
-        peer that is waiting for a reply sends nothing more. A reply above the limit would therefore never be sent.
+        This avoids a deadlock. Until a peer is validated, the amount sent to it is limited by the amount received from
+        it. A peer that is waiting for a reply sends nothing more, so a reply above the limit would never be sent.
         """
         if self.in_flight or not self._queue:
             return 0
@@ -379,8 +379,9 @@ class Kcp:
     def _overdue(self, now: int, nothing_new: bool, window: int, budget: int) -> tuple[list[Segment], int]:
         """Return the segments to retransmit within ``budget`` bytes, and the remaining budget.
 
-        With few segments in flight and nothing new to send, no further acks will arrive, so one later ack triggers
-        early retransmission (RFC 5827; kcp-go has a coarser form).
+        With few segments in flight and nothing new to send, too few acks will arrive for a fast retransmit. In that
+        case, a segment is resent as soon as one later segment is acknowledged. This is early retransmission (RFC 5827),
+        of which kcp-go has a coarser form.
         """
         options = self._options
         due: list[Segment] = []

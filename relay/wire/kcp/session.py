@@ -99,7 +99,10 @@ class KcpSession:
 
 
 def first_payload(payload: bytes) -> bytes:
-    """Strip any FEC header from a payload that has no session yet. Return b"" for parity or invalid packets."""
+    """Strip any error correction (FEC) header from a payload whose sender has no session yet.
+
+    Return b"" for parity packets and invalid packets.
+    """
     if not is_fec(payload):
         return payload
     try:

@@ -54,7 +54,9 @@ Event = tuple[str, int, bytes]
 
 
 class _Stream:
-    """Per-stream state. ``sent`` and ``peer_consumed`` count outgoing bytes; ``received`` and ``consumed``, incoming.
+    """The state of one stream.
+
+    ``sent`` and ``peer_consumed`` count outgoing bytes. ``received`` and ``consumed`` count incoming bytes.
     """
 
     __slots__ = (

@@ -1,12 +1,14 @@
 """A direct, encrypted UDP path for a tunnel's datagrams, which avoids head-of-line blocking on the TCP connection.
 
-The tunnel client sends to the tunnel's public port, which it can reach if external clients can. The node recognizes its
-packets by an 8-byte mark. A datagram is split into pieces that fit any path, and is lost if any piece is::
+The tunnel client sends to the tunnel's public port, the same port that external clients use. The node tells the tunnel
+client's packets from theirs by an 8-byte mark. Each datagram is split into pieces small enough for any network path. If
+one piece is lost, the whole datagram is lost. A packet contains::
 
     mark 8 bytes · secure channel record( flow u32 · number u32 · index u8 · count u8 · piece )
 
-Flow 0 carries probes. The client sends one byte, 1 if it has recently received from the node, and the node echoes it.
-Datagrams use the multiplexed connection whenever probes are not succeeding in both directions.
+Flow 0 carries probes. The client sends one byte, and the node echoes it. The byte is 1 if the client has recently
+received a packet from the node. Unless probes succeed in both directions, datagrams use the tunnel's multiplexed
+connection instead.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ MARK_BYTES: Final = 8
 SECRET_BYTES: Final = MARK_BYTES + 2 * KEY_BYTES
 DATAGRAM_BYTES_MAX: Final = 65_507
 PIECE_BYTES: Final = 1190
-"""With the mark, encryption and header this makes 1232 bytes, which fits every IPv6 path."""
+"""The size of a piece. With the mark, encryption and header, a packet has 1232 bytes, which fits every IPv6 path."""
 PARTIAL_MAX: Final = 32
 """The number of incomplete datagrams to buffer. The oldest is dropped first."""
 PROBE: Final = 0
@@ -55,7 +57,10 @@ class DatagramPath:
         ]
 
     def unpack(self, packet: bytes) -> tuple[int, bytes] | None:
-        """Return the flow and datagram that ``packet`` completes, or None if it is partial, forged or replayed."""
+        """Process a packet, and return the flow and the datagram that it completes.
+
+        Return None if pieces are still missing, or if the packet is forged or replayed.
+        """
         plain = self._opener.open(packet[MARK_BYTES:])
         if plain is None or not _HEAD.size <= len(plain) <= _HEAD.size + PIECE_BYTES:
             return None

@@ -48,7 +48,10 @@ Host = Annotated[str, Meta(max_length=64)]
 
 
 class StreamOpenInfo(msgspec.Struct, frozen=True, array_like=True):
-    """A new stream's tunnel number and its source and destination addresses, which are '' and 0 if unknown."""
+    """A new stream's tunnel number, source address and destination address.
+
+    An unknown address has the host '' and the port 0.
+    """
 
     number: int
     host: Host = ""

@@ -22,7 +22,10 @@ from relay.wire.tunnels.stream import Sink, Stream
 CONFIRM_BYTES: Final = 131_072
 """Received data is acknowledged at least once per this many bytes."""
 CONTROL_BYTES_MAX: Final = 4_194_304
-"""The allowance for control frames beyond the data limit. A peer that exceeds it is not reading, and is dropped."""
+"""How many bytes of control frames may be buffered in addition to the limit on data.
+
+If more accumulate, the peer is not reading, and it is disconnected.
+"""
 ROUND_TRIPS: Final = 2
 """A window grows if half of it is used within this many round trips."""
 ROUND_TRIP_KEPT_S: Final = 10.0
@@ -37,11 +40,14 @@ PING_S: Final = 5.0
 SILENCE_S: Final = 15.0
 """The I/O layer calls ``ping`` every ``PING_S``, and drops a connection after this long without data."""
 UNSENT_BYTES_MAX: Final = 131_072
-"""Limits unsent data in the kernel (TCP_NOTSENT_LOWAT), where streams can no longer be interleaved."""
+"""The limit on unsent data in the kernel (TCP_NOTSENT_LOWAT).
+
+Once data is in the kernel, the frames of other streams can no longer overtake it.
+"""
 
 
 class StreamAcceptor(Protocol):
-    """Handles the streams, datagrams and shutdown that the peer initiates."""
+    """Handles what the peer initiates: new streams, datagrams and shutdown."""
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
         """Handle a new stream by giving it a sink or resetting it."""
@@ -86,7 +92,10 @@ class Mux:
         """The stream and remaining length of a partly received DATA frame, which is delivered incrementally."""
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
-        """Attach a connection to a peer that has ``received`` bytes so far. Raises ``RemoteProtocolError``."""
+        """Attach a new connection. ``received`` is the number of bytes that the peer has received so far.
+
+        Raises ``RemoteProtocolError``.
+        """
         self.pipe.attach(write, received)
         self.heard_at, self._round_trip_until = self._now(), -1.0
         if self._pinged_at is not None:

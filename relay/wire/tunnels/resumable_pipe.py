@@ -12,7 +12,10 @@ from typing import Final
 from relay.errors import RemoteProtocolError
 
 FLUSH_BYTES: Final = 131_072
-"""Flush at this size without waiting for the end of the reactor iteration, so that backpressure can take effect."""
+"""Queued output is written as soon as it reaches this size, so that backpressure can take effect.
+
+Smaller amounts wait for the end of the reactor iteration.
+"""
 
 Soon = Callable[[Callable[[], object]], object]
 """Schedules a function to run after the current callback."""

@@ -29,7 +29,7 @@ from relay.wire.tunnels.resumable_pipe import ResumablePipe
 QUEUE_BYTES: Final = 65_536
 """The sink is asked to stop writing while this many bytes are queued."""
 SMALL_BYTES: Final = 1024
-"""Data buffered for a paused sink is coalesced up to this size, to limit the overhead of tiny chunks."""
+"""While a sink is paused, small chunks are joined up to this size, to limit the overhead of buffering them."""
 
 
 class Sink(Protocol):
@@ -88,7 +88,11 @@ NOBODY: Final = NullSink()
 
 
 class Stream:
-    """A bidirectional byte stream. The sink calls the methods before ``take``; the multiplexer calls the rest."""
+    """A bidirectional byte stream.
+
+    Its user (the sink) calls ``write``, ``end``, ``close``, ``reset``, ``pause`` and ``resume``. The multiplexer calls
+    the other methods.
+    """
 
     __slots__ = (
         "_allowed", "_consumed", "_credit", "_credited_at", "_end_delivered", "_held", "_last", "_last_sent", "_owner",
@@ -106,7 +110,9 @@ class Stream:
         self._queued = 0
         self._stopped = False
         self._last = self._last_sent = 0
-        """END or CLOSE: the final frame to send after the queue drains, and the one already sent."""
+        """``_last`` is the final frame (END or CLOSE) to send after the queue drains. ``_last_sent`` is the one already
+        sent.
+        """
         self._allowed = WINDOW_BYTES
         self._consumed = 0
         self._credited_at = 0.0
@@ -215,7 +221,10 @@ class Stream:
             self._settle()
 
     def abandon(self, why: str) -> None:
-        """Handle the loss of the carrier. A stream that has already ended in both directions may still drain."""
+        """Handle the permanent loss of the multiplexed connection.
+
+        A stream that has already ended in both directions may still deliver its buffered data.
+        """
         if not (self._their_last and self._last_sent):
             self.finish(why)
 

@@ -1,11 +1,11 @@
-"""Persistent sessions in a Raft replica: the regular session tables, plus the owner of each session.
+"""Stores persistent sessions in a Raft replica, and records which node holds each of them.
 
-Each session has one *holder*, an incarnation of a node, and only the holder's changes are applied. Each device has at
-most one session.
+A session's *holder* is one run (incarnation) of a node. Only the holder may change the session. Each device has at most
+one session.
 
-A session's first change replaces any earlier session of its device. Later changes are applied if the proposer is still
-the holder; otherwise the proposer is told that it has lost the session. ``AdoptSessions`` assigns a new holder,
-provided that the session still has the expected one.
+The first change to a session replaces any earlier session of the same device. A later change is applied only if the
+node that proposed it is still the holder. Otherwise that node is told that it has lost the session. The
+``AdoptSessions`` command assigns a new holder, provided that the current holder is the one that the command expects.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _MESSAGES: Final = (
 
 
 def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
-    """Apply session changes in the current transaction, and return the sessions that the proposer has lost.
+    """Apply session changes in the current transaction. Return the sessions that the proposing node no longer holds.
 
     A command has at most one row per session.
     """
@@ -104,7 +104,7 @@ class ReplicaSessions:
         self._read(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
 
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
-        """List the numbers of up to ``limit`` sessions of ``holder``."""
+        """List the sessions that belong to ``holder``, as at most ``limit`` session numbers."""
         query = "SELECT session FROM session_holders WHERE holder = ? LIMIT ?"
         self._ask(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
 

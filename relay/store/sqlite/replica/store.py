@@ -43,7 +43,7 @@ FORMAT: Final = 1
 NAMES_MAX: Final = 10_000_000
 """Limit on the channels, and on the queues, of one group. It is a constant because all nodes must enforce it alike."""
 VIEWS: Final = 4
-"""Each replica gets this fraction (1/n) of the configured page cache and pending-write limit."""
+"""Each replica gets the configured page cache size and pending-write limit divided by this number."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 _UNLIMITED: Final = 1 << 60
@@ -54,7 +54,7 @@ log = Logger(namespace="relay.store.sqlite_view")
 
 
 def options_for(options: Store) -> Store:
-    """Return the options for a replica, disabling the local limits that could make replicas diverge."""
+    """Return the store options for a replica. Local limits are disabled, since they could make replicas diverge."""
     return msgspec.structs.replace(
         options, realm_bytes_max=0, waiting_bytes_max=_UNLIMITED, channels_max=NAMES_MAX, queues_max=NAMES_MAX,
         keys_max=_UNLIMITED, channel_idle_s=1e12, cache_bytes=max(1, options.cache_bytes // VIEWS),
@@ -127,7 +127,10 @@ class SqliteReplica(SqliteStore):
 
     @property
     def crowded(self) -> bool:
-        """Whether pending writes exceed this replica's share of ``store.waiting_bytes_max``. If so, stop applying."""
+        """Whether the caller should stop applying entries because too many writes are pending.
+
+        The limit is this replica's share of ``store.waiting_bytes_max``.
+        """
         return self.waiting_bytes > self._limits.waiting_bytes_max // VIEWS
 
     @property
@@ -142,11 +145,14 @@ class SqliteReplica(SqliteStore):
 
     @property
     def place(self) -> int:
-        """The index of the last entry in the file. Read it before calling ``start``."""
+        """The index of the last Raft entry stored in the file. Read this property before calling ``start``."""
         return self.writer.applied
 
     def refusal(self, realm: str, size: int) -> str:
-        """Return an error message if ``size`` more bytes in ``realm`` should not be proposed, otherwise ""."""
+        """Check whether ``realm`` has space for ``size`` more bytes, before a write is proposed to Raft.
+
+        Return an error message if it does not, otherwise "".
+        """
         writer, limits = self.writer, self._limits
         if writer.full or not size:  # a command that adds nothing may free space
             return writer.full
@@ -174,7 +180,10 @@ class SqliteReplica(SqliteStore):
         super().start(call_in_loop)
 
     def tick(self) -> None:
-        """Run periodic maintenance, and log a full disk once, because no failed write will report it."""
+        """Run periodic maintenance, and log once if the disk is full.
+
+        A replica's writes wait for space instead of failing, so nothing else would report a full disk.
+        """
         full = self.writer.full
         if full and not self._full_logged:
             log.error("{full}", full=full)
@@ -186,7 +195,10 @@ class SqliteReplica(SqliteStore):
         self.submit(EntryOp(index, data, done))
 
     def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
-        """Call ``done`` with (realm, name, last offset) for some empty channels idle since ``before_ms``."""
+        """Find some of the empty channels that have been idle since ``before_ms``.
+
+        ``done`` receives (realm, name, last offset) for each.
+        """
 
         def found(rows: list[tuple[str, str, int]]) -> None:
             done(rows)
@@ -204,7 +216,7 @@ class SqliteReplica(SqliteStore):
     # --- snapshots ------------------------------------------------------------------------------------------------
 
     def copy(self) -> None:
-        """Copy the current database for ``copied`` to read. This blocks, so call it in a thread."""
+        """Copy the database to make a snapshot, which ``copied`` then reads. This blocks, so call it in a thread."""
         source = connect(self.path, 0, readonly=True)
         try:
             copy(source, self.path + COPY_SUFFIX, lambda: None)
@@ -226,8 +238,9 @@ class SqliteReplica(SqliteStore):
         remove(path)
 
     def restore(self, chunks: Iterable[bytes], applied: int, done: Callable[[], object]) -> int:
-        """Replace the database with a snapshot from ``copied``, unless the index ``applied`` is at least as new.
+        """Replace the database with a snapshot that ``copied`` produced.
 
+        The snapshot is ignored if ``applied``, the index of the last applied entry, is at least the snapshot's index.
         ``done`` is called when the data is readable. Before ``start``, the restore runs synchronously, because
         ``chunks`` cannot be read later.
 

@@ -56,7 +56,10 @@ from relay.store.sqlite.writer import SqliteWriter
 DISK_FULL_RETRY_S: Final = 0.25
 """Delay between retries on a full disk."""
 INCARNATIONS_MAX: Final = 1024
-"""Maximum number of proposer incarnations to track. The least recently active one is evicted."""
+"""Maximum number of proposers to track. The least recently active one is evicted.
+
+Each run (incarnation) of a node counts as a separate proposer.
+"""
 KEYED: Final = (Appends, Puts)
 PAGES_MAX: Final = 4_294_967_294
 """SQLite's own maximum. The configured file limit is checked before a command is proposed."""
@@ -201,7 +204,7 @@ class ReplicaWriter(SqliteWriter):
         self._read_place()
 
     def run(self, ops: Sequence[Op]) -> None:
-        """Execute ``ops`` in order. Restores run between transactions, and a full disk is waited out."""
+        """Execute ``ops`` in order. Restores run between transactions. If the disk is full, wait for space."""
         batch: list[Op] = []
         for op in ops:
             if isinstance(op, RestoreOp):
@@ -214,7 +217,11 @@ class ReplicaWriter(SqliteWriter):
             self._store(batch)
 
     def perform(self, op: EntryOp) -> bool:
-        """Apply an entry in the current transaction. Return False if it is invalid or out of its proposer's order."""
+        """Apply an entry in the current transaction, and return whether its command was executed.
+
+        Each node numbers the commands that it proposes. A command is skipped if it does not have the next number, or
+        could not be decoded.
+        """
         self.applied = self.keys.index = op.index
         command = op.command
         if command is None:

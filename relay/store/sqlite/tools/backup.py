@@ -99,9 +99,9 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
 
 
 def copy(source: sqlite3.Connection, target: str, between: Callable[[], object]) -> None:
-    """Copy a consistent snapshot of ``source`` to a new file with lineage 0, calling ``between`` after each step.
+    """Copy a consistent snapshot of ``source`` to a new file, calling ``between`` after each step.
 
-    Raises ``ConfigError`` if the disk is full.
+    The new file's ID (lineage) is set to 0, which marks it as a backup. Raises ``ConfigError`` if the disk is full.
     """
     remove(target)
     mask = os.umask(0o077)  # as with the store, only the owner may read it
@@ -129,7 +129,10 @@ def copy(source: sqlite3.Connection, target: str, between: Callable[[], object])
 
 
 def _reset_epochs_in(path: str) -> None:
-    """Reset the epochs now, because earlier versions of relay do not check the lineage."""
+    """Give every channel in a restored copy a new epoch.
+
+    This cannot be left to start-up, because earlier versions of relay do not recognize a backup by its file ID.
+    """
     connection = connect(path, CACHE_BYTES)
     try:
         prepare(connection, path)

@@ -21,7 +21,9 @@ from relay.store.sqlite.schema import APPLICATION_ID, VERSION
 
 CACHE_BYTES: Final = 16_777_216
 LOG_BYTES_MAX: Final = 1 << 30
-"""Reading a running node's file prevents its WAL from being reset. The read is aborted when the WAL reaches this size.
+"""A check is aborted when the WAL reaches this size.
+
+The WAL of a running node grows during a check, because SQLite cannot reset it while the file is being read.
 """
 STEPS_BETWEEN_LOOKS: Final = 1_000_000
 """SQLite virtual machine instructions between checks of the WAL size; a few milliseconds."""
@@ -141,7 +143,7 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
 
 
 def examine(path: str) -> CheckReport:
-    """Check the file at ``path``, which may be a copy or in use. Raises the same errors as ``opened``."""
+    """Check the file at ``path``, which a running node may be using. Raises the same errors as ``opened``."""
     alone = not log_bytes(path)
     connection = opened(path, readonly=True)
     try:

@@ -73,7 +73,7 @@ _HELD: Final = (
 
 
 def held_by(path: str) -> tuple[int, int]:
-    """Count the channels with history and the non-empty or paused queues in the store at ``path``.
+    """Return two counts for the store at ``path``: channels with history, and queues that are non-empty or paused.
 
     Return (0, 0) if the store is missing or unreadable.
     """

@@ -59,9 +59,9 @@ _OWNED: Final = {
     "messages": ("queue", "queue_names", "generation, number"),
     "dead": ("queue", "queue_names", "generation, number"),
 }
-"""The large tables, which are read a second time, by channel or queue.
+"""The large tables. They are read twice: first as a whole, and then one channel or queue at a time.
 
-That uses a different index, which may reach rows that corruption hides from the first scan.
+The second pass uses a different index, which may reach rows that corruption hides from the first.
 """
 
 RECOUNT: Final = f"""
@@ -166,7 +166,10 @@ def compact(path: str) -> tuple[int, int]:
 
 
 def _in_place(path: str) -> list[str]:
-    """Recompute the counters and return the problems fixed. Raises ``sqlite3.DatabaseError`` if that is not enough."""
+    """Recompute the counters, and return the problems that this fixed.
+
+    Raises ``sqlite3.DatabaseError`` if the file has other damage.
+    """
     connection = opened(path, readonly=False)
     try:
         prepare(connection, path)
