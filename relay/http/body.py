@@ -77,7 +77,7 @@ class RequestBody:
         return rest
 
     def skippable(self) -> bool:
-        """Return whether it is worth discarding the rest of the body in order to reuse the connection."""
+        """Return whether the unread rest of the body is worth discarding, so that the connection can be reused."""
         return self.failure is None and not self.expected and self._bytes_max <= HELD_BYTES_MAX
 
     def skip(self, data: bytes) -> bytes:

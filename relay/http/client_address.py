@@ -53,7 +53,10 @@ class ClientAddress:
 
 
 class ClientAddressResolver:
-    """Resolves the client addresses of one listener. ``pages`` is its allowed origins (``websocket.origins``)."""
+    """Resolves the client addresses of one listener.
+
+    ``pages`` holds the origins that the listener allows (``websocket.origins``).
+    """
 
     def __init__(self, proxies: Proxies, pages: Iterable[str] = ()) -> None:
         self._trusted = NetworkFilter(allow=proxies.trusted) if proxies.trusted else None
@@ -77,7 +80,7 @@ class ClientAddressResolver:
         return self._trusted is not None and self._trusted.admits(address or UNIX_SOCKET)
 
     def _forwarded_client(self, address: str, headers: Headers) -> str:
-        """Return the client address that the trusted proxy reports, or the proxy's own if it reports none."""
+        """Return the client address that the trusted proxy reports. If it reports none, return the proxy's address."""
         combined = b",".join(value for name, value in headers if name == self._header)
         read = _forwarded if self._header == b"forwarded" else _address
         for word in reversed(combined.split(b",")[-self._hops_max :]):
@@ -117,7 +120,7 @@ def on_this_machine(address: str, headers: Headers | None, pages: Iterable[str] 
 
 
 def _may_be_cross_site(headers: dict[bytes, bytes]) -> bool:
-    """Return whether a page of another origin may have caused a request that has no Origin header."""
+    """Return whether a request without an Origin header may have come from a page of another origin."""
     host, fetch_site, referer = headers[b"host"], headers.get(b"sec-fetch-site"), headers.get(b"referer", b"")
     if fetch_site is not None or referer:
         return is_cross_origin(fetch_site, referer, host)
@@ -153,8 +156,8 @@ def _address(word: str) -> str | None:
 def _forwarded(element: str) -> str | None:
     """Extract the IP from a ``Forwarded`` element (RFC 7239 section 4), such as ``for="[2001:db8::1]:4711"``.
 
-    The caller splits elements at every comma, even inside quotes. Addresses contain no commas, and this keeps a quote
-    opened by the client from extending into a proxy's element.
+    The caller splits the header at every comma, even inside quotes. That is safe because addresses contain no commas.
+    It also stops a client from hiding a proxy's element behind an unclosed quote.
     """
     found = [value for name, _, value in (pair.partition("=") for pair in element.split(";")) if _is_for(name)]
     return _address(found[0].strip(" \t").strip('"')) if len(found) == 1 else None

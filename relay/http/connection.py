@@ -45,7 +45,10 @@ LINGER_BYTES_MAX: Final = 1_048_576
 
 
 class HttpOptions(msgspec.Struct, frozen=True):
-    """A listener's HTTP options. ``idle_s`` is the timeout for a client that sends no request or stops reading."""
+    """A listener's HTTP options.
+
+    ``idle_s`` is the timeout for a client that sends no request or stops reading.
+    """
 
     head_bytes_max: int = 16_384
     idle_s: float = 30.0
@@ -57,7 +60,7 @@ class RequestProcessor(Protocol):
     body: RequestBody | None
 
     def start(self) -> None:
-        """Start processing. It ends with a call to ``HttpConnection.finished`` or ``hand_over``."""
+        """Start processing the request. Call ``HttpConnection.finished`` or ``HttpConnection.hand_over`` when done."""
 
     def lost(self) -> None:
         """Handle the loss of the connection."""
@@ -180,7 +183,7 @@ class HttpConnection(TimerEntry):
         return self._transport is None
 
     def finished(self, keep: bool) -> None:
-        """Finish the current request once its response is written. With ``keep``, wait for another."""
+        """Finish the current request, whose response has been written. If ``keep`` is true, wait for another one."""
         exchange, self.exchange = self.exchange, None
         if self._ending:
             return
@@ -241,7 +244,7 @@ class HttpConnection(TimerEntry):
     # --- requests ---------------------------------------------------------------------------------------------------
 
     def _next(self) -> None:
-        """Serve buffered requests for as long as each completes synchronously."""
+        """Serve buffered requests in order, stopping at the first one that does not complete synchronously."""
         if self._running:
             return
         self._running = True
@@ -304,7 +307,11 @@ class HttpConnection(TimerEntry):
         self._end(False)
 
     def _end(self, unread: bool) -> None:
-        """Close the connection. With ``unread``, the client may still be sending, so use a lingering close."""
+        """Close the connection.
+
+        If ``unread`` is true, the client may still be sending. Only the server's half is closed at first, and further
+        input is discarded for a while.
+        """
         self._ending = True
         self._data = b""
         transport = self._transport

@@ -153,9 +153,9 @@ def _is_authority(text: bytes) -> bool:
 
 
 def _other_form(method: str, target: bytes, headers: Headers) -> bytes:
-    """Validate a target that is not in origin-form (RFC 9112 section 3.2).
+    """Validate a request target that is not a plain path (origin-form, RFC 9112 section 3.2).
 
-    An absolute URL is converted to origin-form, and its host replaces the Host header.
+    An absolute URL is reduced to its path and query, and its host replaces the Host header.
     """
     if method == "CONNECT":
         if not _is_authority(target) or b":" not in target:

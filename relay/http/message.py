@@ -94,9 +94,10 @@ class Response(msgspec.Struct):
 
 
 class HeadCache:
-    """Caches values derived from a request head, for later requests on the connection that have the same head.
+    """Caches values derived from a request head (the request line and headers).
 
-    The cache is valid while ``headers`` and the listener's ``options`` stay the same.
+    Later requests on the same connection reuse the values, as long as ``headers`` and the listener's ``options`` stay
+    the same.
 
     Attributes:
         who: The cached authentication result, together with the state that it was derived from.
@@ -179,7 +180,7 @@ class Request:
         return b"" if body is None else await body.read()
 
     async def value(self, kind: type[T]) -> T:
-        """Decode the body as JSON of type ``kind``. Raises an ``HttpError`` that locates any invalid value."""
+        """Decode the body as JSON of type ``kind``. If a value is invalid, raise an ``HttpError`` that says which."""
         data = await self.read()
         try:
             return msgspec.json.decode(data, type=kind)

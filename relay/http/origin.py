@@ -34,10 +34,11 @@ def same_host(origin: str, host: str) -> bool:
 
 @lru_cache(maxsize=256)
 def names_this_machine(host: str) -> bool:
-    """Return whether a Host header is ``localhost`` or a loopback address, which no other site can claim.
+    """Return whether a Host header is ``localhost`` or a loopback address.
 
-    Any site can make its own name resolve to 127.0.0.1 (DNS rebinding). Origin and Host then agree, but both carry that
-    site's name. 0.0.0.0 and :: count as local, because they reach the local host on most systems.
+    Other names do not count, because any site can make its own name resolve to 127.0.0.1 (DNS rebinding). Origin and
+    Host then match, but both contain that site's name. 0.0.0.0 and :: do count, because they reach the local host on
+    most systems.
     """
     name = host.lower().strip()
     name = name[1:].partition("]")[0] if name.startswith("[") else name.partition(":")[0]
@@ -58,9 +59,10 @@ def allows(origins: Iterable[str], origin: str, host: str) -> bool:
 
 
 def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bool:
-    """Return whether Sec-Fetch-Site or Referer shows that a page of another origin caused the request.
+    """Return whether the request came from a page of another origin, judging by Sec-Fetch-Site or Referer.
 
-    Browsers send no Origin for images, scripts, links and GET forms. "same-site" includes other ports of localhost.
+    These headers are needed because browsers send no Origin for images, scripts, links and GET forms. The
+    Sec-Fetch-Site value "same-site" also covers pages on other ports of localhost.
     """
     if fetch_site not in (None, b"same-origin", b"none"):
         return True

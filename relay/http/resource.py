@@ -102,7 +102,7 @@ class RouteResource(Resource):
         web_request.finish()
 
     async def _stream(self, web_request: Any, body: AsyncGenerator[bytes, None], response: Response) -> None:
-        """Write ``body`` as fast as the client reads it, with the response's keep-alive bytes in between."""
+        """Write ``body`` as fast as the client reads it, and periodically send the response's keep-alive bytes."""
         stall: IDelayedCall | None = None
 
         def watch(blocked: bool) -> None:
@@ -154,7 +154,7 @@ def _head_of(web_request: Any) -> ParsedHead:
 
 
 def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:
-    """Return the request's body. Raises ``HttpError``, without reading it, if it is too large."""
+    """Return the request's body. If the body is too large, raise ``HttpError`` without reading it."""
     body = RequestBody(length, bytes_max, False, _NoConnection())
     if body.failure is not None:
         raise body.failure

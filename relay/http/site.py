@@ -105,7 +105,7 @@ ANY: Methods = {}
 
 
 def _other_method(methods: Methods) -> Route:
-    """Build the route for a method that has no handler: it answers OPTIONS, and rejects the rest with 405."""
+    """Build the fallback route for methods without a handler. It answers OPTIONS and rejects others with 405."""
     allowed = {"OPTIONS", *methods} | ({"HEAD"} if "GET" in methods else set())
     allow = [(b"Allow", ", ".join(sorted(allowed)).encode())]
 

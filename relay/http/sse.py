@@ -48,7 +48,10 @@ def encode(event: ServerSentEvent) -> bytes:
 
 
 def events(source: AsyncGenerator[ServerSentEvent, None], beat_s: float = 15.0) -> Response:
-    """Build a response that streams ``source`` until it ends or the client disconnects, and then closes it."""
+    """Build a response that streams the events from ``source``.
+
+    ``source`` is closed when it ends or the client disconnects.
+    """
     headers = [(b"Content-Type", b"text/event-stream"), NO_STORE, (b"X-Accel-Buffering", b"no")]
     return Response(_encoded(source), headers=headers, beat=(beat_s, BEAT))
 

@@ -121,7 +121,10 @@ class GrpcCall(TimerEntry):
         self._producer = producer
 
     def within(self, seconds: float | None) -> None:
-        """Set the timer to ``seconds`` or the client's timeout, whichever is shorter. None uses only the latter."""
+        """Set the call's timer to ``seconds`` or to the client's timeout, whichever is shorter.
+
+        If ``seconds`` is None, only the client's timeout applies.
+        """
         limits = [each for each in (seconds, self.timeout_s) if each is not None]
         if limits:
             self._connection.wheel.add(self, min(limits))

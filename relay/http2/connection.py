@@ -1,11 +1,11 @@
-"""The HTTP/2 server connection, built on ``h2``: dispatches gRPC calls and enforces flow control and limits.
+"""The HTTP/2 server connection, built on ``h2``. It dispatches gRPC calls and enforces flow control and limits.
 
     dataReceived ─▶ h2 ─▶ events ─▶ GrpcCall ─▶ receiver        all resulting output is sent in one write
     GrpcCall.write ─▶ pump ─▶ h2                                as far as the windows and the transport allow
 
-It adds limits that h2 lacks. Frames that only cause work (pings, settings, window updates and reset requests) are
-counted, and too many without a response or data in between close the connection. Reading pauses while the transport is
-blocked, so that responses to such frames cannot accumulate.
+It adds limits that h2 lacks. Pings, settings, window updates and reset requests cost the server work but achieve
+nothing, so they are counted. If a client sends too many of them with no response or data in between, the connection is
+closed. Reading pauses while the transport is blocked, so that the replies to such frames cannot accumulate.
 """
 
 from __future__ import annotations
@@ -91,13 +91,13 @@ class Http2Connection(TimerEntry):
     # --- for calls ------------------------------------------------------------------------------------------------
 
     def pump(self, call: GrpcCall) -> None:
-        """Send as much of the call's output as flow control allows, and its trailers once that is done."""
+        """Send as much of the call's output as flow control allows. Send the trailers after the last of it."""
         if not self._closing:
             self._flow.send(call)
             self._flush()
 
     def read(self, call: GrpcCall) -> None:
-        """Return consumed window space to the client, if the limit on buffered requests allows."""
+        """Let the client send more request data by reopening its window, unless too much is already buffered."""
         taken = call.unread
         if taken <= WINDOW_BYTES // 2 or call.ended or call.over or self._closing:
             return
@@ -172,7 +172,8 @@ class Http2Connection(TimerEntry):
     def _take(self, found: list[events.Event]) -> None:
         """Handle a batch of h2 events, starting with the stream resets.
 
-        h2 has already applied the whole batch, so a stream that is reset later in the batch is closed from the start.
+        Resets come first because h2 has already applied the whole batch. It treats a reset stream as closed even while
+        that stream's earlier events are being handled.
         """
         ended: set[int] = set()
         for event in found:
@@ -237,7 +238,7 @@ class Http2Connection(TimerEntry):
             self._flow.send(call)
 
     def _lives(self, event: events.PingAckReceived) -> None:
-        """Report a ping acknowledgement to the long-lived calls, as proof that the client is alive."""
+        """Tell the long-lived calls that the client has answered a ping, and is therefore alive."""
         self._flow.idle_frames += 1  # The acknowledgement may be unsolicited.
         for call in list(self._calls.values()):
             if call.lasting:

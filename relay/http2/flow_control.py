@@ -28,7 +28,8 @@ class SendScheduler:
         flush: Writes h2's pending output to the transport.
 
     Attributes:
-        idle_frames: The number of overhead frames from the client that useful work has not offset.
+        idle_frames: A count of the client's overhead frames, such as pings and window updates. Useful work
+            reduces it.
     """
 
     __slots__ = ("_engine", "_flush", "_response_complete", "blocked", "idle_frames", "transport", "waiting")
@@ -43,7 +44,7 @@ class SendScheduler:
         self.idle_frames = 0
 
     def send(self, call: GrpcCall) -> None:
-        """Send as much of the call's output as flow control allows, and its trailers once that is done."""
+        """Send as much of the call's output as flow control allows. Send the trailers after the last of it."""
         engine, number, waiting, ending = self._engine, call.number, call.waiting, call.ending
         if self.blocked:
             self.waiting[call] = None
@@ -78,7 +79,7 @@ class SendScheduler:
         self._response_complete(call)
 
     def useful(self) -> None:
-        """Credit useful work against the count of overhead frames."""
+        """Reduce the count of overhead frames (``idle_frames``), because the connection has done useful work."""
         self.idle_frames = max(0, self.idle_frames - USEFUL)
 
     def send_waiting(self) -> None:

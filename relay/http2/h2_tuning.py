@@ -37,7 +37,10 @@ class Http2Options(msgspec.Struct, frozen=True):
 
 
 class FrameSizeGuard:
-    """Rejects an oversized frame from its header. h2 would first buffer the whole frame, up to 16 MiB."""
+    """Rejects an oversized frame as soon as its header arrives.
+
+    Without this check, h2 would first buffer the whole frame, which can be up to 16 MiB.
+    """
 
     __slots__ = ("_left", "_rest")
 
@@ -62,10 +65,11 @@ class FrameSizeGuard:
 
 
 class CachingHeaderDecoder(Decoder):
-    """An HPACK decoder that skips decoding and validating repeated header blocks, which cost 20% of a call.
+    """An HPACK decoder that caches header blocks, so that a repeated block is not decoded and validated again.
 
-    Clients send the same block for every call to a method. Once all its headers are in the connection's table, the
-    block has one byte per header, and keeps its meaning until the table changes.
+    That work would take 20% of the time of a call, and clients send the same block for every call to a method. Once all
+    of a block's headers are in the connection's HPACK table, the block has one byte per header. It then decodes to the
+    same headers until the table changes.
     """
 
     def __init__(self, config: H2Configuration, bytes_max: int) -> None:
@@ -94,9 +98,10 @@ _INDEXED: Final = bytes(range(0x81, 0xFF))
 
 
 class StaticHeaderEncoder(Encoder):
-    """An HPACK encoder with precomputed headers and trailers for successful responses, which saves 5% of a call.
+    """An HPACK encoder that precomputes the headers and trailers of successful responses.
 
-    They are encoded as literals, so they do not change the connection's table.
+    This saves 5% of the time of a call. The headers are encoded as literals, so they do not change the connection's
+    HPACK table.
     """
 
     def encode(self, headers: Iterable[Any], huffman: bool = True) -> bytes:

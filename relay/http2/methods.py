@@ -53,7 +53,10 @@ class MessageReceiver:
         raise NotImplementedError
 
     def fail(self, failure: Failure) -> None:
-        """End the call with a function's error. Anything but ``GrpcError`` or ``HttpError`` is logged as a bug."""
+        """End the call because the method's function raised an exception.
+
+        Any exception other than ``GrpcError`` or ``HttpError`` is logged as a bug.
+        """
         error = failure.value
         if self.call.over or self.call.ending is not None:
             return  # The function was cancelled.
@@ -98,8 +101,9 @@ class UnaryMethod(MessageReceiver):
     """A method with one request message and one response: ``await function(request, message)``.
 
     Args:
-        admit: Checks the caller's credentials, and raises to reject the call. A request is not read past
-            ``ANONYMOUS_BYTES_MAX`` until it has returned. Smaller requests skip it, so ``function`` must check too.
+        admit: Checks the caller's credentials, and raises to reject the call. It is called only for requests larger
+            than ``ANONYMOUS_BYTES_MAX``, before the rest is read. ``function`` must therefore check the
+            credentials too.
     """
 
     __slots__ = ("_admit", "_function", "_message", "_received", "_work")
@@ -173,7 +177,10 @@ class UnaryMethod(MessageReceiver):
 
 
 class ServerStreamingMethod(UnaryMethod):
-    """A method with one request message and many responses, from an async generator paced by the client."""
+    """A method with one request message and many responses.
+
+    The responses come from an async generator, which is advanced only as fast as the client reads.
+    """
 
     __slots__ = ("_answers", "_blocked", "_drained")
 

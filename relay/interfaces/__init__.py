@@ -99,16 +99,22 @@ class IDirectProvider(ILocalProvider):
     """A local provider that the fast path can call with just the message body."""
 
     def direct(bytes_max: int) -> Callable[[bytes, int], object] | None:
-        """Return a shortcut for ``pull``, or None if there is none.
+        """Return a faster alternative to ``pull``, or None if there is none.
 
-        The shortcut is used for calls with no flags and no fields other than a deadline. It takes the body and codec,
-        and never raises. It returns either the raw reply, of at most ``bytes_max`` bytes, or a function that must be
-        called immediately with the session and an ``IResponder`` to finish the call as ``pull`` would.
+        The returned function is used for calls that have no flags, and no fields other than a deadline. It takes the
+        body and the codec, and never raises. It returns one of two things:
+
+        - The raw reply, of at most ``bytes_max`` bytes.
+        - A function that finishes the call as ``pull`` would. The caller must invoke it immediately, with the session
+          and an ``IResponder``.
         """
 
 
 class IDirectory(Interface):
-    """Receives changes in this node's subscriptions, users and providers, so that a cluster can route to it."""
+    """Is notified when this node's subscriptions, users or providers change.
+
+    A cluster uses this information to route messages to the node.
+    """
 
     def channel_interest(realm: str, name: str, interested: bool) -> None:
         """Report that a channel or pattern gained its first local subscriber, or lost its last."""

@@ -30,9 +30,12 @@ class IStartupSync(Interface):
 class IRemoteNodes(Interface):
     """The core's interface to the other nodes. ``Hub.remote_nodes`` is None on a standalone node.
 
-    Messages arrive in order, after any earlier ``IDirectory`` updates, or are lost when the link fails. Methods that
-    take ``done`` return the number of nodes involved. If that is 0, ``done`` is never called; otherwise it is called
-    once, later.
+    Messages arrive in order, and never overtake earlier ``IDirectory`` updates. They are lost if the link fails.
+
+    A set of nodes is represented as a bitmask with one bit per node.
+
+    Methods that take a ``done`` callback return the number of nodes involved. If that is 0, ``done`` is never called.
+    Otherwise it is called once, after the method has returned.
     """
 
     node: int = Attribute("This node's number on its links.")
@@ -66,8 +69,9 @@ class IRemoteNodes(Interface):
         """Return the other nodes, including recently lost ones."""
 
     def groups(realm: str, name: str) -> dict[str, tuple[int, ...]]:
-        """Return the shared subscriptions that match channel ``name``, each with the node bits of the nodes that have
-        members.
+        """Return the shared subscriptions that match channel ``name``.
+
+        Each comes with a bitmask of the nodes on which it has subscribers.
         """
 
     def find(realm: str, target: Target, passed: int = 0) -> int:
@@ -78,11 +82,14 @@ class IRemoteNodes(Interface):
         """
 
     def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
-        """Choose the node that should handle a call. Return its bit, or 0 for this node or if there is no provider.
+        """Choose the node that should handle a call.
 
         Args:
             own: This node's providers, as returned by ``ProcedureRouter.offer``.
             passed: Bitmask of nodes to skip because they turned out to have no provider.
+
+        Returns:
+            A bitmask that contains only the chosen node. It is 0 if this node was chosen or there is no provider.
         """
 
     def policy(realm: str, name: str) -> str:
@@ -106,16 +113,21 @@ class IRemoteNodes(Interface):
         """
 
     def when_told(function: Callable[[], object]) -> None:
-        """Call ``function`` once the other nodes have all ``IDirectory`` updates so far, or after a short timeout."""
+        """Call ``function`` once the other nodes have received all ``IDirectory`` updates made so far.
+
+        If that takes too long, ``function`` is called after a short timeout.
+        """
 
     def expect(
         realm: str, user: str, device: str, refuse: bool, function: Callable[[RelayError | None], object]
     ) -> None:
-        """Announce a session of ``user`` before it starts, and call ``function`` once the other nodes know of it.
+        """Announce that ``user`` is about to start a session, and call ``function`` once the other nodes know.
 
         ``function`` then decides whether to start the session. ``device`` is the session's device name, or "" if it has
-        none. If other nodes have sessions of the same device, those sessions are ended. If ``refuse`` is true, they are
-        kept instead, and ``function`` receives an error.
+        none.
+
+        If the same device already has sessions on other nodes, those sessions are ended. If ``refuse`` is true, they
+        are kept instead, and ``function`` receives an error.
         """
 
     def moved(session: str, here: bool) -> None:
@@ -142,12 +154,15 @@ class IRemoteNodes(Interface):
         """Start or stop receiving ``joined`` and ``left`` events for a channel or pattern."""
 
     def members(realm: str, name: str) -> Sequence[Any]:
-        """Return the remote members of a channel that this node watches, as reported to its watchers."""
+        """Return the members that a watched channel has on other nodes, as those nodes have reported them."""
 
     def occupied(realm: str, name: str, occupied: bool) -> bool:
-        """Report that a channel (or a user, as ``$user.NAME``) gained its first local member or lost its last.
+        """Report that a channel gained its first local member or lost its last.
 
-        Returns False if other nodes have members.
+        A user is reported as the channel ``$user.NAME``.
+
+        Returns:
+            False if the channel has members on other nodes.
         """
 
 
@@ -192,7 +207,7 @@ class ILocalNode(Interface):
     def devices() -> Iterator[tuple[str, str, str, str]]:
         """Yield the realm, user, device name and session age of each device that has a session.
 
-        The age is a sortable string from ``relay.core.internode.outbound.age_of``.
+        The age is a sortable string, as returned by ``relay.core.internode.outbound.age_of``.
         """
 
     def ask(question: PresenceQuery, done: Callable[[Any], None]) -> None:
@@ -209,7 +224,10 @@ class IRemoteAdmin(Interface):
         """Run the admin operation in ``message``, and return a function that cancels it. Raises ``RelayError``."""
 
     def tell(realm: str, name: str, text: str) -> Deferred[int]:
-        """Run a JSON admin request from a node of an older version. Fires with the number of sessions changed."""
+        """Run a JSON admin request from a node that runs an older version of relay.
+
+        Returns a Deferred that fires with the number of sessions changed.
+        """
 
 
 class ISignaling(Interface):
@@ -218,8 +236,8 @@ class ISignaling(Interface):
     def pull(realm: str, session: str, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
         """Handle a signaling request, and return a function that cancels it. Raises ``RelayError``.
 
-        Depending on its name, the message is an invitation, a signal to forward to ``session``, or the end of a call
-        for everyone except ``session``.
+        The message's name selects one of three actions: deliver an invitation, forward a signal to ``session``, or end
+        a call for everyone except ``session``.
         """
 
 
@@ -240,4 +258,7 @@ class ISharedTables(Interface):
         """Store a value, and wait until a majority of the nodes has it. Raises ``RelayError``."""
 
     def want(table: str, name: str, value: bytes | None) -> None:
-        """Store a value in the background, retrying after failures. None deletes it. Raises ``Full``."""
+        """Store a value in the background, retrying after failures. A value of None deletes the entry.
+
+        Raises ``Full``.
+        """

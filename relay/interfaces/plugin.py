@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class INode(Interface):
-    """The node API for handlers and plugins, which act like a client with all permissions.
+    """The node API for handlers and plugins. It acts like a client that has all permissions.
 
     Call all methods from the reactor thread. ``session`` is the core's ``Session``. You build the messages, and the
     node sets their ``sender`` and ``seq``.

@@ -32,54 +32,62 @@ class IStateMachine(Interface):
         """
 
     def snapshot() -> Iterator[bytes]:
-        """Return the current state as at least one chunk of 1 byte to 1 MiB (ideally 64 to 256 KiB).
+        """Return the current state as a sequence of chunks.
 
-        This call must be cheap: take a frozen copy, or track later changes. The chunks are consumed a few per reactor
-        iteration while ``apply`` continues, and must show the state at the time of this call. The iterator may be
-        closed early. Equal states must produce equal bytes.
+        There must be at least one chunk. Each must be between 1 byte and 1 MiB, ideally 64 to 256 KiB. Equal states
+        must produce equal bytes.
+
+        This call must be cheap. The group reads a few chunks per reactor iteration while ``apply`` continues, but the
+        chunks must show the state at the time of this call. To achieve that, take a frozen copy or track later changes.
+        The iterator may be closed early.
         """
 
     def restore(chunks: Iterable[bytes]) -> None:
-        """Replace the whole state with a snapshot, whose chunk boundaries may differ from the original ones.
+        """Replace the whole state with a snapshot.
 
-        Called before the first ``apply``, and whenever the leader sends a snapshot. Implementations must notify their
-        watchers that the state has changed.
+        The chunks may be split differently from those that ``snapshot`` returned. This is called before the first
+        ``apply``, and whenever the leader sends a snapshot. Implementations must notify their watchers that the state
+        has changed.
         """
 
     def leader_changed(leader: int, term: int, leading: bool) -> None:
-        """Handle a change of leader (0 if unknown) or term. ``leading`` is True if this node is the leader.
+        """Handle a change of leader or term.
 
-        This is not part of the replicated state. Use it for commands that only the leader proposes, such as the time.
-        It may propose, but must not block.
+        The leader is 0 if it is unknown. ``leading`` is True if this node is the leader.
+
+        Leadership is not part of the replicated state. Use this method to start commands that only the leader proposes,
+        such as updates of the current time. It may make proposals, but must not block.
         """
 
 
 class IFileBackedStateMachine(IStateMachine):
     """A state machine that stores its state in a file, which may be large.
 
-    It tracks which entries it has applied and skips those replayed after a restart. A snapshot may therefore include
-    entries beyond the index it is stored under.
+    It tracks which entries it has applied, and skips them if they are replayed after a restart. A snapshot may
+    therefore safely include entries that are newer than the snapshot's own log index.
     """
 
     size_bytes: int = Attribute("Approximate snapshot size. No snapshot is taken until the log has grown by this much.")
 
     def settle(done: Callable[[], object]) -> None:
-        """Call ``done`` once ``copy`` would include everything applied so far."""
+        """Call ``done`` once all entries applied so far are in the file, so that ``copy`` would include them."""
 
     def takes(again: Callable[[], object]) -> bool:
         """Return whether ``apply`` may be called now. If the disk is backlogged, call ``again`` once it catches up."""
 
     def copy() -> None:
-        """Write the copy that the next ``snapshot`` returns. Called in a worker thread, so it may block."""
+        """Copy the state for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
 
 
 class IRaftGroup(Interface):
     """The local API of a Raft group. Unless noted, its methods work on followers as well as on the leader.
 
     ``done`` is called exactly once, possibly synchronously, with ``(result, None)`` or ``(None, error)``. The error is
-    a ``RelayError``. If its ``outcome`` is ``not_done``, the request is safe to retry. If it is ``unknown``, the
-    request may have been applied or may still be, so retry only with the same (client, sequence) pair, by which the
-    state machine detects duplicates.
+    a ``RelayError``, and its ``outcome`` says whether to retry:
+
+    - ``not_done``: The request is safe to retry.
+    - ``unknown``: The request may have been applied, or may be applied later. Retry only with the same (client,
+      sequence) pair, so that the state machine can detect the duplicate.
 
     Requests made in one reactor iteration are batched. No Deferreds are created.
     """
@@ -98,7 +106,7 @@ class IRaftGroup(Interface):
         """
 
     def read_index(done: Callable[[None, RelayError | None], object]) -> None:
-        """Wait until the local state machine reflects every write acknowledged anywhere before this call.
+        """Wait until the local state machine has applied every write that any node acknowledged before this call.
 
         A read made inside ``done`` is linearizable. A failed read is always safe to retry.
         """
@@ -120,10 +128,13 @@ class IRaftGroup(Interface):
         """Promote a learner to voter. Fails with ``Conflict`` if it has not caught up. Leader only."""
 
     def remove(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Remove ``node`` from the group. Its ID is never reused: a new disk gets a new ID. Leader only."""
+        """Remove ``node`` from the group. Leader only.
+
+        The node's ID is never reused. A node that starts with a new disk gets a new ID.
+        """
 
     def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:
-        """Take a snapshot now, and discard the log entries that are covered by two snapshots.
+        """Take a snapshot now, and discard the log entries that the previous snapshot also covers.
 
         ``done`` receives the log index of the new snapshot.
         """
@@ -181,7 +192,7 @@ class ICandidacy(Interface):
         """Withdraw from the election.
 
         The state becomes ``out`` immediately, so two candidates never both believe that they lead. The Deferred fires
-        once the others know, at which point the next candidate leads.
+        once the other candidates know of the withdrawal. At that point the next candidate becomes the leader.
         """
 
 

@@ -257,5 +257,5 @@ class QueueState(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_end(items: Sequence[QueueItem], limit: int) -> bool:
-    """Return whether ``items``, loaded with ``limit``, are the last page of the queue."""
+    """Return whether ``items`` is the last page of the queue. ``limit`` is the limit that it was loaded with."""
     return not items or (len(items) < limit and sum(len(each.frame) for each in items) < LOAD_BYTES_MIN)

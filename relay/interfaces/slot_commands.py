@@ -75,7 +75,7 @@ class PurgeChannel(msgspec.Struct, array_like=True, tag="purge"):
 
 
 class DropIdleChannels(msgspec.Struct, array_like=True, tag="forget"):
-    """Delete empty channels, except those whose last offset has changed since the command was proposed."""
+    """Delete empty channels. A channel is kept if it has received a publication since the command was proposed."""
 
     rows: list[tuple[str, str, Whole]]
 
@@ -196,7 +196,7 @@ class SessionRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class UpdateSessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
-    """Update the stored sessions owned by ``holder``, a node incarnation."""
+    """Update the stored sessions that ``holder`` owns. ``holder`` identifies one run of a node process."""
 
     holder: str
     frames: list[bytes]
@@ -204,7 +204,10 @@ class UpdateSessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
 
 
 class AdoptSessions(msgspec.Struct, array_like=True, tag="adopt"):
-    """Transfer sessions to ``holder``, if ``before`` still owns them."""
+    """Transfer stored sessions from the node incarnation ``before`` to ``holder``.
+
+    Sessions that ``before`` no longer owns are left alone.
+    """
 
     before: str
     holder: str
@@ -228,7 +231,10 @@ Operation = (
 
 
 class Command(msgspec.Struct, array_like=True):
-    """One log entry: an operation, with the run ID and sequence number that deduplicate it."""
+    """One log entry: an operation and the two numbers that are used to detect duplicates of it.
+
+    ``life`` identifies an unbroken run of proposals from one node, and ``number`` is the position in that run.
+    """
 
     life: Whole
     number: Whole

@@ -60,8 +60,8 @@ class IHistory(Interface):
     def read(wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history.
 
-        A channel that was never used or was evicted has epoch "" and ``last`` 0. Compare ``forgotten`` with an earlier
-        result to distinguish the two cases.
+        A channel that was never used or was evicted has epoch "" and ``last`` 0. To tell the two cases apart, compare
+        the result's ``forgotten`` field with that of an earlier result. It changes when the channel is evicted.
         """
 
     def purge(realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
@@ -80,9 +80,10 @@ class IEventHistory(IHistory):
     """An in-memory history that stores event objects directly, and encodes them only when they are read."""
 
     def keep(realm: str, event: Message, at_ms: int, retention: Retention) -> None:
-        """Store ``event``, which must have no fields, and set its ``offset`` and ``epoch`` as ``append`` would.
+        """Store ``event``, and set its ``offset`` and ``epoch`` as ``append`` would.
 
-        The event has no expiry and is not retained. Raises ``Full``, in which case the event is left without fields.
+        The event must not have any optional fields yet. It does not expire, and does not become the channel's last
+        value. If this raises ``Full``, the event still has no fields.
         """
 
 
@@ -135,7 +136,10 @@ class ILastValues(Interface):
         """Store or replace last values. An empty frame deletes one. Each channel may appear only once in the batch."""
 
     def take() -> Sequence[LastValue]:
-        """Return the last values found when the store was opened, including those of histories. Works only once."""
+        """Return the last values that were found when the store was opened. This works only once.
+
+        The result includes the last values of channels that have a history.
+        """
 
 
 class ISessionStore(Interface):
@@ -172,9 +176,10 @@ class ISharedSessions(ISessionStore):
     troubled: bool = Attribute("Whether any session may belong to a lost node.")
 
     def claim(device: tuple[str, str, str], done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Take over the session of a (realm, user, device) if its node is lost.
+        """Take over the session of a (realm, user, device) if the node that owns it is lost.
 
-        ``done`` receives the session with its owner at the time of the lookup, None if there is none, or an error.
+        ``done`` receives an error, None if there is no such session, or the session together with the node that owned
+        it at the time of the lookup.
         """
 
 
@@ -185,7 +190,10 @@ class IPresence(Interface):
     """
 
     def seen(batch: Sequence[tuple[str, str, int]]) -> None:
-        """Record the (realm, user, Unix time in ms) of users whose last session ended. Written in the background."""
+        """Record when users were last seen, after their last session has ended.
+
+        Each record is (realm, user, Unix time in ms). The records are written in the background.
+        """
 
     def last_seen(realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Look up a user's last-seen Unix time in ms. It is 0 for unknown or evicted users (``store.users_max``)."""

@@ -21,9 +21,10 @@ class IPeer(Interface):
     Frames are written in the order of ``send``. Those sent in one reactor iteration share a single write where
     possible. Nothing is sent after ``close``.
 
-    A peer may also have a ``fresh`` attribute and a ``freshen()`` method. If ``fresh`` is False, ``freshen()`` is
-    called before the first frame that has a ``key``, has an expiry or may be dropped. From then on, the peer minimizes
-    the data held in lower-level buffers, where stale frames can no longer be dropped.
+    Some frames can go stale: those that have a conflation ``key``, have an expiry or may be dropped. They cannot be
+    dropped once they reach a lower-level buffer, such as the socket's. A peer may therefore offer a ``freshen()``
+    method, which makes it keep those buffers small, and a ``fresh`` attribute. If ``fresh`` is False, ``freshen()`` is
+    called before the first such frame is sent.
     """
 
     transport: str = Attribute("tcp, tls, unix, ws, wss …: the label of the transport.")
@@ -75,7 +76,8 @@ class IPeer(Interface):
         """
 
     def pause(why: str) -> None:
-        """Stop reading from the peer until ``resume`` has been called for every reason (``why``) given."""
+        """Stop reading from the peer for the reason ``why``. Reading stays paused until ``resume`` clears every reason.
+        """
 
     def resume(why: str) -> None:
         """Remove one reason for pausing. Reading resumes when none is left."""

@@ -1,5 +1,7 @@
-"""The ``$direct.…`` and ``$turn.credentials`` procedures for peer-to-peer calls. See ``docs/guides/peer-to-peer.md``,
-"Signaling"."""
+"""The ``$direct.…`` and ``$turn.credentials`` procedures for peer-to-peer calls.
+
+See "Signaling" in ``docs/guides/peer-to-peer.md``.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ class DirectProcedures:
         self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", ways: Ways = (),
         info: Any = None,
     ) -> CallInvite:  # fmt: skip
-        """Invite a user's clients, or one session, to a call. The reply describes the one that accepted."""
+        """Invite a user's clients, or one session, to a call. The reply describes the session that accepted."""
         return await self._calls.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
 
     @app.pull
@@ -87,7 +89,7 @@ class DirectProcedures:
 
 @app.route("$turn")
 class TurnProcedures:
-    """Issues TURN credentials, which expire no later than the session's own.
+    """Issues TURN credentials. They expire no later than the credentials of the session that requests them.
 
     Args:
         issue: Called with the realm, the user and the longest lifetime in seconds. It may raise ``Unsupported``.

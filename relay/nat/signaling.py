@@ -52,7 +52,10 @@ IDS_BYTES_MAX: Final = 64
 
 
 class CallTarget(msgspec.Struct, frozen=True):
-    """The intended callee, with the invitation (``ring``) and the caller's ``direct`` permission patterns (``may``)."""
+    """The intended callee of a call.
+
+    ``ring`` is the invitation to send. ``may`` holds the patterns of the caller's ``direct`` permission.
+    """
 
     ring: CallInvite
     user: str
@@ -137,7 +140,10 @@ class SignalingService:
         return self._with_local_servers(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
-        """Forward ``CALL payload`` to the call's other party. Raises ``NoReceiver``, or fails with a ``RelayError``."""
+        """Forward a body of the form ``CALL payload`` to the other party of that call.
+
+        Raises ``NoReceiver``. Other failures are reported asynchronously, as a ``RelayError``.
+        """
         leg = self.leg(sender, _call_in(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
@@ -160,7 +166,7 @@ class SignalingService:
         return self._with_local_servers(_described(session, "", ()))
 
     def leg(self, session: Session, call: str) -> CallLeg:
-        """Return the session's leg of an established call. Raises ``NoReceiver``."""
+        """Return the session's side of an established call. Raises ``NoReceiver``."""
         leg = self._of.get(session, {}).get(call)
         if leg is None or not leg.other:
             raise errors.NoReceiver(f"there is no call {call!r}: it has ended or has not been accepted yet")
@@ -233,8 +239,8 @@ class SignalingService:
     def _ended(self, end: Message, spared: str) -> None:
         """Handle another node's notification that a call has ended.
 
-        If ``end`` has a sender, end the side of the call that belongs to the sender's partner. Otherwise, end the call
-        for all invited sessions except ``spared``.
+        If ``end`` has a sender, that session has left the call, so its partner's side is ended. Otherwise, the call is
+        ended for all invited sessions except ``spared``.
         """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
             passed_over = not leg.calling and leg.session.id != spared
@@ -270,7 +276,7 @@ class SignalingService:
     # --- other nodes ----------------------------------------------------------------------------------------------
 
     def _nodes(self, realm: str, target: Target) -> list[int]:
-        """Return one bit for each remote node that hosts ``target``."""
+        """Return the remote nodes that host ``target``, each as a bitmask that contains only that node."""
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None or not remote_nodes.knows(internode.CALLS):
             return []

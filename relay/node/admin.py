@@ -142,7 +142,10 @@ class AdminService(NodeService):
 
 
 def _member(node: NodeServices) -> ClusterBackend | None:
-    """Return the backend for cluster operations, or None on a standalone node. Only the one in use is imported."""
+    """Return the backend for cluster operations, or None on a standalone node.
+
+    Only the module of the backend in use is imported.
+    """
     if node.config.cluster is not None and not node.owns_data:
         from relay.node.workers.shared_state import SharedStateService
 

@@ -30,7 +30,10 @@ log = Logger()
 
 
 class AuthService(NodeService):
-    """Authenticates clients with the configured authenticators, those from plugins, and the Redis user directory."""
+    """Authenticates clients.
+
+    It uses the configured authenticators, the authenticators of plugins, and the Redis user directory.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         config = node.config
@@ -76,14 +79,20 @@ class AuthService(NodeService):
         self._realms = _realms(config)
 
     def _warn_about_plugins(self, config: Config) -> None:
-        """Log the warning about anonymous names that the configuration check misses, because it loads no plugins."""
+        """Warn if a plugin's authenticator causes anonymous clients that give a user name to be rejected.
+
+        The configuration check cannot report this, because it does not load plugins.
+        """
         plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
         if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):
             for sentence in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
                 log.warn("{sentence}", sentence=sentence)
 
     def _authorize(self, config: Config) -> None:
-        """Install the authorizer hook, once, if one is configured. The hook reads the current settings on each use."""
+        """Install the authorizer hook if an authorizer is configured.
+
+        The hook is installed only once, and reads the current settings each time it runs.
+        """
         procedures = config.auth.procedures
         if procedures is not None and procedures.authorizer:
             core = self._node[CoreService]

@@ -1,8 +1,8 @@
 """A file that is being received, and can be resumed after an interruption.
 
-On disk it is a sparse file followed by the hash of each verified chunk, so this one file records what is missing.
-Writes are not synced. Instead, reopening checks each chunk against its hash, which also detects torn writes after a
-power failure.
+On disk, the content is stored as a sparse file, followed by the hash of each verified chunk. The file itself therefore
+records which chunks are missing. Writes are not synced. Instead, reopening the file checks each chunk against its hash,
+which also detects torn writes after a power failure.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class PartialFile:
             rest = rest[CHUNK_BYTES - offset :]
 
     def continue_at(self, offset: int) -> None:
-        """Prepare to resume ``append`` at ``offset``, the length at the last ``sync``."""
+        """Prepare to resume ``append`` at ``offset``, which is the number of bytes received up to the last ``sync``."""
         chunk = next((each for each in range(chunks_of(self.size)) if not self.has(each)), chunks_of(self.size))
         self._hashes[chunk * HASH_BYTES :] = bytes(len(self._hashes) - chunk * HASH_BYTES)
         self.done = min(self.size, chunk * CHUNK_BYTES)
@@ -159,7 +159,10 @@ class PartialFile:
             os.fsync(self._descriptor)
 
     def seal(self, root: str = "") -> str:
-        """Sync the complete file and return its root hash. If it is not ``root``, delete it and raise ``Refused``."""
+        """Sync the complete file and return its root hash, which is computed from the hashes of all chunks.
+
+        If ``root`` is given and the hash differs from it, delete the file and raise ``Refused``.
+        """
         if self.done < self.size:
             raise BadBody(f"only {self.done} of the {self.size} bytes that were offered have come", temporary=True)
         found = root_of(self._hashes)

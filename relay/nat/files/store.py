@@ -1,8 +1,8 @@
 """The node's file store for offline users, with access control, quotas and expiry.
 
-Each file is stored as ``ID`` in ``PartialFile`` format, with metadata in ``ID.json``, which is written first and
-deleted last. Disk operations run in a thread, in request order for each file. A file's full size counts against the
-quotas as soon as it is offered.
+A file's content is stored under its ID, in ``PartialFile`` format. Its metadata is stored in ``ID.json``, which is
+written before the content and deleted after it. Disk operations run in a thread, in request order for each file. A
+file's full size counts against the quotas as soon as its upload starts.
 """
 
 from __future__ import annotations
@@ -87,7 +87,9 @@ class StoredFile:
 
 
 class FileRepository:
-    """Stores files in a directory, and calls ``arrived(record)`` for each completed one. Methods raise ``RelayError``.
+    """Stores files in a directory.
+
+    It calls ``arrived(record)`` for each file whose upload completes. Methods raise ``RelayError``.
     """
 
     def __init__(
@@ -118,7 +120,11 @@ class FileRepository:
                 log.error("{path} cannot be read, so its file is not served: {error}", path=str(path), error=str(error))
 
     async def begin(self, who: Identity, to: str, name: str, size: int, root: str, keep_s: float) -> StoredFile:
-        """Start an upload. If ``root`` is given and ``who`` already offered the same file, return that one."""
+        """Start an upload.
+
+        If the file's hash (``root``) is given and ``who`` has already offered the same file, return the existing upload
+        instead.
+        """
         check_file_name(name)
         if not to:
             raise errors.BadBody("a stored file needs a recipient; set `to`")
@@ -167,7 +173,7 @@ class FileRepository:
         return [each.shown() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
 
     async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
-        """Run ``work`` on an unfinished file in a thread, after its earlier operations."""
+        """Run ``work`` on an unfinished file in a thread, once the earlier operations on that file have completed."""
         # Deleted and complete files must not occupy the slots that ``uploads_max`` limits.
         if stored.record.id not in self.files:
             raise errors.NotFound(DELETED)
@@ -226,7 +232,7 @@ class FileRepository:
         self._arrived(record)
 
     async def read(self, stored: StoredFile, offset: int, size: int) -> bytes:
-        """Read bytes from a complete file or from the hashes that follow it."""
+        """Read bytes from a complete file, or from the chunk hashes that are stored after its content."""
 
         def read() -> bytes:
             with disk():

@@ -1,4 +1,6 @@
-"""Answers STUN binding requests (RFC 8489 section 6.3), with NAT behavior discovery (RFC 5780) on two addresses.
+"""Answers STUN binding requests (RFC 8489 section 6.3).
+
+A server that has two addresses also supports NAT behavior discovery (RFC 5780).
 
 To prevent amplification attacks, a response is at most three times the size of its request. Optional attributes that do
 not fit are omitted.
@@ -18,14 +20,19 @@ CHANGE_PORT: Final = 2
 
 
 class AlternateAddresses(NamedTuple):
-    """The address on which a request arrived, and the server's alternate, which differs in both host and port."""
+    """The address on which a request arrived, and the server's alternate address.
+
+    The two differ in both host and port.
+    """
 
     own: Place
     other: Place
 
 
 class BindingResponse(NamedTuple):
-    """A response datagram and its destination. ``origin`` is the address to send from, or None for the receiving one.
+    """A response datagram and its destination.
+
+    ``origin`` is the address to send from. None means the address on which the request arrived.
     """
 
     datagram: bytes
@@ -34,13 +41,13 @@ class BindingResponse(NamedTuple):
 
 
 def answer(datagram: bytes, source: Place) -> bytes | None:
-    """Return a single-address server's response to ``datagram``, or None to ignore it."""
+    """Return the response to ``datagram``, or None to ignore it. For servers that have only one address."""
     response = answer_at(datagram, source, None)
     return None if response is None else response.datagram
 
 
 def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None) -> BindingResponse | None:
-    """Return the response of a server that may have alternate addresses, or None to ignore ``datagram``."""
+    """Return the response to ``datagram``, or None to ignore it. Supports servers with an alternate address."""
     try:
         request = stun.decode(datagram)
     except RemoteProtocolError:

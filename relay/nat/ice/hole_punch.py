@@ -95,7 +95,10 @@ class PunchPlan:
 
 @attrs.frozen
 class PunchResult:
-    """A working path from ``socket`` to ``place``. ``how`` is the method that found it: dial, predict or birthday."""
+    """A working path from ``socket`` to the peer's address, ``place``.
+
+    ``how`` is the method that found the path: dial, predict or birthday.
+    """
 
     socket: int
     place: Place
@@ -206,11 +209,12 @@ class HolePuncher:
                 self.found = PunchResult(socket, source, "birthday" if hit else how)
 
     def _predicted(self) -> Iterator[Place]:
-        """Yield the ports that the peer's NAT is expected to assign next, given that it assigns them in regular steps.
+        """Yield the ports that the peer's NAT is expected to assign next, assuming that it assigns them in regular
+        steps.
 
-        If both NATs assign ports in steps, one side tries only every second port. The two sides then meet even if other
-        hosts have taken ports in the meantime: with m ports taken on the remote NAT and k on the local NAT, this side's
-        probe number m + k meets the other side's probe number m + 2k.
+        If both NATs assign ports in steps, one side tries only every second port. This lets the two sides meet even if
+        other hosts have taken ports in the meantime. Suppose that m ports were taken on the remote NAT, and k on the
+        local NAT. Then this side's probe number m + k meets the other side's probe number m + 2k.
         """
         step = self._other.profile.step
         if self._plan.method != "predict" or self._guessed is None or not 0 < abs(step) <= STEP_MAX:
@@ -221,7 +225,10 @@ class HolePuncher:
         yield from ((host, port) for port in ports if PORT_MIN <= port <= PORT_MAX)
 
     def _birthday(self) -> bool:
-        """Perform the next step of the birthday method, and return whether it is finished."""
+        """Perform the next step of the birthday method, and return whether the method is finished.
+
+        In this method, one side opens many sockets, and the other probes random ports until it hits one of them.
+        """
         if not self._plan.method.startswith("birthday"):
             return True
         if (self._plan.method == "birthday-caller") == self._plan.calling:

@@ -42,7 +42,11 @@ NONE_TICKS: Final = 80
 
 
 class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A NAT's type, the public address that the last server saw (``outside``), and any port increment (``step``)."""
+    """The type of a NAT and how it maps addresses.
+
+    ``outside`` is the public address that the last STUN server saw. ``step`` is the increment between the ports that
+    the NAT assigns, if it has one.
+    """
 
     kind: Kind = "silent"
     outside: tuple[str, int] | None = None

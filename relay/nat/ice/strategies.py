@@ -1,7 +1,7 @@
 """Chooses hole punching methods for a pair of NAT types, and ranks them by their past success.
 
     dial              Both sides send to each other's known addresses. All other methods do this too.
-    predict           The side that faces a stepping NAT also sends to that NAT's next ports.
+    predict           If one side's NAT assigns ports in regular steps, the other side also sends to the next ports.
     birthday-caller   The caller opens many ports, and the callee probes random ports until it hits one.
     birthday-callee   The callee opens many ports, and the caller probes.
 """
@@ -42,7 +42,7 @@ def methods_for(caller: Kind, callee: Kind) -> tuple[Method, ...]:
 
 
 class StrategyStats:
-    """Counts attempts and successes by NAT types and method. The fixed set of keys bounds its size."""
+    """Counts attempts and successes by NAT types and method. There are only a fixed number of such combinations."""
 
     def __init__(self) -> None:
         self.tried: Counter[tuple[Kind, Kind, Method]] = Counter()

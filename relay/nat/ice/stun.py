@@ -262,12 +262,15 @@ def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
 
 
 def unknown_in(message: StunMessage) -> tuple[int, ...]:
-    """Return the unknown comprehension-required attributes, for which a request must be rejected."""
+    """Return the attributes that the receiver must understand but does not. A request with any must be rejected."""
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
 def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
-    """Encode a response, which is an error if it has ERROR-CODE. It has a fingerprint if the request does."""
+    """Encode a response to a request.
+
+    It is an error response if it has an ERROR-CODE attribute. It includes FINGERPRINT if the request did.
+    """
     kind = ERROR if ERROR_CODE in attributes else SUCCESS
     return encode(
         StunMessage(request.method, kind, request.transaction, attributes), key, FINGERPRINT in request.attributes

@@ -1,6 +1,8 @@
-"""ACME (RFC 8555) support: serves challenges from a directory, and runs a client for hosts without a certificate.
+"""Obtains TLS certificates with ACME (RFC 8555).
 
-The external client, such as certbot, contacts the certificate authority and writes the files that the listener loads.
+This module runs an external ACME client, such as certbot, for each host that has no certificate. It also serves that
+client's challenge files from a directory. The client contacts the certificate authority and writes the certificate
+files that the listener loads.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ State = Literal["up", "starting", "resting", "down", "draining", "removed"]
 
 
 class ConnectionUser(Protocol):
-    """The current user of a backend connection."""
+    """The object that is currently using a backend connection, such as a request or a health check."""
 
     def received(self, data: bytes) -> None:
         """Handle data from the backend."""

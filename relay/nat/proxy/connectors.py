@@ -24,10 +24,11 @@ class Connector(Protocol):
     """Opens streams to one backend."""
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
-        """Connect ``protocol`` for a request from ``client``. The cancellable result fires after ``makeConnection``.
+        """Connect ``protocol`` to the backend, for a request from ``client``.
 
-        The transport must support writing, closing, aborting, pausing and a streaming producer, and must never call
-        ``connectionLost`` synchronously from those methods.
+        The result can be cancelled, and fires after ``makeConnection``. The transport must support writing, closing,
+        aborting, pausing and registering a streaming producer. None of those methods may call ``connectionLost``
+        synchronously.
         """
 
 
@@ -37,7 +38,7 @@ Seen = Callable[[str, str, int, float, str], object]
 
 @attrs.frozen
 class DynamicBackend:
-    """A backend with its connector, such as one that a tunnel registers at run time.
+    """A backend together with its connector. Tunnels, for example, register such backends at run time.
 
     ``name`` is unique among the backends registered together. If ``shared`` is False, each request gets its own stream,
     because the stream identifies the client.

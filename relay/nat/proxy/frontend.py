@@ -24,7 +24,10 @@ NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for p
 
 
 class RouteMatch(HeadCache):
-    """Caches routing results for a connection's requests while their headers and the route index stay the same."""
+    """Caches the routing result for the requests on one connection.
+
+    It is valid for as long as the request headers and the route index stay the same.
+    """
 
     __slots__ = ("address", "asked", "entries", "routes")
 

@@ -1,7 +1,8 @@
-"""Rewrites HTTP headers for the reverse proxy. Headers are always regenerated, so framing never passes through.
+"""Rewrites HTTP headers for the reverse proxy.
 
-Requests lose their hop-by-hop headers (RFC 9110 section 7.6.1) and any client-supplied forwarding headers, including
-those spelled with ``_``. Ambiguous responses are rejected.
+Headers are always regenerated, so the sender's Content-Length and Transfer-Encoding are never passed on as is.
+Hop-by-hop headers (RFC 9110 section 7.6.1) are removed from requests. So are forwarding headers that the client
+supplied, even if they are spelled with ``_`` instead of ``-``. Ambiguous responses are rejected.
 """
 
 from __future__ import annotations

@@ -43,7 +43,10 @@ class HealthChecker:
 
 
 class HealthCheck(TimerEntry):
-    """Checks one backend. Its timer is the timeout during a check, and otherwise the start of the next check."""
+    """Checks the health of one backend.
+
+    It has a single timer. During a check, the timer is the timeout. Between checks, it starts the next one.
+    """
 
     def __init__(self, pool: Pool, backend: Backend, wheel: TimerWheel) -> None:
         super().__init__()
@@ -102,7 +105,9 @@ class HealthCheck(TimerEntry):
             link.transport.write(request)
 
     def _record_result(self, otherwise: str) -> None:
-        """Update the backend's state from the response status. ``otherwise`` is the error to report if there is none.
+        """Update the backend's state from the response status.
+
+        ``otherwise`` is the error to report if no status was received.
         """
         health, backend = self._pool.options.health, self._backend
         assert health is not None

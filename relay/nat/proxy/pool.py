@@ -55,7 +55,10 @@ class Pool:
         self.review()
 
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:
-        """Choose a backend that is not in ``tried`` for a request with ``key``. Return None if none is available."""
+        """Choose a backend for a request, skipping those in ``tried``. Return None if none is available.
+
+        ``key`` is the request's value for the ``hash`` or ``cookie`` policy.
+        """
         ready, options = self._ready, self.options
         if self._even and ready and not tried:
             # Fast path: plain round robin.

@@ -71,7 +71,7 @@ class ProcedureConnector:
         return succeed(None)
 
     def find(self, request: Request) -> Route:
-        """Route every request to the procedure, without timeouts, which the proxy enforces."""
+        """Return the route that sends every request to the procedure. It has no timeouts, as the proxy has its own."""
         return Route("", "", self._answer, RouteLimits(self._bytes_max(), None, None))
 
     async def _answer(self, request: Request) -> Response:

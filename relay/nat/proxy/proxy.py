@@ -104,13 +104,14 @@ class Proxy:
         route: config.Route | None = None,
         policy: config.Policy = "round_robin",
     ) -> None:
-        """Register ``ways`` as the backends for ``tunnel:NAME`` and, if given, for ``route``.
+        """Register the backends in ``ways`` under the address ``tunnel:NAME``.
 
-        Nothing changes if an error is raised.
+        If ``route`` is given, also add it as a route to those backends. Nothing changes if an error is raised.
 
         Raises:
             BadName: The route is invalid.
-            Conflict: The route would shadow a table route for the same host, or duplicates another dynamic route.
+            Conflict: The route would shadow one of the operator's routes for the same host, or duplicates another
+                dynamic route.
             LimitExceeded: There are too many dynamic routes.
         """
         label, before = TUNNEL + name, self.offers.get(name)
@@ -176,7 +177,7 @@ class Proxy:
             raise errors.Conflict(f"{route.host}{route.path} belongs to a route of the proxy's table")
 
     def _taken(self, route: config.Route) -> bool:
-        """Return whether ``route`` lies under the path of a table route for the same host."""
+        """Return whether one of the operator's routes for the same host already covers the path of ``route``."""
         host, path = tables.place_of(route)
         return any(each.route.host == host and (path + "/").startswith(each.below) for each in self.own.of_host(host))
 

@@ -1,11 +1,17 @@
 """Forwards one HTTP request to a backend, and streams the response back as fast as the client reads it.
 
-If no connection can be made, another backend is tried. A request that was already sent is repeated only if its method
-is idempotent, its body is still in memory, and it went over an idle connection that then closed without a response:
-the backend may have closed that connection at the same moment. After a 101 response, ``splice`` takes over.
+If no connection can be made, another backend is tried. A request that was already sent is repeated only if all of these
+conditions hold:
 
-The forwarder replaces the ``Exchange`` of a ``relay.http`` connection. It uses callbacks, so that a small request that
-finds an idle connection needs neither a coroutine nor a Deferred.
+- Its method is idempotent.
+- Its body is still in memory.
+- It was sent on a reused connection that then closed without a response. The backend may have been closing that
+  connection as idle just as the request was sent.
+
+After a 101 response, the ``splice`` module takes over.
+
+The forwarder takes the place of the ``HttpExchange`` in a ``relay.http`` connection. It uses callbacks, so a small
+request needs neither a coroutine nor a Deferred if an idle connection is available.
 """
 
 from __future__ import annotations
@@ -317,7 +323,10 @@ class RequestForwarder:
         self._pass(b"%b%b%b\r\n" % (answer.lines, self._cookie, lines), data)
 
     def _pass(self, start: bytes, data: bytes) -> None:
-        """Write ``start`` and the body bytes in ``data``. Raises ``BadFraming`` before writing anything."""
+        """Write ``start`` to the client, followed by the response body bytes in ``data``.
+
+        If ``data`` is malformed, raise ``BadFraming`` without writing anything.
+        """
         connection, framing, link = self._connection, self._framing, self._link
         assert link is not None
         piece, rest = (data, b"") if framing is None else framing.take(data)

@@ -16,8 +16,9 @@ CLOSE_S: Final = 30.0
 
 
 class Splice(TimerEntry, protocol.Protocol):
-    """Joins a client's connection to the backend connection ``link``. ``ended()`` is called when the client's
-    connection closes.
+    """Joins a client's connection to the backend connection ``link``.
+
+    ``ended()`` is called when the client's connection closes.
     """
 
     transport: Any

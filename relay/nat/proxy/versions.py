@@ -1,7 +1,7 @@
 """Stores recent versions of the proxy's routing table in a file, for rollback and to survive restarts.
 
-At start-up or reload, the configuration file's table becomes a new version only if it has changed. Otherwise the
-operator's latest change stays active.
+At start-up or reload, the table in the configuration file becomes a new version only if it has been edited since it was
+last loaded. Otherwise the operator's latest change stays active.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ class SavedVersions(msgspec.Struct, frozen=True):
 
 
 class TableHistory:
-    """The table's version history, kept in memory only if ``file`` is None. Raises ``ConfigError`` if unreadable."""
+    """The version history of the routing table.
+
+    If ``file`` is None, the history is kept only in memory. If the file is unreadable, ``ConfigError`` is raised.
+    """
 
     def __init__(self, file: Path | None) -> None:
         self._file = file

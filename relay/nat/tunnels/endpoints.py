@@ -1,4 +1,8 @@
-"""Public tunnel endpoints, each of which balances connections across one or more tunnels of the same user."""
+"""The public endpoints of tunnels.
+
+A tunnel exposes a service of a relay client (the tunnel client) to external clients. Each endpoint balances the
+external connections across one or more tunnels of the same user.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Ingress(Protocol):
         """Return a new secret for the tunnel's direct UDP path, or b'' if it has none."""
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """Forward a datagram from the tunnel's multiplexed connection to the external client of ``flow``."""
+        """Send a datagram from the tunnel client to the external client that ``flow`` identifies."""
 
     def close(self) -> None:
         """Stop accepting connections, leaving existing ones open."""
@@ -85,7 +89,10 @@ class Tunnel:
             raise
 
     def count(self, direction: int, size: int) -> float:
-        """Charge ``size`` bytes and return the seconds to pause, or infinity if the daily quota is exceeded."""
+        """Charge ``size`` bytes against the limits, and return how many seconds to pause.
+
+        The result is infinity if the daily quota is exceeded.
+        """
         account = self.account
         self.bytes[direction] += size
         account.today += size
@@ -153,7 +160,9 @@ class TunnelEndpoint:
 
 
 def _affinity(tunnel: Tunnel, host: str) -> float:
-    """Score a tunnel by weighted rendezvous hashing, so that removing a tunnel reassigns only the clients that used it.
+    """Score a tunnel by weighted rendezvous hashing.
+
+    With this method, removing a tunnel reassigns only the clients that were using it.
     """
     digest = blake2b(f"{host} {tunnel.carrier.lease.ticket} {tunnel.number}".encode(), digest_size=6).digest()
     return -tunnel.wanted.weight / log((int.from_bytes(digest) + 1) / (2**48 + 1))

@@ -25,9 +25,10 @@ POLICIES: Final[dict[Balance, Policy]] = {
 
 
 class HttpIngress:
-    """The ``Ingress`` of an HTTP endpoint. The constructor raises the errors of ``Proxy.offer``.
+    """The public entry point (``Ingress``) of an HTTP tunnel, which is a route in the reverse proxy.
 
-    ``base`` is a URL template for the host, such as ``https://{}:8443``.
+    ``base`` is a URL template for the host, such as ``https://{}:8443``. The constructor raises the same errors as
+    ``Proxy.offer``.
     """
 
     port = 0

@@ -71,7 +71,7 @@ class MeteredStream:
                 self._sink.data(data)
 
     def ended(self) -> None:
-        """Pass on the service's half-close."""
+        """Tell the external client's side that the tunneled service has finished sending."""
         self._sink.ended()
 
     def closed(self, why: str) -> None:
@@ -80,12 +80,15 @@ class MeteredStream:
         self._sink.closed(why)
 
     def writable(self, yes: bool) -> None:
-        """Pass on the stream's flow control signal, combined with the rate limit."""
+        """Report whether the external client may send more, considering both flow control and the rate limit."""
         self._full = not yes
         self._sink.writable(yes and self._waits[0] is None)
 
     def _wait(self, direction: int, wait_s: float) -> bool:
-        """Pause a direction after the current bytes. If the quota is exhausted, reset the stream and return False."""
+        """Pause one direction of the stream for ``wait_s`` seconds, once the current bytes have been delivered.
+
+        If the quota is exhausted, reset the stream and return False.
+        """
         tunnel = self._tunnel
         assert tunnel is not None
         if wait_s == inf:

@@ -1,13 +1,15 @@
-"""The node's side of a tunnel client's multiplexed connection (carrier), which survives reconnects.
+"""The node's side of a carrier: the multiplexed connection that carries a client's tunnel data.
+
+A carrier survives reconnects. The client identifies it with a secret ticket.
 
 ::
 
     created ── handshake ──▶ attached ── connection lost ──▶ disconnected ── tunnels.away_s ──▶ closed
                                 ▲────────────── handshake ────────┘
 
-Data flows only while a relay session owns the carrier. When that session ends, the connection is closed and new ones
-are rejected until a session of the same user presents the ticket. A kicked client therefore loses access immediately,
-while one that merely reconnects loses no data.
+Data flows only while a relay session owns the carrier. When that session ends, the connection is closed. New
+connections are rejected until a session of the same user presents the ticket. A kicked client therefore loses access
+immediately, while a client that merely reconnects loses no data.
 """
 
 from __future__ import annotations

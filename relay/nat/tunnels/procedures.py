@@ -17,7 +17,10 @@ class TunnelProcedures:
 
     @app.pull
     def carrier(self, ctx: app.Context, ticket: Short = "") -> Lease:
-        """Resume the multiplexed connection (carrier) that has this ticket, or create an empty one if there is none."""
+        """Resume the multiplexed connection (carrier) that the ticket identifies.
+
+        If there is no such carrier, create an empty one.
+        """
         return self._registry.lease(ctx.session, ticket)
 
     @app.pull

@@ -50,7 +50,10 @@ class Account:
 
 
 class Accounts:
-    """Tracks accounts for as long as they have tunnels, streams or usage against a daily quota."""
+    """Tracks the accounts of users and tokens.
+
+    An account is kept while it has tunnels or streams, or has used part of a daily quota.
+    """
 
     def __init__(self, config: Tunnels) -> None:
         self.config = config
@@ -88,7 +91,7 @@ class Accounts:
             yield from (port for port in port_range(each) if not any(port in taken for taken in reserved))
 
     def has_host(self, quota: Quota, host: str) -> bool | None:
-        """Return whether ``quota`` allows ``host``, or None if no quota lists it."""
+        """Return whether ``quota`` allows ``host``. Return None if none of the configured quotas lists that host."""
         if isinstance(quota, OwnQuota) and _names(quota, host):
             return True
         if any(_names(other, host) for other in self.config.quotas):

@@ -1,7 +1,8 @@
 """Tracks open tunnels, and enforces permissions, quotas and name ownership.
 
-A name or HTTP host belongs to one user for as long as one of that user's tunnels uses it. Another client of the same
-user takes the name over, or shares it if ``balance`` is set. Open streams are not affected.
+A name or HTTP host belongs to one user for as long as one of that user's tunnels uses it. If another client of the same
+user requests the name, that client takes it over. If ``balance`` is set, the two clients share it instead. In both
+cases, open streams are not affected.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class TunnelRegistry:
         self._of: dict[Session, ServerMuxSession] = {}
 
     def lease(self, session: Session, ticket: str) -> Lease:
-        """Resume the user's carrier with this ticket, or create a new one. Raises ``RelayError``."""
+        """Resume the user's carrier that ``ticket`` identifies, or create a new one. Raises ``RelayError``."""
         if not allows_anything(session.identity.permissions, "expose"):
             raise errors.Denied("no permission `expose`")
         if self._stopping():
@@ -105,7 +106,10 @@ class TunnelRegistry:
         return carrier
 
     def open(self, session: Session, number: int, wanted: TunnelRequest) -> TunnelGrant:
-        """Open tunnel ``number`` on the session's carrier, or grant it again if it is open. Raises ``RelayError``."""
+        """Open tunnel ``number`` on the session's carrier. Raises ``RelayError``.
+
+        If the tunnel is already open, the request is granted again.
+        """
         carrier = self.carrier_of(session)
         tunnel = carrier.tunnels.get(number)
         if tunnel is None:
@@ -123,7 +127,10 @@ class TunnelRegistry:
         return TunnelGrant(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
 
     def subdomain(self, session: Session, host: str) -> str:
-        """Return the name that ``host`` needs the permission ``expose`` for, or "" if only a quota can allow it."""
+        """Return the subdomain name in ``host``, which is checked against the ``expose`` permission.
+
+        Return "" if the host is outside the tunnel domain or is listed in a quota. Only a quota can allow such a host.
+        """
         quota = self.accounts.of(session.identity, self._wheel.clock.seconds()).quota
         subdomain = host.removesuffix(f".{self.accounts.config.domain}")
         return subdomain if subdomain != host and self.accounts.has_host(quota, host) is None else ""
@@ -191,7 +198,7 @@ class TunnelRegistry:
             self.close(tunnel)
 
     def _check(self, carrier: ServerMuxSession, session: Session) -> None:
-        """Close whatever the session may no longer use after its user or permissions changed."""
+        """Close whatever the session is no longer allowed to use, because its user or permissions have changed."""
         if session.user != carrier.identity.user:
             carrier.close("the session now belongs to another user")
             return

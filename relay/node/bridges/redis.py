@@ -1,4 +1,4 @@
-"""Uses Redis to exchange messages between nodes and to look up users that a backend stores there.
+"""Uses Redis to exchange messages between nodes, and to look up users that the application stores in Redis.
 
 Messages use the cluster's routing (``relay.cluster.routing``) with Redis as the transport. For data stored in Redis,
 see ``redis_stores``.
@@ -67,7 +67,10 @@ class RedisService(LeaderlessStatus, NodeService):
         return found if self._connector is None else self._connector.extend(found)
 
     def _link(self, node: NodeServices) -> RedisTransport:
-        """Create the transport to the other nodes. It also receives every publication stored in a Redis history."""
+        """Create the transport to the other nodes.
+
+        The transport also receives every publication that is stored in a Redis history.
+        """
         config, stores = self._config, self._stores
         history = stores.history
         assert history is not None

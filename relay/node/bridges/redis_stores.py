@@ -48,7 +48,10 @@ class RedisStorageService(NodeService):
             )
 
     def connect(self, *args: Any, **more: Any) -> RedisConnection:
-        """Create another connection without starting it. ``args`` are ``RedisConnection``'s from ``up`` onwards."""
+        """Create another connection without starting it.
+
+        ``args`` are passed to ``RedisConnection``, starting at its ``up`` parameter.
+        """
         config = self._config
         login = RedisCredentials(
             username=config.username, password=str(config.password), database=config.database,

@@ -1,4 +1,7 @@
-"""Connects the node to a service registry, to discover nodes and external services and to poll for configuration."""
+"""Connects the node to a service registry.
+
+The node uses the registry to discover other nodes and external services, and polls it for configuration.
+"""
 
 from __future__ import annotations
 

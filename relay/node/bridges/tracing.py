@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 class TracingService(NodeService):
-    """Records and exports spans while the ``tracing`` section is configured. Imports OpenTelemetry only then."""
+    """Records and exports spans if the ``tracing`` section is configured.
+
+    OpenTelemetry is not imported otherwise.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -56,7 +59,7 @@ class TracingService(NodeService):
             self._spans.tick()
 
     def counts(self) -> tuple[int, int]:
-        """Return the numbers of spans accepted by a collector and of spans lost."""
+        """Return two counts: the spans that a collector accepted, and the spans that were lost."""
         return sum(each.counts[0] for each in self._pipelines), sum(each.counts[1] for each in self._pipelines)
 
     def _use(self, config: Tracing | None) -> None:

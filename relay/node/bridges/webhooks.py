@@ -52,7 +52,10 @@ class WebhookService(NodeService):
             self.webhooks.stopService()
 
     def reconfigure(self, config: Config) -> None:
-        """Apply the new webhooks. Events are collected only if needed, and other workers forward them to the primary.
+        """Apply the new webhook settings.
+
+        Events are collected only if a webhook or an observer needs them. With several workers, each worker forwards its
+        events to the primary worker.
         """
         core = self._node[CoreService]
         if not self._node.owns_data:

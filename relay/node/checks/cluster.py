@@ -26,7 +26,7 @@ ANY_PORT: Final = "tcp:0"
 
 
 def check_cluster(config: Config) -> Iterator[str]:
-    """Check the peer list or join settings, and that a node reachable from other hosts has a secret."""
+    """Check the peer list or join settings. Also require a secret if other hosts can reach the node."""
     cluster = config.cluster
     if cluster is None:
         return

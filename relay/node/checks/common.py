@@ -12,7 +12,10 @@ HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 
 
 def bad_url(url: str) -> str:
-    """Describe an invalid URL. One that may contain a password is not quoted, because the message is logged."""
+    """Describe an invalid URL for an error message.
+
+    The message is logged, so it omits any URL that may contain a password.
+    """
     if "@" in url:
         return "expected an http:// or https:// URL without user and password"
     return f"expected an http:// or https:// URL, got {url!r}"

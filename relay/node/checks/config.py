@@ -1,7 +1,7 @@
 """Runs the checks that go beyond a single setting: conflicts, missing files or packages, and unsafe combinations.
 
-Each section's checks are in a module of their own, and yield one message per problem. Those of optional features are
-imported only if the feature is configured. No check opens a port, makes a request or starts anything.
+Each section's checks are in a module of their own, and yield one message per problem. The module for an optional
+feature is imported only if that feature is configured. No check opens a port, makes a request or starts anything.
 """
 
 from __future__ import annotations

@@ -122,7 +122,10 @@ def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> 
 
 
 def _shared(config: Config, index: int, first: int) -> Iterator[str]:
-    """Check a shared UDP address. This is allowed for different transports in a single-process node."""
+    """Check listeners that share a UDP address.
+
+    Sharing is allowed only if they use different transports and the node runs as a single process.
+    """
     listener, before = config.listeners[index], config.listeners[:index]
     same = [each for each in before if each.address == listener.address]
     taken = f"listeners[{index}].address: {listener.address} is the address of listeners[{first}] too"

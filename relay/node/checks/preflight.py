@@ -49,7 +49,7 @@ def moved(config: Config, ports: Iterable[str]) -> Config:
 
 
 def _called(config: Config, name: str) -> int | None:
-    """Return the index of the listener called ``name``. An empty name prefers the first HTTP listener."""
+    """Return the index of the listener called ``name``. If ``name`` is empty, prefer the first HTTP listener."""
     with_port = [index for index, each in enumerate(config.listeners) if _port(each)]
     if name:
         return next((index for index in with_port if config.listeners[index].label == name), None)
@@ -74,7 +74,10 @@ def _with_port(address: str, port: str) -> str:
 
 
 def ports(config: Config) -> Iterator[str]:
-    """Yield a message for each address that this user cannot bind. Ports in use come first, with free alternatives."""
+    """Yield a message for each address that this user cannot bind.
+
+    Ports that are already in use are reported first, together with free ports to use instead.
+    """
     page = _called(config, "")
     wanted = {_port(each) for each in config.listeners}
     taken, free, others = [], [], []

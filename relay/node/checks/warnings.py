@@ -49,7 +49,10 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
 
 
 def _refused(config: Config) -> Iterator[str]:
-    """Warn if anonymous access, which is on by default, was turned off by configuring another auth method."""
+    """Warn if configuring another authentication method has implicitly turned off anonymous access.
+
+    Anonymous access is otherwise on by default.
+    """
     auth = config.auth
     if any(each.anonymous is not None for each in config.listeners):
         return  # anonymous access was chosen listener by listener
@@ -67,7 +70,7 @@ def _refused(config: Config) -> Iterator[str]:
 
 
 def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]:
-    """Warn if anonymous clients that give a user name are refused only because of ``authenticator``."""
+    """Warn if ``authenticator`` is the only reason why anonymous clients cannot give a user name."""
     settings = {each.label: anonymous_on(config, each) for each in config.listeners}
     affected = [label for label, each in settings.items() if each.enabled and each.names is None]
     if affected:
@@ -104,7 +107,10 @@ def _proofs(config: Config) -> list[str]:
 
 
 def _proxies(config: Config) -> Iterator[str]:
-    """Warn that a local proxy makes all clients look local unless it forwards their Host header or address."""
+    """Warn that clients behind a local proxy appear to be local.
+
+    This happens unless the proxy forwards the client's Host header or address.
+    """
     exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous_on(config, each).enabled)]
     if _proofs(config) and exposed:
         yield (
@@ -117,9 +123,9 @@ def _proxies(config: Config) -> Iterator[str]:
 
 
 def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
-    """Return whether a proxy that the configuration does not mention could expose this local listener.
+    """Return whether this local listener might be exposed by a proxy that relay does not know about.
 
-    Only HTTP-based protocols are considered, unless the listener allows ``anonymous`` sessions.
+    If the listener allows ``anonymous`` sessions, all protocols are considered. Otherwise only HTTP-based ones are.
     """
     if listener.protocols == ("proxy",):
         return False

@@ -82,7 +82,10 @@ def _xml(text: str) -> object:
 
 
 def _element(element: ElementTree.Element) -> object:
-    """Convert an element to its text, or to a dict of ``@NAME`` attributes and children, listing repeated tags."""
+    """Convert an XML element to its text or to a dict.
+
+    The dict holds the attributes, as ``@NAME``, and the child elements. Children that share a tag become a list.
+    """
     children: dict[str, list[object]] = {}
     for each in element:
         children.setdefault(each.tag, []).append(_element(each))

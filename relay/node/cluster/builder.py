@@ -175,7 +175,10 @@ def _end_fatal(error: BaseException) -> None:
 
 
 def _end_refused(why: str) -> None:
-    """Exit because the node may not join. Otherwise it would serve clients without the cluster's state."""
+    """Exit because the node is not allowed to join the cluster.
+
+    If it kept running, it would serve clients without the cluster's state.
+    """
     try:
         os.write(2, f"relay: {why}\n".encode())
     finally:  # also when standard error is closed

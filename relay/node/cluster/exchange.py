@@ -18,7 +18,8 @@ from relay.node.service import NodeServices
 class NodeConnector:
     """Builds the message exchange between this node's clients and those of other nodes.
 
-    The caller must pass what ``links`` receives to the exchange, and call ``extend`` from ``collaborators``.
+    The caller has two duties. It must pass the data received by ``links`` to the exchange, and its ``collaborators``
+    method must call ``extend``.
 
     Args:
         number: This node's number on the links.
@@ -48,7 +49,7 @@ class NodeConnector:
         self._features = features
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:
-        """Return ``collaborators`` with the objects that reach the other nodes."""
+        """Return ``collaborators``, the core's dependencies, extended with the objects that reach the other nodes."""
         return attrs.evolve(
             collaborators,
             directory=self.exchange.announcements,

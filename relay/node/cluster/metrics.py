@@ -1,8 +1,8 @@
 """Prometheus collectors for the ``relay_cluster_`` metrics: Raft groups, the log, links and messages between nodes.
 
-The collectors keep no state; they read the running services at scrape time. Totals cover all Raft groups, but only the
-``cluster.metrics_groups_max`` groups with the lowest numbers get series of their own. These are the same groups in
-every scrape, because series that come and go break rates and alerts.
+The collectors keep no state; they read the running services at scrape time. Totals cover all Raft groups. Per-group
+series are limited to ``cluster.metrics_groups_max`` groups, those with the lowest numbers. Every scrape therefore
+reports the same groups, which matters because series that come and go break rates and alerts.
 """
 
 from __future__ import annotations
@@ -331,7 +331,7 @@ def _members(groups: MultiRaft) -> Iterator[Metric]:
 
 
 def _behind(replica: Replica) -> Iterator[tuple[int, int]]:
-    """Yield each member of a group that this node leads, with the number of entries by which it lags."""
+    """Yield each member of a Raft group and the number of entries by which it lags. This node must be the leader."""
     raft = replica.raw.raft
     last = raft.log.last_index
     for node, progress in raft.peers:

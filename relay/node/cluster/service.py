@@ -135,8 +135,8 @@ class ClusterNodeService(NodeService):
     def _expected(self) -> list[int]:
         """Return the nodes that this node must wait for at start-up before it serves clients.
 
-        A non-voting member returns its own number until it has joined the cluster, however long that takes. That keeps
-        clients waiting, because the member does not know about revoked tokens before it has joined.
+        A non-voting member does not know about revoked tokens until it has joined the cluster. Until then, it returns
+        its own node number, which keeps clients waiting for however long the join takes.
         """
         section, dialers = self._service.config, self._service.message_links.dialers
         if section.is_member:
@@ -164,7 +164,7 @@ class ClusterNodeService(NodeService):
             self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
 
     def history(self) -> IHistory:
-        """Return the cluster-wide durable history store. A single-node cluster has none."""
+        """Return the cluster-wide durable history store. A single-node cluster has no such store."""
         assert self.stores is not None
         return self.stores.history
 
@@ -188,7 +188,10 @@ class ClusterNodeService(NodeService):
         return cluster_seen(self._service, self._api, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
-        """Return the numbers of the permanent nodes, from the Raft log or, during start-up, from the configuration."""
+        """Return the numbers of the permanent nodes.
+
+        They come from the Raft log, or from the configuration while the node is starting.
+        """
         if self._api.keys is None:
             return [each.node for each in self._service.config.peers]
         status = self._api.keys.group.status()
@@ -250,7 +253,8 @@ class ClusterNodeService(NodeService):
 def message_options(config: Config) -> MessageOptions:
     """Return the options for message links between nodes.
 
-    A frame must fit one page of history, which may end with a maximum-size message and carry another as its last value.
+    The frame limit must be large enough for one page of history. In the worst case, a page ends with a maximum-size
+    message, and also includes a maximum-size last value (retained message).
     """
     section = config.cluster
     assert section is not None

@@ -140,7 +140,7 @@ class SlotStores:
     def share_sessions(
         self, core: CoreService, exchange: MessageExchange, own: ISessionStore | None
     ) -> ReplicatedSessions:
-        """Replicate stored sessions and wills, so that they survive the loss of this node.
+        """Replicate stored sessions and their last-will messages, so that they survive the loss of this node.
 
         ``own`` is the local session store that the node used before, if any.
         """
@@ -154,7 +154,7 @@ class SlotStores:
     def notify_workers(
         self, told: Told, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
     ) -> None:
-        """Register callbacks that pass publications, gaps in histories and last values on to the other workers."""
+        """Register the callbacks that notify the other workers of publications, history gaps and last values."""
         self._workers = told, values
         self.slots.on_skipped.append(lambda has: skipped())
 
@@ -187,12 +187,15 @@ class SlotStores:
         return memory.history
 
     async def hand_over_memory(self) -> None:
-        """Before shutdown, wait until other nodes lead this node's Raft groups and hold their in-memory histories."""
+        """Wait until other nodes have taken over this node's Raft leadership and in-memory histories.
+
+        Call this before shutdown.
+        """
         if self._memory is not None and self._memory.leader is not None:
             await self._memory.leader.hand_over()
 
     def catch_up(self, then: Callable[[bool], object]) -> None:
-        """Call ``then(True)`` once local clients have been sent everything stored so far on any node.
+        """Call ``then(True)`` once local clients have been sent everything that any node has stored so far.
 
         Call ``then(False)`` instead on an error or a timeout.
         """
@@ -256,7 +259,7 @@ class SlotStores:
 
 
 def _keys_s(config: Config) -> float:
-    """Return the lifetime of idempotency keys, which is the longest that any setting requires."""
+    """Return how long to keep idempotency keys: the longest time that any setting requires."""
     return max([
         config.history.idempotency_window_s, KEYS_S_MIN, *(each.idempotency_s for each in config.queues),
         *(each.missed_s + KEYS_S_MIN for each in config.schedules),

@@ -69,7 +69,10 @@ def is_fresh(secret: bytes, client: Place, nonce: str, now: float) -> bool:
 
 
 class Quota:
-    """A realm's or user's allocation count and token bucket, which holds at most one second of bytes."""
+    """The allocation count and the bandwidth limit of a realm or user.
+
+    The limit is a token bucket that holds at most one second's worth of bytes.
+    """
 
     __slots__ = ("allocations", "at", "name", "saved")
 
@@ -89,7 +92,11 @@ class Quota:
 
 
 class Account(Quota):
-    """A user's quota. ``left`` is the unused bytes already drawn from the user's and the realm's buckets."""
+    """A user's quota.
+
+    Bytes are withdrawn in batches from the user's and the realm's token buckets. ``left`` is how many of those bytes
+    have not been used yet.
+    """
 
     __slots__ = ("_accounts", "left", "realm")
 

@@ -63,7 +63,10 @@ class RelayState:
 
 
 class ChannelBinding:
-    """Binds a channel number to a peer. ``leaves`` is True if the peer is not another allocation on this node."""
+    """Binds a channel number to a peer.
+
+    ``leaves`` is True if the data goes out over the network, and False if the peer is another allocation on this node.
+    """
 
     __slots__ = ("leaves", "number", "peer", "until")
 
@@ -113,7 +116,10 @@ class Allocation:
         self.by_peer: dict[Place, ChannelBinding] = {}
 
     def channel_data(self, datagrams: Sequence[bytes]) -> None:
-        """Forward a client's ChannelData messages (4 bytes or more each), batching runs for the same channel."""
+        """Forward a client's ChannelData messages to their peers.
+
+        Each message must be at least 4 bytes long. Consecutive messages for the same channel are sent as one batch.
+        """
         run: list[bytes] = []
         last = None
         for datagram in datagrams:

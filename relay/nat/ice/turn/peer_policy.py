@@ -52,5 +52,5 @@ class PeerPolicy:
         return "all"
 
     def leaves(self, verdict: Verdict, port: int) -> bool:
-        """Return whether a datagram may be sent on the network to ``port`` of an address with this verdict."""
+        """Return whether a datagram may be sent over the network to ``port``, given the ``verdict`` for its host."""
         return port > 0 and (verdict == "all" or (verdict == "own" and port not in self._own_ports()))

@@ -111,7 +111,7 @@ class TurnServer:
         self._peers = PeerPolicy(config, self._allocator.is_own, self._allocator.own_ports)
 
     def credentials(self, realm: str, user: str, left_s: float = math.inf) -> tuple[str, str]:
-        """Return a username and password that are valid for ``credentials_s``, or ``left_s`` if that is shorter."""
+        """Return a username and password that are valid for ``credentials_s`` seconds, but at most for ``left_s``."""
         return accounts.credentials(self._secret, realm, user, self._wall() + min(self._config.credentials_s, left_s))
 
     def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:
@@ -232,7 +232,8 @@ class TurnServer:
         return response
 
     def _ports(self, requested: Attributes) -> list[tuple[RelayedPort, Place, accounts.Account]]:
-        """Open a port, and the next one if it is to be reserved. Both count against the quotas."""
+        """Open a relayed port, and also the next port if the client wants it reserved. Both count against the quotas.
+        """
         config = self._config
         six = FAMILIES.get(requested.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
         host = next((each for each in config.addresses if (":" in each) is six), None)

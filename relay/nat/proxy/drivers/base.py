@@ -64,7 +64,10 @@ class Rule(NamedTuple):
 
 
 class Server(NamedTuple):
-    """A backend for the external proxy. ``name`` is its cookie value and ``share`` its current effective weight."""
+    """A backend for the external proxy.
+
+    ``name`` is also the value of the backend's sticky session cookie. ``share`` is its current effective weight.
+    """
 
     name: str
     address: str
@@ -254,7 +257,7 @@ class ExternalProxyDriver:
 
 
 def _is_plain(address: str) -> bool:
-    """Return whether ``address`` is a Unix socket or IP address, which needs no name resolution or relay feature."""
+    """Return whether ``address`` is a Unix socket or an IP address, which the external proxy can connect to itself."""
     if address.startswith((UNIX, TUNNEL, PROCEDURE)):
         return address.startswith(UNIX)
     host = host_and_port(address)[0]

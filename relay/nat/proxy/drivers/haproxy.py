@@ -1,10 +1,13 @@
 """The HAProxy driver, which applies changes through the runtime socket without disturbing connections.
 
-Routes are a map that is replaced in one transaction, and servers are added and removed individually. HAProxy cannot add
-a ``backend`` at run time, so its file defines spare ones for each combination of policy and limits. A new pool takes a
-spare. HAProxy reloads with a new file only when none is left::
+The routes are stored in an HAProxy map, which is replaced in one transaction. Servers are added and removed
+individually::
 
     add new servers ──▶ replace the map ──▶ disable old servers ──their connections end──▶ delete them
+
+HAProxy cannot add a ``backend`` section at run time. The configuration file therefore defines spare sections for each
+combination of policy and limits, and a new pool uses one of them. HAProxy is reloaded with a new file only when no
+spare is left.
 """
 
 from __future__ import annotations
@@ -109,7 +112,11 @@ def kind_of(pool: config.Pool) -> PoolConfig:
 
 
 class HAProxy(ExternalProxyDriver):
-    """Runs and reconfigures HAProxy. A slot is an HAProxy ``backend``, and ``_servers`` mirrors each slot's servers."""
+    """Runs and reconfigures HAProxy.
+
+    Each pool is assigned a slot, which is a ``backend`` section in HAProxy's configuration. ``_servers`` records the
+    servers that HAProxy has in each slot.
+    """
 
     name = "haproxy"
     policies = get_args(config.Policy)
@@ -125,7 +132,7 @@ class HAProxy(ExternalProxyDriver):
         self._untidy = False
 
     def tick(self) -> None:
-        """Retry failed updates, and the deletion of servers that still had connections."""
+        """Retry failed updates. Also try again to delete the servers that still had connections."""
         super().tick()
         if self._untidy and not self.error:
             self._changed()

@@ -50,7 +50,10 @@ Json = dict[str, Any]
 
 
 class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
-    """The parameters of all API methods. Unsupported ones are ignored, because the libraries send them by default."""
+    """The parameters of all API methods.
+
+    Unsupported parameters are ignored, because Centrifugo's client libraries send some of them by default.
+    """
 
     channel: str = ""
     channels: tuple[str, ...] = ()
@@ -224,7 +227,7 @@ class CentrifugoMethods:
         await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
 
     async def _refresh(self, wanted: ApiParams, caller: Caller) -> Json:
-        """Require a new token by ``expire_at``, or immediately if ``expired`` is set."""
+        """Require the client to present a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
         if wanted.expired or wanted.expire_at:
             asked = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)

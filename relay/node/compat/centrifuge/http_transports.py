@@ -104,7 +104,10 @@ class EmulationEndpoint:
         self._hub = hub
 
     async def take(self, request: Request) -> Response:
-        """Respond with 204 if the commands were forwarded, or 404 if the session is unknown and must reconnect."""
+        """Forward a request's commands to their session, and respond with 204.
+
+        If the session is unknown, respond with 404. The client must then reconnect.
+        """
         headers: Headers = shared(request)
         data = await request.read()
         try:

@@ -38,7 +38,10 @@ NO_SUCH_CLIENT: Final = "no such client"
 
 @attrs.define(eq=False)
 class GateClient:
-    """A client of the gate. ``cid`` and ``uid`` are the connection and user IDs by which due's nodes know it."""
+    """A client of the gate.
+
+    ``cid`` is its connection ID and ``uid`` is its user ID. due's nodes use these to refer to the client.
+    """
 
     cid: int
     session: Session
@@ -99,7 +102,10 @@ class DueGate:
         return self._follow(client).addCallback(undo_unless)
 
     def _follow(self, client: GateClient) -> Deferred[bool]:
-        """Report the session's user to the nodes. due allows one connection per user, so close any older one."""
+        """Report the session's user to due's nodes.
+
+        Any older connection of the same user is closed, because due allows only one connection per user.
+        """
         uid = uid_of(client.session.user)
         if uid != client.uid:
             self._unbind(client)

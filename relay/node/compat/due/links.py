@@ -51,7 +51,10 @@ class LinkHandler(Protocol):
 
 
 class DueLinkFactory(protocol.Factory):
-    """Creates incoming links and holds the state that all links share. ``own`` is this node's handshake."""
+    """Creates incoming links and holds the state that all links share.
+
+    ``own`` is the handshake request with which this instance identifies itself.
+    """
 
     noisy = False
 
@@ -93,7 +96,7 @@ class DueLinkFactory(protocol.Factory):
 
 
 class _Link(protocol.Protocol):
-    """The base class of links. Decodes incoming frames and bounds the data written while the transport is full."""
+    """The base class of links. It decodes incoming frames, and limits the output buffered for a slow peer."""
 
     transport: Any
 
@@ -122,7 +125,7 @@ class _Link(protocol.Protocol):
         raise NotImplementedError
 
     def too_large(self, error: FrameTooLarge) -> None:
-        """Raise ``error``. Subclasses may return instead, to skip the oversized frame."""
+        """Handle an oversized frame by raising ``error``. A subclass may return instead, which skips the frame."""
         raise error
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
@@ -180,7 +183,8 @@ class IncomingLink(_Link):
     def too_large(self, error: FrameTooLarge) -> None:
         """Drop an oversized frame and keep the link open.
 
-        Gates forward client frames of any size, and a single client must not be able to break the link that all share.
+        Gates forward client frames of any size. All of a gate's clients share the link, so one of them must not be able
+        to break it.
         """
         if not self.id:
             raise error
@@ -210,7 +214,7 @@ class IncomingLink(_Link):
         super().dataReceived(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """Unregister the link, and notify the handler if it was the instance's last."""
+        """Unregister the link. If its due instance has no other link, notify the handler."""
         links = self._links
         self._closed = True
         links.incoming.discard(self)
@@ -279,7 +283,10 @@ class OutgoingLink(protocol.Factory):
 
 
 class _OutgoingProtocol(_Link):
-    """The connection of an ``OutgoingLink``. ``greeted`` fires with it once the handshake is acknowledged."""
+    """The connection of an ``OutgoingLink``.
+
+    ``greeted`` fires with this protocol once the peer has acknowledged the handshake.
+    """
 
     def __init__(self, links: DueLinkFactory, name: str, lost: Callable[[_OutgoingProtocol], None]) -> None:
         super().__init__(links, name, REPLY_BYTES_MAX)

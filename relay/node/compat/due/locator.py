@@ -36,10 +36,10 @@ class Event(msgspec.Struct):
 
 
 class Locator:
-    """Publishes the user bindings of gate ``id_`` and caches those users' node bindings.
+    """Publishes which users are bound to the gate ``id_``, and caches which due nodes those users are bound to.
 
     Attributes:
-        nodes: Maps each bound user to the node ID for each node alias.
+        nodes: For each bound user, a mapping from node alias to node ID.
     """
 
     def __init__(

@@ -2,9 +2,12 @@
 
 Clients connect to due's gateways, called gates. Each client appears in the core as a connection without a socket.
 
-A gate's ``trigger`` requests (connection events) and ``deliver`` requests (client frames) go through a ``RemoteClient``
-to a ``DueProtocol``. In the other direction, written frames become push requests, a handler's bind becomes a bind
-request, and closing the session becomes a disconnect request.
+A gate sends ``trigger`` requests for connection events, and ``deliver`` requests for client frames. Both go through a
+``RemoteClient`` to a ``DueProtocol``. In the other direction, this node sends the gate:
+
+- A push request for each frame written to the client.
+- A bind request when a handler binds the session to a user.
+- A disconnect request when the session is closed.
 
 The gate handles heartbeats. A frame from an unknown client starts a new session, so either side can restart on its own.
 """
@@ -42,7 +45,10 @@ TRANSPORT: Final = "due-gate"
 
 
 class RemoteClients:
-    """Tracks the clients of all due gates. ``listener_context`` is the context of their socketless listener."""
+    """Tracks the clients of all due gates.
+
+    They are treated as the clients of a listener that has no socket. ``listener_context`` is that listener's context.
+    """
 
     events: tuple[int, ...] = (link.CONNECTED, link.BOUND, link.DISCONNECTED)
 
@@ -55,7 +61,7 @@ class RemoteClients:
         self._clients: dict[tuple[str, int], RemoteClient] = {}
 
     def routes(self) -> list[Route]:
-        """Return the routes to register: those configured and those that have a handler."""
+        """Return the routes to register with due: the configured routes, plus every route that has a handler."""
         form = self._form
         numbers = {each.route for each in self._listener_context.listener.due.routes}
         handled = (form.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
@@ -76,7 +82,7 @@ class RemoteClients:
             source.answer(request, link.OK)
 
     def unlinked(self, source: IncomingLink) -> None:
-        """Drop the gate's clients, because their disconnects could no longer be reported."""
+        """Drop the clients of a gate whose link was lost, because the gate can no longer report their disconnects."""
         for key in [each for each in self._clients if each[0] == source.id and source.kind == link.GATE]:
             self._clients.pop(key).gone()
 
@@ -184,7 +190,7 @@ class RemoteClient:
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Do nothing. Frames are sent singly with ``push``, because the gate makes a WebSocket message of each."""
+        """Do nothing. ``push`` sends frames one at a time, because the gate turns each into a WebSocket message."""
 
     def loseConnection(self) -> None:
         """End the connection in the next reactor iteration."""
@@ -201,14 +207,14 @@ class RemoteClient:
         """Do nothing, because producers are never registered."""
 
     def pauseProducing(self) -> None:
-        """Do nothing. The shared link cannot pause for one client, and the core bounds what it buffers."""
+        """Do nothing. The link is shared, so it cannot pause for one client. The core limits its own buffers."""
 
     def resumeProducing(self) -> None:
         """Do nothing, because reading is never paused."""
 
 
 class _Machine(DueProtocol):
-    """A due protocol without heartbeats that reports changes of user to its ``RemoteClient``."""
+    """A due protocol that has no heartbeats. It notifies its ``RemoteClient`` when the session's user changes."""
 
     def __init__(self, listener_context: ListenerContext, remote: RemoteClient) -> None:
         self.remote = remote

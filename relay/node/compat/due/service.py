@@ -1,7 +1,8 @@
 """The service that joins relay to a cluster of the "due" game server framework.
 
-It accepts links from other due instances, registers this node in etcd, and tracks the state that it reports to them:
-``work``, ``busy``, ``hang`` or ``shut``.
+A due cluster consists of gates (gateways) and nodes (back-end servers), and relay can take either role. This service
+accepts connections (links) from the other instances and registers relay in etcd. It also tracks the state that relay
+reports to them: ``work``, ``busy``, ``hang`` or ``shut``.
 """
 
 from __future__ import annotations

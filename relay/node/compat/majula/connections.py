@@ -1,4 +1,7 @@
-"""Connections to the core that bypass the listeners: virtual ones for remote Majula nodes, and dialled links."""
+"""Connections to the core that do not come from a listener.
+
+There are two kinds: virtual connections that represent remote Majula nodes, and links that relay dials itself.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ KCP: Final = (("cipher", "null"), ("error_correction", "10/3"))
 
 
 class NullTransport:
-    """A transport that connects ``machine`` to the core, through ``stream``, and discards everything written."""
+    """A transport that discards everything written to it.
+
+    It connects the protocol ``machine`` to the core through ``stream``.
+    """
 
     def __init__(
         self, listener_context: ListenerContext, machine: DialectProtocol, host: str = "", label: str = "majula"
@@ -101,7 +107,8 @@ class _Outside(NullTransport):
 class PeerDialer:
     """Keeps a link to one Majula peer open, reconnecting with backoff.
 
-    It uses the relay client's ``Runtime`` for TCP and KCP, and implements the connection callbacks that this expects.
+    It connects over TCP or KCP by using the relay client's ``Runtime``, and implements the callbacks that ``Runtime``
+    expects.
     """
 
     def __init__(self, listener_context: ListenerContext, runtime: Runtime, peer: str, timeout_s: float) -> None:

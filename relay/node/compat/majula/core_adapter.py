@@ -82,10 +82,13 @@ class CoreAdapter:
         self.openings.ask(node, function, params, answer)
 
     def topics(self) -> Collection[str]:
-        """Return the topics to announce.
+        """Return the topics to announce to other Majula nodes.
 
-        These are the configured topics, the channels with relay subscribers, and other nodes' topics that match a relay
-        client's pattern.
+        These are:
+
+        - The configured topics.
+        - The channels that relay clients subscribe to.
+        - The topics of other nodes that match a relay client's pattern subscription.
         """
         return self._first(chain(self._options.topics, self._wanted()), "topics")
 

@@ -75,7 +75,9 @@ class SharedFolder:
                 each.unlink()
 
     async def carry(self, node: str, peer: str, filename: str, mode: str, made: Callable[[Stub], None]) -> None:
-        """Serve a transfer that ``node`` requested through its stub ``peer``.
+        """Serve a file transfer that ``node`` requested.
+
+        A stub is Majula's term for one end of a stream. ``peer`` is the stub on the requesting node.
 
         Args:
             mode: ``r`` to send the file, or ``w`` to receive it.
@@ -182,7 +184,10 @@ def _readable(path: Path) -> None:
 
 
 def _keep(file: BinaryIO, part: Path, path: Path) -> None:
-    """Sync the file and give it its final name. Unlike a rename, a hard link fails if that name exists."""
+    """Sync the file and give it its final name.
+
+    This uses a hard link rather than a rename, so that it fails if the name already exists.
+    """
     file.flush()
     os.fsync(file.fileno())
     os.link(part, path)

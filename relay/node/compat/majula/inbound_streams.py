@@ -1,4 +1,7 @@
-"""Handles the calls with which other Majula nodes open streams: the ``init`` functions that start with ``_``."""
+"""Handles requests from other Majula nodes to open a stream.
+
+Such a request is a call to one of the ``init`` provider's functions whose name starts with ``_``.
+"""
 
 from __future__ import annotations
 

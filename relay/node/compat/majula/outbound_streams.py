@@ -28,7 +28,10 @@ ALL: Final = "0.0.0.0"
 
 
 class OutboundStreams:
-    """Opens forwarded ports, which stay open until shutdown, and starts transfers. Methods raise ``RelayError``."""
+    """Opens forwarded ports and starts file transfers.
+
+    A port stays open until shutdown. Methods raise ``RelayError``.
+    """
 
     def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
         self._home = home

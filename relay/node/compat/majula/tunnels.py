@@ -1,4 +1,8 @@
-"""Forwards TCP connections over Majula's streams, to ``majula.targets`` and from ``majula.forwards``."""
+"""Forwards TCP connections over Majula's streams.
+
+Other nodes can connect to the addresses in ``majula.targets``. Connections to the local ports in ``majula.forwards``
+are forwarded to other nodes. A stub is Majula's term for one end of a stream.
+"""
 
 from __future__ import annotations
 
@@ -113,9 +117,10 @@ class TargetConnector:
         self._tunnel = tunnel
 
     async def open(self, node: str, peer: str, address: str, code: str, made: Callable[[Stub], None]) -> None:
-        """Connect ``node``'s stub ``peer`` to the target with this address or code, or raise ``RelayError``.
+        """Connect a stream from ``node`` to a target, or raise ``RelayError``.
 
-        ``made`` is called with the local stub before any data is transferred.
+        The target is identified by its address or its code. ``peer`` is the stub on the remote node. ``made`` is called
+        with the local stub before any data is transferred.
         """
         network = self._network
         for target in network.options.targets:

@@ -1,7 +1,9 @@
 """The HTTP endpoints under ``/majula``.
 
-Parameters come from a JSON body, a form and the query string, with later sources taking precedence. Non-streaming
-requests have no session: their client ID is validated and echoed, and does not affect a client connected with that ID.
+Parameters come from a JSON body, a form and the query string, with later sources taking precedence.
+
+Non-streaming requests have no session. Their client ID is only validated and echoed back, so they do not affect a
+connected client that has the same ID.
 """
 
 from __future__ import annotations

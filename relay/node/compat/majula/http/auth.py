@@ -87,7 +87,7 @@ def _has_key(caller: Caller) -> bool:
 
 
 def reader(caller: Caller) -> Caller:
-    """Grant an anonymous caller read access, for use only with the lists that Majula shows to everyone."""
+    """Grant read access to an anonymous caller. Use this only for the lists that Majula shows to everyone."""
     return attrs.evolve(caller, permissions=PERMISSIONS["read"]) if caller.source == ANONYMOUS else caller
 
 

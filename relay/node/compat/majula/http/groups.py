@@ -114,7 +114,7 @@ class RaftGroupApi:
 
 
 def _value(pair: bytes) -> object:
-    """Decode a stored value as JSON, or return it as text if another writer stored something else."""
+    """Decode a stored value as JSON. A value that is not JSON, because another API wrote it, is returned as text."""
     found = msgspec.json.decode(pair)
     text = found.get("value", found.get("data", ""))
     try:

@@ -1,4 +1,7 @@
-"""The sessionless operations of Majula's API, shared by HTTP requests and WebSocket packages."""
+"""The operations of Majula's API that need no session.
+
+They serve both HTTP requests and WebSocket messages, which Majula calls packages.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The HTTP endpoints of Majula's signaling server.
 
-Online nodes are found from the sessions on all relay nodes. Offline ones are remembered by each listener.
+The server lists Majula nodes. It finds those that are online by looking at the sessions on all relay nodes. Each
+listener keeps its own record of those that have gone offline.
 """
 
 from __future__ import annotations
