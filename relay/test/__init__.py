@@ -1,1 +1,7 @@
 """Tests, run by trial."""
+
+import signal
+
+# A shell's background job ignores SIGINT. Child processes would inherit that, and some tests stop them with SIGINT.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)

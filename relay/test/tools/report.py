@@ -13,7 +13,6 @@ import faulthandler
 import importlib.util
 import json
 import os
-import signal
 import sys
 import time
 from pathlib import Path
@@ -145,8 +144,6 @@ def arguments(given, environ):
 def main():
     """Run trial and exit with its status."""
     faulthandler.dump_traceback_later(float(os.environ.get("RELAY_TEST_HANG_S") or HANG_S_DEFAULT), exit=True)
-    # A shell's background job ignores SIGINT. Child processes would inherit that, and some tests stop them with SIGINT.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.argv[1:] = arguments(sys.argv[1:], os.environ)
     trial.Options = Options  # trial.run() offers no other way to add options.
     try:

@@ -11,7 +11,7 @@ from pathlib import Path
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
-from twisted.trial.unittest import SkipTest, TestCase
+from twisted.trial.unittest import TestCase
 
 import relay.client
 from relay import errors
@@ -20,6 +20,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.test.support import js
+from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
 
 
@@ -102,8 +103,7 @@ class PythonClientTests(TokenCase):
 
 class BrowserClientTests(TokenCase):
     async def test_renewal_and_ended_rights(self):
-        if shutil.which("node") is None:
-            raise SkipTest("needs node")
+        require("node")
         script = Path(js.__path__[0], "subscription_tokens.mjs")
         modules = Path(relay.client.__file__).with_name("browser")
         command = ["node", "--experimental-websocket", script, modules.as_uri(), self.node.url("ws").partition("?")[0]]

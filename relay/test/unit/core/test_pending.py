@@ -29,8 +29,8 @@ class PlainPull(HandlerCall):
         self.size = 0
         hub.wheel.add(self, hub.config.limits.deadline_s_default)
 
-    def wait(self, deadline_s: float, size: int = 0) -> None:
-        """It is there already."""
+    def wait(self, deadline_s: float, size: int = 0, name: str = "") -> None:
+        """Do nothing, because the call is tracked from the start."""
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
         """As ``PendingCall`` has it."""
