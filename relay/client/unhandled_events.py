@@ -68,7 +68,7 @@ class UnhandledEvents:
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
     ) -> Position | None:
-        """Move the position ``found`` back, so that it counts only handled events instead of all received ones.
+        """Return the position of the last handled event, given that of the last received one (``found``).
 
         The result is just before the first unhandled event. That event is either buffered by one of ``listeners``, or
         still waiting for delivery in ``queue``.

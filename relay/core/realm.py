@@ -78,7 +78,7 @@ class Channel:
     Attributes:
         watchers: The subscribers that receive join and leave events, or None if there are none.
         selective: The subscribers that do not receive every event, or None if there are none.
-        asleep: The number of subscribers that are offline past the resume window.
+        asleep: The number of subscribers that have been disconnected for so long that presence no longer lists them.
     """
 
     __slots__ = ("asleep", "members", "name", "pattern", "selective", "watchers")
@@ -156,7 +156,8 @@ class IRealmObserver(Protocol):
 class ChannelPatterns(PatternTable[Channel]):
     """The subscribed patterns of a realm.
 
-    ``match`` omits patterns that may not receive a channel's messages; see ``authorization.pattern_reaches``.
+    MQTT response topics are private, so ``match`` returns a pattern for one only if the pattern contains the topic's
+    secret segment (see ``authorization.pattern_reaches``).
     """
 
     def _find(self, name: str) -> list[Channel]:

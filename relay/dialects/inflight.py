@@ -25,8 +25,8 @@ class InflightWindow(Generic[T]):
     order. At most ``under_way_max`` frames are in flight at a time (MQTT's Receive Maximum). After an acknowledgement,
     ``released`` yields the frames to send next.
 
-    After a resume, the core replays all frames after the first ``received`` ones. Frames that were in flight keep their
-    numbers, and frames that needed no acknowledgement are not sent again.
+    When the session resumes, the core replays its frames, starting with the oldest unacknowledged one. Frames that were
+    in flight keep their numbers, and frames that needed no acknowledgement are not sent again.
 
     This class implements ``relay.dialects.base.PersistentSessionState``.
     """
@@ -127,7 +127,7 @@ class InflightWindow(Generic[T]):
         return self
 
     def resumed(self) -> None:
-        """Prepare for the core to replay all frames after the first ``received`` ones."""
+        """Prepare for the core to replay the session frames, starting with the oldest unacknowledged one."""
         self._position = self.received
         self._waiting.clear()
         self._bytes = 0
@@ -135,7 +135,10 @@ class InflightWindow(Generic[T]):
         self.full = False
 
     def unnumbered(self) -> bool:
-        """Record a frame that needs no acknowledgement. Return False if it was already sent or ``full`` is set."""
+        """Record a frame that needs no acknowledgement. Return whether to write it.
+
+        The result is False if the frame was already sent, or if the queue has overflowed (``full``).
+        """
         if self.full:
             return False
         self._position += 1

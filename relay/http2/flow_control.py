@@ -1,7 +1,7 @@
 """Sends the output of gRPC calls within HTTP/2's flow-control limits.
 
-A call's data is sent as far as its own window and the connection's allow, followed by its trailers. A call that cannot
-send everything waits until a window grows or the transport becomes writable.
+Each call sends as much data as both its stream window and the connection window allow. Its trailers follow the last of
+the data. A call that cannot send everything waits until a window grows or the transport becomes writable.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ class SendScheduler:
         flush: Writes h2's pending output to the transport.
 
     Attributes:
-        idle_frames: A count of the client's overhead frames, such as pings and window updates. Useful work
-            reduces it.
+        idle_frames: A count of the client's overhead frames, such as pings and window updates. It is reduced
+            whenever response data is sent or a response completes.
     """
 
     __slots__ = ("_engine", "_flush", "_response_complete", "blocked", "idle_frames", "transport", "waiting")
@@ -79,7 +79,7 @@ class SendScheduler:
         self._response_complete(call)
 
     def useful(self) -> None:
-        """Reduce the count of overhead frames (``idle_frames``), because the connection has done useful work."""
+        """Reduce the count of overhead frames (``idle_frames``), after sending data or completing a response."""
         self.idle_frames = max(0, self.idle_frames - USEFUL)
 
     def send_waiting(self) -> None:

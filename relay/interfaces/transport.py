@@ -22,9 +22,9 @@ class IPeer(Interface):
     possible. Nothing is sent after ``close``.
 
     Some frames can go stale: those that have a conflation ``key``, have an expiry or may be dropped. They cannot be
-    dropped once they reach a lower-level buffer, such as the socket's. A peer may therefore offer a ``freshen()``
-    method, which makes it keep those buffers small, and a ``fresh`` attribute. If ``fresh`` is False, ``freshen()`` is
-    called before the first such frame is sent.
+    dropped once they reach a lower-level buffer, such as the socket's. A peer that can keep those buffers small should
+    provide a ``freshen()`` method that does so, and set its ``fresh`` attribute to False. The core then calls
+    ``freshen()`` before it sends the first frame that can go stale.
     """
 
     transport: str = Attribute("tcp, tls, unix, ws, wss …: the label of the transport.")

@@ -2,7 +2,7 @@
 
 ::
 
-    uvloop ──data_received──▶ Stream ──dataReceived──▶ protocol          one call in between
+    uvloop ──data_received──▶ Stream ──dataReceived──▶ protocol
     uvloop ◀──write (joined)── Stream ◀──write──────── protocol
 
 However a connection ends, the protocol's ``connectionLost`` is called from uvloop's ``connection_lost``, in a later
@@ -412,7 +412,7 @@ class NativeProtocolProxy(asyncio.BaseProtocol):
         stream.uv.set_protocol(self)
 
     def release(self) -> None:
-        """Resume reading. Called in a later reactor iteration after the stream resumes."""
+        """Resume reading. ``Stream.startReading`` schedules this call for the next reactor iteration."""
         raise NotImplementedError
 
     def connection_lost(self, exc: Exception | None) -> None:

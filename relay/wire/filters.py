@@ -146,7 +146,7 @@ def unregister(filter_: Filter) -> None:
 
 
 def known() -> dict[str, int]:
-    """Return the numbers of the available filters by name, in numeric order."""
+    """Return a dictionary that maps each available filter's name to its number, sorted by number."""
     return {each.name: number for number, each in sorted(_by_number.items())}
 
 

@@ -31,7 +31,7 @@ PARAMETER_CHARS_MAX: Final = 4096
 
 
 def _given(*names: str) -> Schema:
-    """Return a schema that requires all of these fields to be present and non-empty."""
+    """Return a schema that requires every field in ``names`` to be present and non-empty."""
     return {"required": list(names), "properties": {each: {"minLength": 1} for each in names}}
 
 

@@ -11,7 +11,8 @@ The caller's loop::
         node.advance()
 
 A leader may send MsgApp before its own write is durable (thesis 10.2.1), but acknowledgements and votes must wait. With
-``async_storage_writes``, the core separates the two itself (see ``storage_messages``), and ``advance`` is not used.
+``async_storage_writes``, the core itself delays the messages that must wait (see ``storage_messages``), and ``advance``
+is not used.
 """
 
 from __future__ import annotations
@@ -58,7 +59,11 @@ _GUARDED = tuple(kind in LOCAL_MESSAGES or kind in RESPONSE_MESSAGES for kind in
 
 
 class Ready(msgspec.Struct, gc=False):
-    """The work that the caller must do next. With asynchronous storage writes, only messages and states matter."""
+    """The work that the caller must do next.
+
+    With ``async_storage_writes``, writes and committed entries are passed to the storage threads in ``messages``. The
+    caller must not also write or apply them itself.
+    """
 
     messages: list[Message]
     """The messages to send. If the transport can, it should deliver them to each recipient in order."""

@@ -48,7 +48,7 @@ def inbox_of(user: str) -> str:
 
 
 class EnqueueHandler:
-    """Stores pushes in queues, and reports pending writes to the frame sequencer (``behind``)."""
+    """Stores pushes in queues. ``behind`` delays a session's later frames until its pushes have been stored."""
 
     def __init__(self, hub: Hub, registry: QueueRegistry, behind: FrameSequencer) -> None:
         self._hub = hub

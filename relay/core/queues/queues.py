@@ -46,7 +46,7 @@ class Queues:
 
     Args:
         publish: Publishes dead letters.
-        behind: The frame sequencer, which is notified of pending writes to the store.
+        behind: Delays a session's later frames until its pushes have been stored.
     """
 
     def __init__(self, hub: Hub, publish: Publish, behind: FrameSequencer) -> None:

@@ -125,8 +125,8 @@ class QueueSessions:
         The reply is delayed until those messages are leased to the consumer, because the client may acknowledge them in
         its next frame.
 
-        Any other message that is leased to the consumer is requeued. The client cannot have received it, because the
-        session's node forwards no deliveries until it has the reply.
+        Messages that are leased to the consumer but missing from ``held`` are requeued. None of them can be on its way
+        to the client, because the client's node forwards no deliveries while it waits for this reply.
         """
         consumer = self._enter(session, message)
         queue = consumer.queue

@@ -92,9 +92,9 @@ class SettlementHandler:
         return True
 
     def _settled_before(self, consumer: Consumer, number: int, done: Done | None) -> bool:
-        """Return whether a message that the consumer held before a leader change has already been settled.
+        """Check an ack for a message that was delivered by a previous leader. Return True if it is already settled.
 
-        If so, call ``done`` once the settlement is stored.
+        In that case, call ``done`` once the settlement is stored. Otherwise, reassign the message to ``consumer``.
         """
         window = consumer.queue.window
         if window is not None and number in window.entries:

@@ -529,7 +529,7 @@ def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPee
 
 
 def can_resume(session: Session, received: int) -> bool:
-    """Return whether the resume buffer still holds every frame after the first ``received``."""
+    """Return whether the resume buffer holds every frame that the client missed. ``received`` is how many it has."""
     return session.unacked is not None and session.sent - len(session.unacked) <= received <= session.sent
 
 

@@ -4,9 +4,9 @@ The side that makes requests opens the connection and starts with a handshake. N
 
     u32 size of the rest │ u8 header │ u8 route │ u64 seq │ body
 
-Header bit 0x80 marks a heartbeat, which ends there. Bit 0x40 means "disconnect afterwards". A reply repeats the route
-and seq of its request, followed by a u16 code and the result. A request with seq 0 expects no reply. ``LAYOUTS``
-describes the request bodies.
+Header bit 0x80 marks a heartbeat, which has no route, seq or body. Bit 0x40 means "disconnect afterwards". A reply
+repeats the route and seq of its request, followed by a u16 code and the result. A request with seq 0 expects no reply.
+``LAYOUTS`` describes the request bodies.
 """
 
 from __future__ import annotations

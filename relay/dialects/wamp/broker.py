@@ -35,8 +35,9 @@ NOTHING: Final[Requested] = ()
 class Broker:
     """Handles one client's publications and subscriptions.
 
-    The core acknowledges a publication after delivering it, but WAMP expects the acknowledgement first. If the client's
-    own event comes back before the core's reply, PUBLISHED is therefore sent at that point.
+    The core acknowledges a publication after delivering it, but WAMP expects the acknowledgement first. So if a client
+    is about to receive its own publication as an EVENT, the broker sends PUBLISHED first, without waiting for the
+    core's reply.
 
     A client without pattern subscriptions receives events that are encoded once for all clients
     (``DialectProtocol.ready``).
@@ -47,7 +48,8 @@ class Broker:
         _unanswered: The sequence numbers of unacknowledged publications that will be echoed, by publication ID.
         _unshared: Topics that temporarily do not use pre-encoded events, because the next event may be the client's own
             publication, which must be preceded by PUBLISHED.
-        _retained: The newest subscription that requested retained events, by core name. Several may share a name.
+        _retained: Maps a channel name or pattern to the newest subscription that requested its retained events.
+            Several WAMP subscriptions can translate to the same name.
     """
 
     __slots__ = ("_retained", "_unanswered", "_unshared", "revocable", "topics", "wamp")
@@ -246,8 +248,9 @@ def audience_of(options: PublishOptions) -> Audience | None:
 def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
     """Build an audience list that selects subscribers by authentication role.
 
-    The list includes ``roles`` if ``wanted`` is true, and excludes them otherwise. If the only roles are ``user`` and
-    ``anonymous``, the list has the kind ``KNOWN``, so that nodes running older versions understand it too.
+    The list includes ``roles`` if ``wanted`` is true, and excludes them otherwise. If ``roles`` contains nothing but
+    ``user`` and ``anonymous``, the list matches on whether a session has a user (``KNOWN``), because nodes running
+    older versions cannot match on roles.
     """
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):

@@ -48,8 +48,8 @@ class Dealer:
         takes_parts: Whether the client accepts progressive invocations.
         discards_cancelled: Whether the client discards a call when cancelling it, and treats a later response as a
             protocol violation, as autobahn-js does.
-        _parts: The sequence number and name of each progressive call whose last part has not arrived, even if the call
-            has already ended.
+        _parts: Maps the request ID of each progressive call to its sequence number and procedure name. An entry
+            remains until the last part arrives, so that late parts of a finished call can be dropped.
     """
 
     __slots__ = (

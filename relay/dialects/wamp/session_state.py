@@ -51,7 +51,7 @@ class WampSessionState:
         return self._received
 
     def resumed(self) -> None:
-        """Prepare for the core to replay all frames after the first ``received`` ones."""
+        """Prepare for the core to replay the session frames, starting with the oldest that no pong has confirmed."""
         self.position = self._received
         self._asked = None
 

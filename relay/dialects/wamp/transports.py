@@ -210,7 +210,7 @@ class RawSocket(WampProtocol):
             self.failed = error
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
-        """Send a message that is within the client's limit."""
+        """Send a message. Return False instead if it exceeds the maximum size from the client's handshake."""
         size = len(data)
         if size > self._limit:
             return False

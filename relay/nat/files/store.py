@@ -1,8 +1,8 @@
 """The node's file store for offline users, with access control, quotas and expiry.
 
 A file's content is stored under its ID, in ``PartialFile`` format. Its metadata is stored in ``ID.json``, which is
-written before the content and deleted after it. Disk operations run in a thread, in request order for each file. A
-file's full size counts against the quotas as soon as its upload starts.
+written first and deleted last. Disk operations run in a thread, in request order for each file. A file's full size
+counts against the quotas as soon as its upload starts.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ class MeteredStream:
                 self._sink.data(data)
 
     def ended(self) -> None:
-        """Tell the external client's side that the tunneled service has finished sending."""
+        """Notify the sink that the tunneled service has finished sending (half-close)."""
         self._sink.ended()
 
     def closed(self, why: str) -> None:

@@ -35,7 +35,7 @@ ReplyBody = tuple[bytes, int]
 
 @implementer(ILocalProvider)
 class ProcedureProxy:
-    """Offers the forwarded procedures in a secondary worker.
+    """Registers the ``$raft.…`` and ``$config.…`` procedures in a secondary worker, and forwards calls to worker 0.
 
     If ``local`` is true, clients on this host may call them.
     """

@@ -35,7 +35,7 @@ A running node sorts little data. Migrations and tools sort whole tables, so the
 
 
 def end_process(error: BaseException) -> NoReturn:
-    """Print one line and exit before anything else can be acknowledged. This is the default ``on_fatal``."""
+    """Print ``error`` and exit immediately, so that no further write is acknowledged. The default ``on_fatal``."""
     try:
         os.write(2, f"relay: fatal: store: {type(error).__name__}: {error}\n".encode())
     finally:  # exit even if standard error is closed
@@ -87,7 +87,7 @@ class StoreFile:
         return connection
 
     def _begin(self, connection: sqlite3.Connection) -> None:
-        """Mark the file as in use, and check whether it was rolled back."""
+        """Mark the file as in use, and check whether it has been replaced by an older copy or another file."""
         known = place_of(connection)
         self.doubt = self.marks.doubt(known)
         place = known

@@ -3,8 +3,8 @@
 ::
 
     reactor ─▶ queue ─▶ writer: write (in a transaction) ─▶ COMMIT ─▶ reactor: complete
-                                reset and write again, rejecting new data, if the disk is full
-                                fail, if the transaction is not stored
+                                if the disk is full: reset, then write again with new data rejected
+                                if the transaction is not stored: fail
 """
 
 from __future__ import annotations

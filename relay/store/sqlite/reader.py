@@ -1,8 +1,8 @@
 """Read queries for the SQLite store. They run in their own thread, concurrently with the writer.
 
-Frames are returned concatenated, with their lengths in a separate string, so that a query takes one step instead of one
-per row (see ``relay.store.sqlite.bulk_statements``). This relies on ``group_concat`` preserving blobs and the order of
-its subquery. The lengths are checked against the data.
+A query returns all of its frames in a single row: one concatenated blob, and a string with their lengths. This avoids
+releasing and reacquiring the GIL for every frame (see ``relay.store.sqlite.bulk_statements``). It relies on
+``group_concat`` preserving blobs and the order of its subquery. The lengths are checked against the data.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class SqliteReader:
         return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
 
     def last_values(self, query: str) -> Sequence[LastValue]:
-        """Run ``query`` and return its rows as last values."""
+        """Run ``query`` and return each row as a ``LastValue`` (a retained message)."""
         return [LastValue(*row) for row in self._connection.execute(query)]
 
     def in_snapshot(self, ask: Callable[[sqlite3.Connection], object]) -> object:
