@@ -152,6 +152,9 @@ class NodesTests(SynchronousTestCase):
         """A node is added, gets a vote and is removed on the console of one that does not lead; each dialog says what
         it means, and each change has its line in the log."""
         require("chromium")
+        # The others remember the fourth node for a while, so later tests need a cluster of their own.
+        self.addCleanup(world.cache_clear)
+        self.addCleanup(self.world.nodes.close)
         nodes = self.world.nodes.nodes
         leader = until(lambda: next((int(each["node"]) for each in self.members() if each["leads"]), 0))
         follower = leader % 3 + 1

@@ -304,7 +304,7 @@ class Nodes(SynchronousTestCase):
         usable = 'relay_service_instances{service="people",state="usable"}'
         first.wait_until(lambda: first.metrics()[usable] == 1)
         etcd.kill()
-        first.wait_until(lambda: "looking for the service people fails" in first.log)
+        first.wait_until(lambda: "looking for the service people failed" in first.log)
         self.assertEqual(asyncio.run(self.whoami(first)), "ann%20b")
 
     async def whoami(self, node: NodeProcess) -> Any:

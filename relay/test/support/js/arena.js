@@ -16,7 +16,7 @@ for (const before of states) for (const after of states) draw(canvas, { before, 
 // A state's keys may be anything, and a picture may come late or build on what is not there.
 const handlers = {};
 const seat = { room: "r", member: "m" };
-const still = { state: "open", session: "s", onPush: (name, handler) => (handlers[name] = handler), pull: async () => seat, push: async () => {} };
+const still = { state: "open", session: "s", onPush: (name, handler) => (handlers[name] = handler), call: async () => seat, push: async () => {} };
 const tell = (text) => handlers["$room.state"]({ value: { ...seat, ...JSON.parse(text) } });
 const joining = new Rooms(still).join("r");
 tell('{"tick":1,"time":1,"state":{"a":{"b":1,"c":2}}}');
