@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench import raft
 from relay.cli.bench import bench
+from relay.test.support.requirements import require
 
 
 class RaftBenchTests(SynchronousTestCase):
@@ -18,6 +19,7 @@ class RaftBenchTests(SynchronousTestCase):
 
     def test_each_installed_cluster_is_measured(self):
         """Writes are acknowledged by each cluster; what is not installed is named as missing."""
+        require("go")  # for the load generator
         words = ["raft", "--window=20", "--seconds=0.5", "--warmup=0.1", "--rounds=1", "--json"]
         found = shutil.which
         with patch.object(shutil, "which", lambda name, **more: None if "etcd" in name else found(name, **more)):

@@ -63,6 +63,7 @@ from relay.test.support.fixtures.listener import CLIENT, MASK, Door, binary_stre
 from relay.test.support.fixtures.majula_web import HERE
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.models.fastpath_twins import Twins
+from relay.test.support.requirements import require
 from relay.test.unit.dialects import test_cable, test_fabrica, test_teleport
 from relay.wire import kinds
 from relay.wire.handshake import Hello, write
@@ -489,8 +490,8 @@ generate(FrameTargetTests, FRAMES)
 class FastPathTests(SynchronousTestCase):
     """The C fast path delivers what is allowed, and leaves the rest to Python, whatever it has cached."""
 
-    if not route_cache.COMPILED:
-        skip = "the C fast path is not compiled"
+    def setUp(self):
+        require("extensions")
 
     def check(self, message, needs):
         twins = Twins()
