@@ -79,7 +79,7 @@ def _to_try(config: Config, path: str) -> list[str]:
     lines = [] if USUAL in urls else [f"export RELAY_URL={urls[0]}"]
     if not asks_anonymous(config.auth) and any(each.secret is not None for each in config.auth.jwt):
         lines.append(f"export RELAY_TOKEN=$({command} token create ann --config {path or 'relay.yaml'})")
-    lines += [f"{command} sub 'room.*' &", f"{command} pub room.1 hello"]
+    lines += [f"{command} subscribe 'room.*' &", f"{command} publish room.1 hello"]
     return [f"  {'' if number else 'try':<12} {line}" for number, line in enumerate(lines)]
 
 

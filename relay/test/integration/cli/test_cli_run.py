@@ -80,9 +80,9 @@ class RunTests(SynchronousTestCase):
     def test_module_without_a_file(self):
         """``python -m relay start`` runs with the defaults, and the command that its banner suggests works."""
         self.start(*MODULE, "start", "--port", str(self.web), f"--port=stream={self.stream}")
-        self.wait_for(" pub room.1 hello")
+        self.wait_for(" publish room.1 hello")
         self.assertIn(f"http://127.0.0.1:{self.web}/", self.output)
-        (line,) = (line for line in self.output.splitlines() if line.endswith(" pub room.1 hello"))
+        (line,) = (line for line in self.output.splitlines() if line.endswith(" publish room.1 hello"))
         done = self.finished(*shlex.split(line), "--url", f"tcp://127.0.0.1:{self.stream}")
         self.assertEqual(done.returncode, 0, done.stderr)
         self.stop(signal.SIGINT)
@@ -100,7 +100,7 @@ class RunTests(SynchronousTestCase):
         (worker,) = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
         self.stop()
         self.assertRaises(ProcessLookupError, os.kill, int(worker), 0)
-        self.assertNotIn(" pub room.1 hello", self.output)
+        self.assertNotIn(" publish room.1 hello", self.output)
 
     def metrics(self):
         with urllib.request.urlopen(f"http://127.0.0.1:{self.web}/metrics", timeout=WAIT_S) as response:
