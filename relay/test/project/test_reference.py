@@ -1,19 +1,31 @@
 """Checks the generated pages of ``docs/reference``."""
 
+import json
 import re
+import subprocess
+import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
-from relay.test.tools.reference import COMMAND, PAGES, generate, metrics
+from relay.test.tools.reference import COMMAND, PAGES, metrics
+
+GENERATE_ALL = """
+import json
+from relay.test.tools.reference import PAGES, generate
+print(json.dumps({name: generate(name) for name in PAGES}))
+"""
 
 
 class ReferenceTests(SynchronousTestCase):
     def test_pages_are_current(self):
         """Every generated page matches the code."""
         require("docs")
-        stale = [name for name in PAGES if (DOCS / "reference" / name).read_text("utf-8") != generate(name)]
+        # In a new process, because click caches each command's help option as an earlier test happened to invoke it.
+        output = subprocess.check_output([sys.executable, "-c", GENERATE_ALL], timeout=300)
+        pages = json.loads(output)
+        stale = [name for name in PAGES if (DOCS / "reference" / name).read_text("utf-8") != pages[name]]
         self.assertEqual(stale, [], f"these pages are out of date; run {COMMAND}")
 
     def test_manual_names_only_existing_metrics(self):

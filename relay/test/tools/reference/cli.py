@@ -32,7 +32,8 @@ ALL_OPERATIONS: Final = "relay admin"
 
 
 def page() -> str:
-    root = click.Context(main.cli, info_name="relay", terminal_width=WIDTH, max_content_width=WIDTH)
+    settings = {**main.cli.context_settings, "terminal_width": WIDTH, "max_content_width": WIDTH}
+    root = click.Context(main.cli, info_name="relay", **settings)
     sections = {title: list(section) for title, section in main.SECTIONS.items()}
     sections[main.OTHER] += sorted(main.cli.commands)
     summaries = {name: command.get_short_help_str(WIDTH) for name, command in main.cli.commands.items()}
