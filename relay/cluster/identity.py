@@ -11,6 +11,8 @@ cluster directory::
                  disk, including its votes and acknowledgements, and is refused.
     used         The log has been written to. If it is empty now, it was deleted.
     founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
+    level        The cluster's feature level (see ``feature_level``). A file with a level has version 2, so that a
+                 release without feature levels refuses the directory.
 
 All parent directories are synced before the file is first written. Otherwise a power failure could lose one of those
 directories, and the file with it.
@@ -29,11 +31,13 @@ from typing import Any, Final
 
 import attrs
 
+from relay.cluster.feature_level import SUPPORTED_LEVEL
 from relay.errors import ConfigError
 from relay.util.atomic_write import atomic_write, sync_parents
 
 FILE: Final = "identity.json"
-VERSION: Final = 1
+VERSION: Final = 2
+VERSION_MIN: Final = 1
 INCARNATION_BYTES: Final = 16
 KNOWN_MAX: Final = 256
 """The maximum number of nodes ever seen. Clusters are small, but the IDs of wiped nodes are never reused."""
@@ -50,6 +54,7 @@ class NodeIdentity:
     founders: tuple[int, ...] = ()
     used: bool = False
     known: dict[int, bytes] = attrs.field(factory=dict)
+    level: int = 0
 
     @property
     def number(self) -> int:
@@ -86,16 +91,23 @@ class NodeIdentity:
             self.used = True
             self.save()
 
+    def use_level(self, level: int) -> None:
+        """Record the cluster's feature level."""
+        if level > self.level:
+            self.level = level
+            self.save()
+
     def save(self) -> None:
         """Write the file, durably. Raises OSError."""
         content = {
-            "version": VERSION,
+            "version": VERSION if self.level else VERSION_MIN,
             "cluster": self.cluster,
             "node": self.node,
             "incarnation": self.incarnation.hex(),
             "founders": list(self.founders),
             "used": self.used,
             "known": {str(node): known.hex() for node, known in sorted(self.known.items())},
+            "level": self.level,
         }
         atomic_write(self.path, json.dumps(content, indent=1).encode() + b"\n")
 
@@ -126,12 +138,17 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
         )
     if found.node != node:
         raise ConfigError(f"cluster.node: {directory} belongs to node {found.node}, but the configuration says {node}")
+    if found.level > SUPPORTED_LEVEL:
+        raise ConfigError(
+            f"{directory} belongs to a cluster at feature level {found.level}, but this relay supports only level "
+            f"{SUPPORTED_LEVEL}: upgrade relay"
+        )
     return found
 
 
 def _parsed(path: Path, content: Any) -> NodeIdentity:
     try:
-        if content["version"] != VERSION:
+        if content["version"] not in range(VERSION_MIN, VERSION + 1):
             raise ConfigError(f"{path}: version {content['version']}, this relay reads {VERSION}")
         return NodeIdentity(
             path,
@@ -141,6 +158,7 @@ def _parsed(path: Path, content: Any) -> NodeIdentity:
             tuple(int(each) for each in content["founders"]),
             bool(content["used"]),
             {int(each): bytes.fromhex(known) for each, known in content["known"].items()},
+            int(content.get("level", 0)),
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise ConfigError(f"{path}: not a valid node identity file: {error}") from None

@@ -27,6 +27,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.cluster.feature_level import FEATURE, FeatureLevel, level_of
 from relay.cluster.identity import NodeIdentity
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
@@ -37,6 +38,7 @@ from relay.cluster.links.handshake import (
     REFUSED_CLUSTER,
     REFUSED_INCARNATION,
     REFUSED_NODE,
+    REFUSED_VERSION,
     VERSION,
     Hello,
     LinkRefused,
@@ -122,6 +124,9 @@ class ClusterService(Service):
     ) -> None:
         self.config = config
         self.identity = identity
+        # A single-node cluster sends nothing to other nodes, and so has nothing to negotiate.
+        self.level = FeatureLevel() if config.alone else FeatureLevel(identity.level)
+        self.level.on_raised.append(self._level_raised)
         self.groups: MultiRaft | None = None
         self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
         self.kept = kept
@@ -281,6 +286,22 @@ class ClusterService(Service):
         log.critical("{why}", why=why)
         self._on_refused(why)
 
+    # --- feature level ------------------------------------------------------------------------------------------------
+
+    def announced_levels(self) -> dict[int, int]:
+        """Return the supported feature level of each node that has a Raft link to this one."""
+        links = (link for link in self.transport.incoming if link.node and link.purpose == RAFT and not link.ended)
+        return {link.node: level_of(link.handshake.peer) for link in links if link.handshake.peer is not None}
+
+    def _level_raised(self) -> None:
+        """Record the new level, and end the links with nodes that do not support it."""
+        self.identity.use_level(self.level.active)
+        log.info("the cluster now uses feature level {active}; older nodes cannot join", active=self.level.active)
+        dialled = [each.link for links in (self.transport, self.message_links) for each in links.dialers.values()]
+        for link in (*self.transport.incoming, *filter(None, dialled)):
+            if link.handshake.peer is not None and self.level.refusal(link.handshake.peer):
+                link.end()
+
     # --- handshake callbacks ------------------------------------------------------------------------------------------
 
     def _hello(self, to: int) -> Hello:
@@ -296,7 +317,7 @@ class ClusterService(Service):
             own or str(self._port_number()),
             identity.founders,
             self._random_bytes(NONCE_BYTES),
-            features=() if ticket is None else (ticket.feature,),
+            features=(FEATURE,) if ticket is None else (FEATURE, ticket.feature),
         )
 
     def _secret_for(self, hello: Hello) -> bytes:
@@ -309,6 +330,8 @@ class ClusterService(Service):
             return REFUSED_CLUSTER, f"node {hello.node} is in cluster {hello.cluster!r}, not {identity.cluster!r}"
         if hello.to not in (identity.node, ANYBODY) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
+        if not self.config.alone and (outdated := self.level.refusal(hello)):
+            return REFUSED_VERSION, outdated
         refused = self.dynamic_members.check(hello)
         reason = "" if refused or hello.node in MEMBERS else identity.refusal(hello.node, hello.incarnation)
         return (REFUSED_INCARNATION, reason) if reason else refused

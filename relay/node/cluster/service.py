@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -19,6 +20,7 @@ from relay.cluster.coordination.procedures import told
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.coordination.service import NOT_YET, CoordinationService
 from relay.cluster.coordination.shared_tables import ReplicatedTables
+from relay.cluster.feature_level import LevelNegotiation
 from relay.cluster.membership.dynamic_members import has_joined
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.routing.multihop.codec import HUB, LEAF
@@ -51,6 +53,8 @@ log = Logger(namespace="relay.parts")
 
 ENVELOPE_BYTES: Final = 1024
 """The maximum overhead of a command that carries one last value (retained message). Names have up to 255 bytes."""
+LEVEL_POLL_S: Final = 0.1
+"""The interval at which the feature level is checked. It is short because a new cluster also starts at level 0."""
 LEAVE_S: Final = 2.0
 """The timeout for each handover step at shutdown. Anything not handed over is released when the node's lease expires.
 """
@@ -81,6 +85,8 @@ class ClusterNodeService(NodeService):
         self._service = make_cluster(
             section, data, reactor, api.machines, self._begun, messages, registries(node, section)
         )
+        self.level = self._service.level
+        self._negotiating: LoopingCall | None = None
         self.stores: SlotStores | None = None
         self._sessions: ReplicatedSessions | None = None
         if not section.alone:
@@ -160,6 +166,11 @@ class ClusterNodeService(NodeService):
         self._core.hub.provide(self._core.application.providers())
         self._config_guard.closed = ""
         if self.stores is not None:
+            negotiation = LevelNegotiation(self.level, self._api.keys, self._service.announced_levels)
+            self._negotiating = LoopingCall(negotiation.poll)
+            self._negotiating.clock = self._reactor
+            polling = self._negotiating.start(LEVEL_POLL_S)
+            polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
             kept = self._service.kept
             self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
 
@@ -240,6 +251,8 @@ class ClusterNodeService(NodeService):
     def stopService(self) -> Deferred[None]:
         """Notify the other nodes and close the log."""
         super().stopService()
+        if self._negotiating is not None and self._negotiating.running:
+            self._negotiating.stop()
         self.exchange.stop()
         self.processes.stop()
         self._routes.stop()

@@ -309,7 +309,7 @@ class IdentityTests(SynchronousTestCase):
         self.assertIn("'c'", str(self.assertRaises(ConfigError, self.load, "d")))
         self.assertIn("node 1", str(self.assertRaises(ConfigError, self.load, "c", 2)))
         path = self.directory / FILE
-        for content in ("{", "[]", "{}", json.dumps({**json.loads(path.read_text()), "version": 2})):
+        for content in ("{", "[]", "{}", json.dumps({**json.loads(path.read_text()), "version": 3})):
             path.write_text(content)
             self.assertIn(FILE, str(self.assertRaises(ConfigError, self.load)))
 

@@ -1,0 +1,112 @@
+"""The cluster's feature level, which keeps new kinds of replicated data away from nodes that cannot apply them.
+
+During a rolling upgrade, nodes of two releases share one log. Every node therefore announces in its hello the highest
+level that it supports. Once all members have announced a level, the leader of group 1 writes it to the key
+``relay.level``. A node that sees the key records the level in its identity file, and from then on refuses links with
+nodes that support less. The level never decreases.
+
+A node must not *produce* a log entry, snapshot or frame of a level until ``FeatureLevel.allows`` it. It must always be
+able to *consume* everything that it supports, because another node may learn of the new level first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.commands import Compare, Put, Result, Txn
+from relay.cluster.links.handshake import Hello
+from relay.errors import RelayError, Unavailable
+
+LEVEL_1: Final = 1
+"""Everything that was added to the logs, snapshots and links since nodes began to announce a level."""
+SUPPORTED_LEVEL: Final = LEVEL_1
+"""The highest level that this release can apply. A node that announces none is at level 0."""
+FEATURE: Final = f"level {SUPPORTED_LEVEL}"
+"""The announcement among the features of a hello."""
+KEY: Final = "relay.level"
+
+_FEATURE: Final = re.compile(r"level ([0-9]{1,9})")
+
+
+def level_of(hello: Hello) -> int:
+    """Return the highest feature level that the sender of ``hello`` supports."""
+    return max((int(found[1]) for each in hello.features if (found := _FEATURE.fullmatch(each))), default=0)
+
+
+class FeatureLevel:
+    """The feature level of the cluster, as far as this node knows.
+
+    Attributes:
+        active: The level that every member is known to support.
+        on_raised: Called without arguments after ``active`` has increased.
+    """
+
+    def __init__(self, active: int = SUPPORTED_LEVEL) -> None:
+        self.active = active
+        self.on_raised: list[Callable[[], object]] = []
+
+    def allows(self, level: int) -> bool:
+        """Return whether this node may send data of ``level`` to the other nodes."""
+        return self.active >= level
+
+    def require(self, level: int, what: str) -> None:
+        """Raise ``Unavailable`` unless ``level`` is allowed. ``what`` names the operation for the error message."""
+        if self.active < level:
+            raise Unavailable(
+                f"{what} needs feature level {level}, but the cluster is at level {self.active}: the level rises once "
+                "every node has been upgraded and is running"
+            )
+
+    def raise_to(self, level: int) -> None:
+        """Adopt ``level`` if it is higher than the active one."""
+        if level > self.active:
+            self.active = level
+            for each in list(self.on_raised):
+                each()
+
+    def refusal(self, hello: Hello) -> str:
+        """Return the reason to refuse a link with the sender of ``hello``, or "" if it is recent enough."""
+        supported = level_of(hello)
+        if supported >= self.active:
+            return ""
+        return (
+            f"node {hello.node} supports feature level {supported}, but the cluster already uses level {self.active}: "
+            f"upgrade relay on node {hello.node}"
+        )
+
+
+class LevelNegotiation:
+    """Follows the replicated feature level, and raises it while this node leads the key-value store's Raft group.
+
+    Args:
+        announced: Returns the supported level of each node that has a link to this one.
+    """
+
+    def __init__(self, level: FeatureLevel, keys: KeyValueClient, announced: Callable[[], Mapping[int, int]]) -> None:
+        self._level = level
+        self._keys = keys
+        self._announced = announced
+        self._proposing = False
+
+    def poll(self) -> None:
+        """Adopt the replicated level, and propose a higher one if all members support it."""
+        pair = self._keys.state.keys.get(KEY)
+        stored = int(pair.value) if pair is not None and pair.value.isdigit() else 0
+        self._level.raise_to(min(stored, SUPPORTED_LEVEL))
+        if stored >= SUPPORTED_LEVEL or self._proposing or not self._keys.group.leading:
+            return
+        status, announced = self._keys.group.status(), self._announced()
+        if status.applied < status.committed:
+            return  # an entry that is not applied yet may add a member
+        others = {*status.voters, *status.outgoing, *status.learners} - {status.node}
+        common = min([SUPPORTED_LEVEL, *(announced.get(node, 0) for node in others)])
+        if common > stored:
+            self._proposing = True
+            unchanged = Compare(KEY, "create", "=", 0) if pair is None else Compare(KEY, "value", "=", pair.value)
+            self._keys.propose_unnumbered(Txn((Put(KEY, b"%d" % common),), (unchanged,)), self._proposed)
+
+    def _proposed(self, result: Result, error: RelayError | None) -> None:
+        self._proposing = False  # after a failure, the next poll tries again
