@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from importlib.resources import files
 from typing import Final
+from urllib.parse import parse_qs
 
 import msgspec
 
@@ -15,6 +16,7 @@ from relay.dialects.registry import ADMIN
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
 from relay.http.site import Route, Site
 from relay.http.static_memory import file
+from relay.interfaces.problems import PROBLEM_KINDS
 from relay.util.addresses import NetworkFilter
 
 CONSOLE: Final = (
@@ -80,6 +82,18 @@ def answer(make: Callable[[], tuple[int, object]]) -> Handler:
     return serve
 
 
+def readiness_handler(ready: Callable[[Collection[str]], tuple[int, object]]) -> Handler:
+    """Return the handler of ``/readyz``. ``ready`` receives the kinds of problem in the ``exclude`` parameter."""
+
+    async def serve(request: Request) -> Response:
+        exclude = {kind for each in parse_qs(request.query).get("exclude", ()) for kind in each.split(",")}
+        if unknown := sorted(exclude.difference(PROBLEM_KINDS)):
+            raise HttpError(400, f"exclude: {unknown[0]!r} is not a kind of problem; use {', '.join(PROBLEM_KINDS)}")
+        return await answer(lambda: ready(exclude))(request)
+
+    return serve
+
+
 def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -> Handler | None:
     """Wrap the metrics handler ``serve`` in the access check that a listener's settings require.
 
@@ -123,12 +137,12 @@ def site(
     pages: Collection[str],
     metrics: Handler | None,
     healthy: Callable[[], tuple[int, object]],
-    ready: Callable[[], tuple[int, object]],
+    ready: Callable[[Collection[str]], tuple[int, object]],
     api: Iterable[Route] = (),
     websocket: str = "/ws",
 ) -> Site:
     """Build the site for one listener. ``pages`` is from ``pages_of``; ``websocket`` is its WebSocket path."""
-    routes = [Route("GET", "/healthz", answer(healthy)), Route("GET", "/readyz", answer(ready))]
+    routes = [Route("GET", "/healthz", answer(healthy)), Route("GET", "/readyz", readiness_handler(ready))]
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))
     for path, (name, content_type) in STATIC.items():

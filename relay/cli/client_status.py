@@ -10,6 +10,8 @@ from http.client import RemoteDisconnected
 from typing import Final
 from urllib.parse import urlsplit
 
+import msgspec
+
 from relay.cli.exit_codes import FAILED, exit_status, show_error
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
@@ -38,6 +40,11 @@ _SHOWN: Final = (
 
 class NotAnHttpServer(CannotConnect):
     """The server closed the connection without sending an HTTP response."""
+
+
+class _Readiness(msgspec.Struct):
+    status: str
+    problems: list[dict[str, object]] = []
 
 
 def page_of(url: str, port: int | None = None) -> str:
@@ -83,6 +90,15 @@ def _get(url: str, timeout_s: float) -> tuple[int, str, str]:
         raise CannotConnect(f"cannot reach {url}: {getattr(reason, 'strerror', None) or reason}") from None
 
 
+def _readiness(text: str) -> tuple[str, list[dict[str, object]]]:
+    """Return the state and the problems in a response from ``/readyz``."""
+    try:
+        found = msgspec.json.decode(text, type=_Readiness)
+    except msgspec.MsgspecError:  # It may be the error page of a proxy.
+        return text, []
+    return found.status, found.problems
+
+
 def status_of(url: str, timeout_s: float, as_json: bool) -> int:
     """Print the node's state. Return 0 if it is healthy and ready, 1 if it is not, or 3 if it is unreachable."""
     try:
@@ -102,13 +118,16 @@ def status_of(url: str, timeout_s: float, as_json: bool) -> int:
     sums = samples(metrics_text) if metrics_status == 200 else {}
     numbers = {label: sums[name] for name, label in _SHOWN if name in sums}
     healthy, is_ready = health == 200, ready == 200
+    state, problems = _readiness(ready_text)
     if as_json:
         keyed = {name: sums[name] for name, _ in _SHOWN if name in sums}
-        print(json.dumps({"url": page, "healthy": healthy, "ready": is_ready, "metrics": keyed}))
+        print(json.dumps({"url": page, "healthy": healthy, "ready": is_ready, "problems": problems, "metrics": keyed}))
     else:
         words = "ready" if healthy and is_ready else "running, not ready" if healthy else "not healthy"
-        detail = "" if healthy and is_ready else f": {(ready_text if healthy else health_text).strip()[:200]}"
+        detail = "" if healthy and is_ready else f": {(state if healthy else health_text).strip()[:200]}"
         print(f"{page} is {words}{detail}")
+        for each in problems:
+            print(f"  problem ({each.get('kind')}): {each.get('message')}")
         for label, value in numbers.items():
             print(f"  {label:<16} {value:,.0f}" if value == int(value) else f"  {label:<16} {value:.4f}")
         if not numbers:

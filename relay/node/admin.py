@@ -41,6 +41,7 @@ from relay.node.bridges.webhooks import WebhookService
 from relay.node.compat.centrifuge.api import CentrifugoApi
 from relay.node.config_view import settings
 from relay.node.core import CoreService
+from relay.node.health import HealthService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 
@@ -75,7 +76,7 @@ class AdminService(NodeService):
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub)
         WebhookOperations(dispatcher, node[WebhookService])
-        ClusterOperations(dispatcher, member)
+        ClusterOperations(dispatcher, member, node[HealthService].summary)
         TokenOperations(dispatcher, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
         ConfigOperations(dispatcher, lambda: settings(node.config), node.file)

@@ -13,6 +13,7 @@ from relay.node.bridges.tracing import TracingService
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.handlers import HandlerService
+from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
 from relay.node.nat.direct import DirectPathService
 from relay.node.nat.files import FileService
@@ -70,6 +71,7 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
 
         yield ConnectionCountService
     yield TracingService
+    yield HealthService
     yield AdminService
     yield ListenersService
     if place is not None and not place.number:
@@ -93,10 +95,12 @@ def _with_others(config: Config, place: WorkerIdentity | None) -> Iterator[type[
 
         yield MeshService
     if place is not None:
+        from relay.node.workers.health import WorkerHealthService
         from relay.node.workers.links import WorkerLinkService
         from relay.node.workers.shared_state import SharedStateService
 
         yield WorkerLinkService
+        yield WorkerHealthService
         yield SharedStateService
     if config.bus is not None:
         from relay.node.bridges.bus import BusService

@@ -11,6 +11,7 @@ from twisted.internet.threads import deferToThreadPool
 
 from relay.node.admin import AdminService
 from relay.node.core import CoreService
+from relay.node.health import HealthService
 from relay.node.service import NodeServices
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class LazyGrpcService:
         node, core = self._node, self._node[CoreService]
         keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max
         cable = dict.fromkeys(grpc.PATHS, partial(grpc.answer, core.dispatcher, keys))
-        return GrpcAdminService(core.dispatcher, keys, limit, lambda: not node.draining, core.hub.wheel, cable)
+        return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, cable)
 
 
 def _hand_on(tell: Callable[[T], None], result: T) -> T:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from socket import socket
 from typing import TYPE_CHECKING, Any
@@ -30,6 +30,7 @@ from relay.node.compat.centrifuge import http_transports
 from relay.node.core import CoreService
 from relay.node.endpoints import endpoint
 from relay.node.grpc import LazyGrpcService
+from relay.node.health import READY, HealthService
 from relay.node.key_files import load_identity
 from relay.node.listener_control import ListenerControl
 from relay.node.nat.direct import DirectPathService
@@ -67,6 +68,7 @@ class ListenersService(NodeService, MultiService):
         MultiService.__init__(self)
         self._node = node
         self._core = node[CoreService]
+        self._health = node[HealthService]
         self._descriptors = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
         self._answers = LazyGrpcService(node)
@@ -163,7 +165,7 @@ class ListenersService(NodeService, MultiService):
                 from relay.node.compat.cable import api as cable
 
                 limit = config.api.request_bytes_max
-                api += cable.routes(core.dispatcher, administration.api.keys, limit, lambda: self._ready()[0] == 200)
+                api += cable.routes(core.dispatcher, administration.api.keys, limit, self._health.ready)
             api += self._of_majula(config, listener)
             api += self._node[FileService].routes()
             if listener.http.files:
@@ -230,14 +232,14 @@ class ListenersService(NodeService, MultiService):
     def _healthy(self) -> tuple[int, object]:
         return 200, {"status": "ok", "node": self._core.node_id}
 
-    def _ready(self) -> tuple[int, object]:
-        if self._node.draining or self._node[AdmissionService].gate.draining.on:
-            return 503, {"status": "draining", "node": self._core.node_id}
-        place, remote_nodes = self._node.place, self._core.hub.remote_nodes
-        if (place is not None and not place.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
-            return 503, {"status": "starting", "node": self._core.node_id}
-        sessions = len(self._core.hub.sessions)
-        return 200, {"status": "ready", "node": self._core.node_id, "sessions": sessions}
+    def _ready(self, exclude: Collection[str]) -> tuple[int, object]:
+        state = self._health.state(exclude)
+        body: dict[str, object] = {"status": state, "node": self._core.node_id}
+        if state == READY:
+            body["sessions"] = len(self._core.hub.sessions)
+        if found := self._health.current():
+            body["problems"] = found
+        return 200 if state == READY else 503, body
 
 
 def _web(config: Config, listener: Listener) -> HttpLocation | None:

@@ -18,6 +18,7 @@ from twisted.logger import Logger
 from relay.config import Config
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
+from relay.interfaces.problems import Problem
 from relay.node.process.logs import LogLevelFilter
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
@@ -68,6 +69,13 @@ class NodeService(Service):
 
     def tick(self, now_s: float) -> None:
         """Do periodic work. This is called every ``TICK_S`` seconds with the reactor's time."""
+
+    def problems(self) -> Iterable[Problem]:
+        """Return the service's current problems; see ``relay.node.health``.
+
+        This is called for every health check and once per tick, so it should only read state that is in memory.
+        """
+        return ()
 
     def drain(self) -> Deferred[None] | None:
         """Finish outstanding work before shutdown. A returned Deferred fires when it is done or abandoned."""
@@ -133,6 +141,10 @@ class NodeServices(MultiService):
     def collectors(self) -> list[Collector]:
         """Return the metrics collectors of the services created so far."""
         return [collector for each in self._made.values() for collector in each.collectors]
+
+    def problems(self) -> list[Problem]:
+        """Return the current problems of this process's running services."""
+        return [problem for each in self._made.values() if each.running for problem in each.problems()]
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 
 import msgspec
 from twisted.internet.defer import Deferred
 
+from relay.interfaces.problems import Problem
 from relay.node.service import NodeService, NodeServices
 from relay.store.factory import StoreFactory
 from relay.util.monotonic_clock import awake_or_asleep
@@ -41,6 +43,11 @@ class StorageService(NodeService):
         self.presence = RemotePresenceStore(lambda: node[WorkerLinkService].work)
         self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].work) if last_values else None
 
+    def problems(self) -> Iterator[Problem]:
+        """Yield the current problems of the node's own stores."""
+        if self.stores.figures().get("full"):
+            yield disk_problem("the store has no room left")
+
     def startService(self) -> None:
         """Open the stores. May raise ``ConfigError``."""
         super().startService()
@@ -50,3 +57,8 @@ class StorageService(NodeService):
         """Flush pending writes and close the stores."""
         super().stopService()
         return self.stores.stop()
+
+
+def disk_problem(cause: str) -> Problem:
+    """Describe a full disk."""
+    return Problem("disk", f"durable writes are rejected: {cause}; free some disk space", unready=True)

@@ -42,6 +42,7 @@ Answers = dict[int, Reply | errors.RelayError]
 ALL: Final = "all"
 HERE: Final = "here"
 PROCESS: Final = "process"
+PRIMARIES: Final = "primaries"
 LEADER: Final = "leader"
 
 
@@ -140,11 +141,13 @@ class FanoutCoordinator:
         if remote_nodes is not None and not named and operation.nodes in (HERE, "one") and self._is_secondary_worker():
             found = next((each for each in remote_nodes.others() if each.node == self._first), None)
             return own, {self._first: found or NodeInfo(self._first, 0, ())}
-        if remote_nodes is not None and (named or operation.nodes in (ALL, PROCESS)):
+        if remote_nodes is not None and (named or operation.nodes in (ALL, PRIMARIES, PROCESS)):
             known |= {each: NodeInfo(each, 0, ()) for each in self._members()}
             # Skip dead workers: either they are being restarted, or their whole node is reported missing.
             known |= {each.node: each for each in remote_nodes.others() if each.bit or not worker_of(each.node)}
         known[own] = None
+        if operation.nodes == PRIMARIES and self._cluster:
+            known = {node: each for node, each in known.items() if not worker_of(node)}
         if named == ALL and not issubclass(operation.reply, FromNodes):
             raise errors.BadBody(f"node: {operation.name} applies to one node at a time")
         if named not in ("", ALL):

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Literal, Protocol
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import cluster as table
 from relay.admin.schema.cluster import ChangeMember, ClusterShown, HandedOver, HandOver, MembersChanged, ShowCluster
-from relay.admin.schema.status import STATUS, AskStatus, ClusterStatus, View
+from relay.admin.schema.status import STATUS, AskStatus, ClusterStatus, NodeHealth, View
 from relay.errors import Unsupported
 
 Change = Literal["add", "promote", "remove"]
@@ -40,7 +40,10 @@ class ClusterBackend(Protocol):
 class ClusterOperations:
     """Handles the ``cluster.*`` operations. ``member`` is None on a standalone node."""
 
-    def __init__(self, dispatcher: AdminDispatcher, member: ClusterBackend | None) -> None:
+    def __init__(
+        self, dispatcher: AdminDispatcher, member: ClusterBackend | None, health: Callable[[], NodeHealth]
+    ) -> None:
+        self._health = health
         self._member = member
         dispatcher.register(table.SHOW_CLUSTER, self._show)
         dispatcher.register(STATUS, self._status)
@@ -54,7 +57,7 @@ class ClusterOperations:
         return ClusterShown(by="alone") if self._member is None else self._member.seen()
 
     def _status(self, request: AskStatus, caller: Caller) -> ClusterStatus:
-        return ClusterStatus(views=(View(sees=self._show(ShowCluster(), caller)),))
+        return ClusterStatus(views=(View(sees=self._show(ShowCluster(), caller), health=self._health()),))
 
     async def _transfer(self, request: HandOver, caller: Caller) -> HandedOver:
         return HandedOver(leader=str(await self._in_cluster(caller).hand_over(request.node, request.group)))

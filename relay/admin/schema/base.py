@@ -32,7 +32,7 @@ all        the concatenation of the lists
 rows       the concatenation, in which rows with the same first field are merged by these rules
 =========  ==========================================================================================================
 """
-Nodes = Literal["here", "process", "one", "all", "leader"]
+Nodes = Literal["here", "process", "one", "all", "primaries", "leader"]
 """Which nodes run an operation.
 
 =========  ==========================================================================================================
@@ -40,6 +40,7 @@ here       the node that receives the request; messages and shared state reach o
 one        the node that receives the request, or the one named in its ``node`` field
 process    like ``one``, but on every worker of that node
 all        every node, or the one named in ``node``; finds an object such as a session on whichever node has it
+primaries  like ``all``, but in a cluster only on the primary worker of each node
 leader     the leader of the replicated state, whichever node receives the request
 =========  ==========================================================================================================
 """

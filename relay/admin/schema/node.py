@@ -44,6 +44,14 @@ class ListenerShown(Reply, frozen=True, kw_only=True):
     node: Annotated[str, NODE] = ""
 
 
+class NodeProblem(Reply, frozen=True, kw_only=True):
+    """A current problem of a node."""
+
+    kind: Annotated[str, field(1, "a stable name, such as disk, clock or majority")]
+    message: Annotated[str, field(2, "the cause and the remedy")]
+    unready: Annotated[bool, field(3, "true: the node is not ready because of it")] = False
+
+
 class NodeShown(FromNodes, frozen=True, kw_only=True):
     """A node's version, state and counts."""
 

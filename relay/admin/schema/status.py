@@ -9,6 +9,7 @@ from msgspec import structs
 
 from relay.admin.schema.base import NODE, FromNodes, Operation, Reply, Request, field
 from relay.admin.schema.cluster import ClusterShown, GroupSeen
+from relay.admin.schema.node import NodeProblem
 
 KEYS: Final = 1
 """The Raft group whose membership all other groups follow."""
@@ -20,11 +21,25 @@ class AskStatus(Request, frozen=True, kw_only=True):
     """Request for a health check of the whole cluster."""
 
 
+class NodeHealth(Reply, frozen=True, kw_only=True):
+    """A node's readiness, problems and resource usage, including all of its workers."""
+
+    state: Annotated[str, field(1, "ready, starting, draining or unready; empty: an older version")] = ""
+    problems: Annotated[tuple[NodeProblem, ...], field(2, "its current problems")] = ()
+    version: Annotated[str, field(3, "version of relay")] = ""
+    uptime_s: Annotated[int, field(4, "seconds since it started")] = 0
+    sessions: Annotated[int, field(5, "sessions, including disconnected ones")] = 0
+    resident_bytes: Annotated[int, field(6, "resident memory")] = 0
+    disk_free_bytes: Annotated[int, field(7, "free space on the file system of the data directory")] = 0
+    disk_total_bytes: Annotated[int, field(8, "size of that file system; 0: unknown")] = 0
+
+
 class View(Reply, frozen=True, kw_only=True):
     """One node's view of the cluster."""
 
     node: Annotated[str, NODE] = ""
     sees: Annotated[ClusterShown, field(1, "its reply to `cluster.show`")]
+    health: Annotated[NodeHealth, field(2, "its own state")] = NodeHealth()
 
 
 class ClusterStatus(FromNodes, frozen=True, kw_only=True):
@@ -38,7 +53,12 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
         """Check the merged views and fill in ``well`` and ``troubles``."""
         views = {each.node: each.sees for each in self.views}
         silent = [f"node {each.node} does not answer: {each.why}" for each in self.missing]
-        found = tuple(dict.fromkeys([*silent, *_of_links(views), *_of_groups(views)]))
+        reported = [
+            f"node {view.node}: {each.message}" if view.node else each.message
+            for view in self.views
+            for each in view.health.problems
+        ]
+        found = tuple(dict.fromkeys([*silent, *reported, *_of_links(views), *_of_groups(views)]))
         return structs.replace(self, well=not found, troubles=found)
 
 
@@ -96,6 +116,6 @@ def _listed(numbers: Iterable[object]) -> str:
 
 
 STATUS: Final = Operation(
-    name="cluster.status", about="Check the links and Raft groups of all nodes, and report any problems.",
-    request=AskStatus, reply=ClusterStatus, permission="read", repeatable=True, nodes="all",
+    name="cluster.status", about="Check all nodes, their links and their Raft groups, and report any problems.",
+    request=AskStatus, reply=ClusterStatus, permission="read", repeatable=True, nodes="primaries",
 )  # fmt: skip

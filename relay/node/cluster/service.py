@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -36,6 +36,7 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
 from relay.interfaces import IHistory, IQueueStore, IRaftGroup
+from relay.interfaces.problems import Problem
 from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.builder import log_bytes, make_cluster, new_member
@@ -173,6 +174,11 @@ class ClusterNodeService(NodeService):
             polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
             kept = self._service.kept
             self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield this node's problems as a part of the cluster."""
+        if self.stores is not None:
+            yield from self.stores.problems()
 
     def history(self) -> IHistory:
         """Return the cluster-wide durable history store. A single-node cluster has no such store."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import os.path
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -36,12 +36,14 @@ from relay.core.queues.cluster.proxy import QueueProxy
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IHistory
+from relay.interfaces.problems import Problem
 from relay.interfaces.records import LastValue, Publication, QueuePut, QueueSettlement
 from relay.interfaces.slot_commands import Pause
 from relay.interfaces.storage import ISessionStore
 from relay.node.cluster.builder import DIRECTORY
 from relay.node.cluster.data_import import DataImport
 from relay.node.core import CoreService
+from relay.node.storage import disk_problem
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.tools.export import held_by
@@ -221,6 +223,11 @@ class SlotStores:
         late = self._reactor.callLater(CATCH_UP_S, then, False)
         for each in groups:
             each.catch_up(done)
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield the current problems of the replicated stores."""
+        if full := next((each.line.refusal for each in self.slots if each.line.refusal), ""):
+            yield disk_problem(full)
 
     def start(self) -> None:
         """Start trimming histories periodically."""

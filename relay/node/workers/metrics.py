@@ -22,7 +22,9 @@ Row = tuple[str, str, str, list[tuple[str, dict[str, str], float]]]
 WAIT_S: Final = 2.0
 """The timeout after which a worker's metrics are skipped."""
 HIGHEST: Final = ("relay_event_loop_lag_seconds", "relay_event_loop_lag_max_seconds", "relay_cluster_messages_up")
-FIRST: Final = ("process_start_time_seconds", "relay_last_values", "relay_last_value_bytes")
+FIRST: Final = (
+    "process_start_time_seconds", "relay_last_values", "relay_last_value_bytes", "relay_problems", "relay_ready",
+)  # fmt: skip
 """Metrics taken from worker 0 only, because they are the same in every worker or describe the whole node."""
 
 

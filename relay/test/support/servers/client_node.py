@@ -117,7 +117,7 @@ class ClientNode:
         self.proxy = SwallowingProxy(self.reactor, self.services["tcp"].port())
         await self.proxy.start()
 
-    def _fine(self) -> tuple[int, object]:
+    def _fine(self, exclude: object = ()) -> tuple[int, object]:
         return 200, {"status": "ok"}
 
     def url(self, scheme: str, form: str = "binary") -> str:

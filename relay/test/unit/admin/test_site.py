@@ -23,7 +23,7 @@ class SiteTests(SynchronousTestCase):
         self.addCleanup(core.hub.wheel.stop)
         core.guest("ann")
         self.ready = (200, {"status": "ready"})
-        pages = site(ALL_PAGES, MetricsEndpoint(core.gate).serve, lambda: (200, {"status": "ok"}), lambda: self.ready)
+        pages = site(ALL_PAGES, MetricsEndpoint(core.gate).serve, lambda: (200, {"status": "ok"}), lambda _: self.ready)
         self.talk = Talk()
         self.talk.factory.site = pages
 
@@ -47,7 +47,7 @@ class SiteTests(SynchronousTestCase):
         """relay.js looks for the WebSocket where the listener has it, below whatever prefix a proxy adds."""
         self.assertIn(b'const WEBSOCKET = "./ws";', self.get("/relay.js").body)
         for path in ("/live/socket", "/"):
-            self.talk.factory.site = site(ALL_PAGES, None, lambda: (200, {}), lambda: (200, {}), websocket=path)
+            self.talk.factory.site = site(ALL_PAGES, None, lambda: (200, {}), lambda _: (200, {}), websocket=path)
             self.assertIn(f'const WEBSOCKET = ".{path}";'.encode(), self.get("/relay.js").body)
 
     def test_known_addresses(self):

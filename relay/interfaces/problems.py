@@ -1,0 +1,27 @@
+"""Describes a condition of a node that an operator should know about, such as a full disk."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, get_args
+
+import msgspec
+
+ProblemKind = Literal[
+    "catching-up", "clock", "damage", "disk", "divergence", "import", "majority", "redis", "removed",
+]  # fmt: skip
+"""The kinds are metric labels and appear in alert rules, so they must not be renamed."""
+PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """A current problem of a node. Services report these from ``NodeService.problems``.
+
+    Attributes:
+        message: The cause and the remedy, in one line. ``/readyz`` shows it without authentication, so it must not
+            contain secrets or clients' data.
+        unready: Whether load balancers should stop sending clients to the node.
+    """
+
+    kind: ProblemKind
+    message: str
+    unready: bool = False

@@ -1,0 +1,115 @@
+"""Combines the problems that a node's services report, and decides whether the node is ready.
+
+``/readyz``, gRPC health checks, the metrics and the admin API all read this one list. Services are asked for their
+problems each time, so a problem cannot outlive its cause.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from msgspec.structs import asdict
+from prometheus_client.metrics_core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.logger import Logger
+
+from relay.admin.metrics import resident_bytes
+from relay.admin.schema.node import NodeProblem
+from relay.admin.schema.status import NodeHealth
+from relay.interfaces.problems import PROBLEM_KINDS, Problem
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.util.version import release
+
+log = Logger(namespace="relay.health")
+
+READY: Final = "ready"
+
+
+class HealthService(NodeService):
+    """Reports the problems and the readiness of the whole node, including its other workers."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._hub = node[CoreService].hub
+        self._admission = node[AdmissionService].gate
+        self._started_s = self._hub.clock.seconds()
+        self._logged: set[str] = set()
+        self._workers = None
+        if node.place is not None:
+            from relay.node.workers.health import WorkerHealthService
+
+            self._workers = node[WorkerHealthService]
+        self.collectors = (HealthCollector(self),)
+
+    def current(self) -> list[Problem]:
+        """Return the node's problems. Those that make it unready come first."""
+        found = [*self._node.problems(), *(() if self._workers is None else self._workers.of_others())]
+        return sorted(dict.fromkeys(found), key=lambda each: not each.unready)
+
+    def state(self, exclude: Collection[str] = ()) -> str:
+        """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
+        if self._node.draining or self._admission.draining.on:
+            return "draining"
+        place, remote_nodes = self._node.place, self._hub.remote_nodes
+        if (place is not None and not place.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
+            return "starting"
+        return "unready" if any(each.unready and each.kind not in exclude for each in self.current()) else READY
+
+    def ready(self) -> bool:
+        """Return whether the node should receive new clients."""
+        return self.state() == READY
+
+    def summary(self) -> NodeHealth:
+        """Describe the node for ``cluster.status``."""
+        # Outside a cluster, the admin API shows each worker as a node of its own.
+        others = [] if self._workers is None or self._node.config.cluster is None else self._workers.reports.values()
+        try:
+            total, _, free = shutil.disk_usage(self._node.config.data)
+        except OSError:  # A node that has stored nothing may not have a data directory.
+            total = free = 0
+        return NodeHealth(
+            state=self.state(),
+            problems=tuple(NodeProblem(**asdict(each)) for each in self.current()),
+            version=release(),
+            uptime_s=int(self._hub.clock.seconds() - self._started_s),
+            sessions=len(self._hub.sessions) + sum(each.sessions for each in others),
+            resident_bytes=resident_bytes() + sum(each.resident_bytes for each in others),
+            disk_free_bytes=free,
+            disk_total_bytes=total,
+        )
+
+    def tick(self, now_s: float) -> None:
+        """Log each kind of problem when it appears and when it ends."""
+        if not self._node.owns_data:
+            return
+        first = {each.kind: each for each in reversed(self.current())}
+        for kind, problem in first.items():
+            if kind not in self._logged:
+                log.warn("problem ({kind}): {message}", kind=kind, message=problem.message)
+        for ended in sorted(self._logged - first.keys()):
+            log.info("problem ({kind}) has ended", kind=ended)
+        self._logged = set(first)
+
+
+class HealthCollector(Collector):
+    """Collects ``relay_ready`` and ``relay_problems``."""
+
+    def __init__(self, health: HealthService) -> None:
+        self._health = health
+
+    def describe(self) -> list[Metric]:
+        """Return nothing, so that registering the collector does not query services that have not started."""
+        return []
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric families. Every kind of problem has a series at all times."""
+        yield GaugeMetricFamily("relay_ready", "1 while /readyz answers with 200.", value=self._health.ready())
+        kinds = [each.kind for each in self._health.current()]
+        family = GaugeMetricFamily("relay_problems", "Current problems of the node, by kind.", labels=["kind"])
+        for kind in PROBLEM_KINDS:
+            family.add_metric([kind], kinds.count(kind))
+        yield family

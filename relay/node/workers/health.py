@@ -1,0 +1,77 @@
+"""Shares problems between workers, so that each of them reports the state of the whole node.
+
+Once per tick, each secondary worker sends a report to worker 0. The response lists the problems of all other workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from relay.admin.metrics import resident_bytes
+from relay.cluster.routing.internal_rpc import Answer
+from relay.errors import RelayError
+from relay.interfaces.problems import Problem
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.workers.links import WorkerLinkService
+
+
+class WorkerReport(msgspec.Struct, frozen=True):
+    """A secondary worker's own problems and resource usage."""
+
+    problems: list[Problem]
+    sessions: int
+    resident_bytes: int
+
+
+class WorkerHealthService(NodeService):
+    """Exchanges this worker's problems with the other workers.
+
+    Attributes:
+        reports: In worker 0, the latest report of each connected worker.
+    """
+
+    def __init__(self, node: NodeServices) -> None:
+        links = node[WorkerLinkService]
+        self.reports: dict[int, WorkerReport] = {}
+        self._node = node
+        self._work = links.work
+        self._received: list[Problem] = []
+        self._in_flight = False
+        self._work.register("health", WorkerReport, self._report_received)
+        links.follow(lambda worker: self.reports.pop(worker, None), lambda worker: None)
+
+    def of_others(self) -> Iterator[Problem]:
+        """Yield the problems of the other workers."""
+        yield from self._received
+        for report in self.reports.values():
+            yield from report.problems
+
+    def startService(self) -> None:
+        """Send the first report, so that a restarted worker knows the node's problems before it serves clients."""
+        super().startService()
+        self._report()
+
+    def tick(self, now_s: float) -> None:
+        """Send a report to worker 0."""
+        self._report()
+
+    def _report(self) -> None:
+        if self._node.owns_data or self._in_flight:
+            return
+        self._in_flight = True
+        report = WorkerReport(self._node.problems(), len(self._node[CoreService].hub.sessions), resident_bytes())
+        self._work.request(0, "health", report, list[Problem], self._response_received)
+
+    def _response_received(self, problems: list[Problem] | None, error: RelayError | None) -> None:
+        self._in_flight = False
+        if problems is not None:  # After an error, the last list stays in use until the next tick.
+            self._received = problems
+
+    def _report_received(self, worker: int, report: WorkerReport, answer: Answer) -> None:
+        self.reports.pop(worker, None)
+        others = [*self._node.problems(), *self.of_others()]
+        self.reports[worker] = report
+        answer(others, None)

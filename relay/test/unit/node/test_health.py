@@ -1,0 +1,79 @@
+"""Tests that a problem reported by any service reaches readiness, the metrics and the cluster status."""
+
+from __future__ import annotations
+
+import json
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.schema.cluster import ClusterShown
+from relay.admin.schema.status import ClusterStatus, View
+from relay.config import Config
+from relay.interfaces.problems import Problem
+from relay.node.admin import AdminService
+from relay.node.assembly import service_classes
+from relay.node.core import CoreService
+from relay.node.health import HealthService
+from relay.node.listeners import ListenersService
+from relay.node.service import NodeService, NodeServices
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.http import Talk
+
+DISK = Problem("disk", "the disk is full", unready=True)
+CLOCK = Problem("clock", "the clock is 3 s ahead")
+
+
+class Reporter(NodeService):
+    found = ()
+
+    def problems(self):
+        return self.found
+
+
+class HealthTests(SynchronousTestCase):
+    def setUp(self):
+        config = Config(data=self.mktemp())
+        self.node = NodeServices(config, Core().clock, [Reporter, *service_classes(config)])
+        self.node[CoreService].hub.resolve_collaborators()
+        self.reporter = self.node[Reporter]
+        self.reporter.startService()
+        self.talk = Talk()
+        self.talk.factory.site = self.node[ListenersService]._site(config.listeners[0])
+
+    def readyz(self, query=""):
+        (answer,) = self.talk.ask(f"GET /readyz{query} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        return answer.status, answer.body
+
+    def test_readyz_says_why_until_the_problem_ends(self):
+        self.reporter.found = [CLOCK, DISK]
+        status, body = self.readyz()
+        self.assertEqual((status, json.loads(body)["status"]), (503, "unready"))
+        self.assertEqual(json.loads(body)["problems"][0], {"kind": "disk", "message": DISK.message, "unready": True})
+        self.reporter.found = []
+        status, body = self.readyz()
+        self.assertEqual((status, "problems" in json.loads(body)), (200, False))
+
+    def test_a_warning_leaves_the_node_ready(self):
+        self.reporter.found = [CLOCK]
+        status, body = self.readyz()
+        self.assertEqual((status, json.loads(body)["problems"][0]["kind"]), (200, "clock"))
+
+    def test_kinds_can_be_excluded(self):
+        self.reporter.found = [DISK]
+        self.assertEqual(self.readyz("?exclude=majority")[0], 503)
+        self.assertEqual(self.readyz("?exclude=majority,disk")[0], 200)
+        status, body = self.readyz("?exclude=disc")
+        self.assertEqual(status, 400)
+        self.assertIn(b"is not a kind of problem", body)
+
+    def test_metrics(self):
+        self.reporter.found = [DISK]
+        lines = self.node[AdminService].metrics.text()[0].decode().splitlines()
+        for line in ('relay_problems{kind="disk"} 1.0', 'relay_problems{kind="clock"} 0.0', "relay_ready 0.0"):
+            self.assertIn(line, lines)
+
+    def test_any_problem_fails_the_cluster_status(self):
+        self.reporter.found = [CLOCK]
+        view = View(node="2", sees=ClusterShown(by="alone"), health=self.node[HealthService].summary())
+        status = ClusterStatus(views=(view,)).settled()
+        self.assertEqual((status.well, status.troubles), (False, ("node 2: the clock is 3 s ahead",)))
