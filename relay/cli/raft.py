@@ -93,7 +93,10 @@ def get(**options: Any) -> None:
 @raft.command()
 @connection
 def load(**options: Any) -> None:
-    """Import the output of "relay raft get --prefix --json" from standard input. Keys with leases are skipped."""
+    """Import the output of "relay raft get --prefix --json" from standard input.
+
+    Keys with leases and relay's internal keys are skipped.
+    """
     _run("load", options)
 
 

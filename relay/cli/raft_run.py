@@ -13,6 +13,8 @@ from typing import Any, Final
 from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED, UNKNOWN, USAGE, exit_status, show_error
 from relay.client.aio import Client
+from relay.cluster.kv.internal_keys import is_internal
+from relay.cluster.kv.state import RESERVED
 from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavailable
 
 WATCH_S: Final = 300.0
@@ -90,12 +92,13 @@ async def _load(client: Client, options: Options) -> int:
         except (ValueError, TypeError, KeyError, AttributeError):
             print(f'relay: line {number} is not in the format of "relay raft get --prefix --json"', file=sys.stderr)
             return USAGE
-        if pair.get("lease"):
+        if pair.get("lease") or str(key).startswith(RESERVED) or is_internal(str(key)):
             left += 1
             continue
         await ask(client, "put", key=key, value=value, data=data)
         loaded += 1
-    _print(options, {"loaded": loaded, "left": left}, f"set {loaded} keys; skipped {left} keys that belong to leases")
+    summary = f"set {loaded} keys; skipped {left} keys that belong to leases or to relay itself"
+    _print(options, {"loaded": loaded, "left": left}, summary)
     return 0
 
 

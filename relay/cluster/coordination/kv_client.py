@@ -22,6 +22,7 @@ from zope.interface import classImplements
 
 from relay import errors
 from relay.cluster.kv.commands import Command, Event, OpenSession, Operation, Pair, Result, encode
+from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.kv.state import KeyValueState
 from relay.cluster.kv.watch_history import WHOLE_BYTES
@@ -108,9 +109,14 @@ class KeyValueClient:
         """The locally applied state. Do not modify it, or hold on to it across an ``await``."""
         return self._machine.state
 
-    def range(self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int) -> tuple[list[Pair], str]:
-        """Return a page of local pairs, and the key to continue from ('' at the end)."""
-        return self._machine.range(prefix, start, end, pairs_max, bytes_max)
+    def range(
+        self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int, *, internal: bool = True
+    ) -> tuple[list[Pair], str]:
+        """Return a page of local pairs, and the key to continue from ('' at the end).
+
+        relay's internal keys are skipped unless ``internal`` is true.
+        """
+        return self._machine.range(prefix, start, end, pairs_max, bytes_max, internal=internal)
 
     # --- writing --------------------------------------------------------------------------------------------------
 
@@ -309,7 +315,7 @@ class _Session:
 
 
 class Watch:
-    """A cursor into the history of key changes.
+    """A client's cursor into the history of key changes. It skips relay's internal keys.
 
     Unread events stay in the shared history, so a slow reader uses no extra memory. It gets ``Gone`` if the history is
     compacted past its position.
@@ -334,10 +340,11 @@ class Watch:
             found, self.revision, self._skip = history.since(
                 self.revision, self._prefix, events_max, bytes_max, self._skip
             )
-            if found:
-                return found
-            self._waiting = Deferred()
-            await self._waiting
+            if visible := [each for each in found if not is_internal(each.pair.key)]:
+                return visible
+            if not found:
+                self._waiting = Deferred()
+                await self._waiting
 
     def close(self) -> None:
         """Stop watching."""

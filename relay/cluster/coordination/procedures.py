@@ -27,6 +27,9 @@ other than tab and newline, and ``data`` otherwise.
 Writes accept the ``client``, ``seq`` and ``ack`` of a session (see ``session_open``). A repeated command is then
 applied only once, even if it is sent to another node. Reads are linearizable unless ``stale`` is set, which returns the
 local state immediately.
+
+relay's internal keys (``relay.cluster.kv.internal_keys``) are out of reach: a request that names one is denied, and a
+request for a prefix skips them.
 """
 
 from __future__ import annotations
@@ -42,8 +45,10 @@ from twisted.internet.defer import Deferred
 
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv import commands as c
 from relay.cluster.kv import elections
+from relay.cluster.kv.internal_keys import covers_internal, is_internal
 from relay.cluster.raft.types import ConfState
 
 PAIRS_MAX: Final = 1000
@@ -148,8 +153,9 @@ class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
 class KeyValueProcedures:
     """The procedures for keys, leases, sessions and elections."""
 
-    def __init__(self, keys: KeyValueClient) -> None:
+    def __init__(self, keys: KeyValueClient, level: FeatureLevel | None = None) -> None:
         self._keys = keys
+        self._level = level or FeatureLevel()
 
     # --- writing --------------------------------------------------------------------------------------------------
 
@@ -236,17 +242,35 @@ class KeyValueProcedures:
         return {"revision": result.revision, "succeeded": result.succeeded, "outputs": outputs}
 
     async def _write(self, operation: c.Operation, client: int = 0, seq: int = 0, ack: int = 0) -> c.Result:
+        if isinstance(operation, c.Txn):
+            operation = self._confined(operation)
         if not client:
             return await self._keys.execute(operation)
         if not seq or ack >= seq:
             raise errors.BadBody("a command in a session needs a seq of at least 1 and an ack below its seq")
         return await self._keys.execute_for(operation, client, seq, ack)
 
+    def _confined(self, txn: c.Txn) -> c.Txn:
+        """Return ``txn`` in a form that cannot touch an internal key. Raises ``Denied`` if it names one."""
+
+        def confined(step: c.Step) -> c.Step:
+            if not isinstance(step, c.DeletePrefix):
+                _check_key(step.key)
+            elif covers_internal(step.prefix):
+                self._level.require(LEVEL_1, f"deleting all keys under {step.prefix!r}")
+                return c.DeleteClientKeys(step.prefix)
+            return step
+
+        for each in txn.compare:
+            _check_key(each.key)
+        return c.Txn(tuple(map(confined, txn.then)), txn.compare, tuple(map(confined, txn.otherwise)))
+
     # --- reading --------------------------------------------------------------------------------------------------
 
     @app.pull
     async def get(self, key: Text, stale: bool = False) -> PairResponse:
         """Return a key and its value. Raises ``NotFound``."""
+        _check_key(key)
         if not stale:
             await self._keys.barrier()
         pair = self._keys.state.keys.get(key)
@@ -266,7 +290,7 @@ class KeyValueProcedures:
         """List keys in order. Pass the response's ``next`` as ``start`` for the next page; it is '' at the end."""
         if not stale:
             await self._keys.barrier()
-        pairs, following = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX)
+        pairs, following = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX, internal=False)
         return {"revision": self._keys.state.keys.revision, "pairs": [*map(pair_response, pairs)], "next": following}
 
     @app.pull
@@ -399,6 +423,11 @@ class ClusterProcedures:
     async def snapshot(self) -> dict[str, object]:
         """Take a snapshot on this node now."""
         return {"index": await told(self._group.take_snapshot)}
+
+
+def _check_key(key: str) -> None:
+    if is_internal(key):
+        raise errors.Denied(f"{key} is one of relay's internal keys, which clients cannot use; choose another name")
 
 
 def _members(found: ConfState) -> dict[str, object]:

@@ -14,6 +14,7 @@ from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.coordination.shared_tables import ReplicatedTables
+from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.config.cluster import Cluster
@@ -50,7 +51,7 @@ class CoordinationService:
         self._lease_clock: LeaseClock | None = None
         self._set_access(NOT_YET)
 
-    def start(self, groups: MultiRaft, clock: IReactorTime, application: Application) -> None:
+    def start(self, groups: MultiRaft, clock: IReactorTime, application: Application, level: FeatureLevel) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
         group = groups.groups[GROUP]
         settings = self._config.keys
@@ -66,7 +67,7 @@ class CoordinationService:
             f"node.{group.node}", clock, groups.say, candidacies_max=settings.candidacies_max
         )
         groups.hear(beats.receive)
-        application.add(KeyValueProcedures(keys), own=True)
+        application.add(KeyValueProcedures(keys, level), own=True)
         application.add(ClusterProcedures(keys, lambda: self._status(group)), own=True)
         self._hub.provide(application.providers())
         self._set_access("")

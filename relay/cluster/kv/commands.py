@@ -126,13 +126,17 @@ class DeletePrefix(_Value, frozen=True, array_like=True, tag="delete_prefix"):
     prefix: str
 
 
+class DeleteClientKeys(DeletePrefix, frozen=True, array_like=True, tag="delete_client_keys"):
+    """Deletes the keys under ``prefix`` except relay's internal ones. It needs feature level 1."""
+
+
 class Get(_Value, frozen=True, array_like=True, tag="get"):
     """Reads a key as it was before the transaction. The output is a ``Pair`` or None."""
 
     key: str
 
 
-Step = Put | Delete | DeletePrefix | Get
+Step = Put | Delete | DeletePrefix | DeleteClientKeys | Get
 
 
 class Txn(_Value, frozen=True, array_like=True, tag="txn"):

@@ -32,6 +32,7 @@ from relay.cluster.kv.commands import (
     decode,
 )
 from relay.cluster.kv.elections import PREFIX, candidate_key, candidates_prefix, check_election, election_of, settle
+from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.sessions import Session
 from relay.cluster.kv.snapshot import read_snapshot, write_snapshot
 from relay.cluster.kv.state import CommandRejected, KeyValueState
@@ -229,16 +230,21 @@ class KeyValueMachine:
 
     # --- reading --------------------------------------------------------------------------------------------------
 
-    def range(self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int) -> tuple[list[Pair], str]:
+    def range(
+        self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int, *, internal: bool = True
+    ) -> tuple[list[Pair], str]:
         """Return a page of pairs, and the key at which the next page starts ('' after the last page).
 
-        The page holds as many pairs as fit both limits. The first pair is included even if it exceeds them.
+        The page holds as many pairs as fit both limits. The first pair is included even if it exceeds them. relay's
+        internal keys are skipped unless ``internal`` is true.
         """
         found: list[Pair] = []
         size = 0
         for pair in self.state.keys.with_prefix(prefix, start):
             if end is not None and pair.key >= end:
                 break
+            if not internal and is_internal(pair.key):
+                continue
             size += len(pair.key) + len(pair.value)
             if found and (len(found) >= pairs_max or size > bytes_max):
                 return found, pair.key

@@ -6,11 +6,13 @@ state from before the transaction.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from relay.cluster.kv.commands import (
     Compare,
     Delete,
+    DeleteClientKeys,
     DeletePrefix,
     Get,
     Pair,
@@ -21,6 +23,7 @@ from relay.cluster.kv.commands import (
     pair_bytes,
     utf8_bytes,
 )
+from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.state import RESERVED, CommandRejected, KeyValueState
 
 
@@ -81,7 +84,8 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
     for step in steps:
         if isinstance(step, DeletePrefix):
             _check_plain(step.prefix)
-            if prefix is not None or _count(state, step.prefix, limits.delete_keys_max) > limits.delete_keys_max:
+            count = sum(1 for _ in islice(_deleted_by(state, step), limits.delete_keys_max + 1))
+            if prefix is not None or count > limits.delete_keys_max:
                 raise CommandRejected("limit", f"one prefix with at most {limits.delete_keys_max} keys is deleted")
             prefix = step.prefix
             continue
@@ -119,14 +123,12 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
         raise CommandRejected("limit", f"a transaction reads at most {limits.result_bytes_max} bytes")
 
 
-def _count(state: KeyValueState, prefix: str, enough: int) -> int:
-    """Count the unreserved keys under ``prefix``, stopping once the count exceeds ``enough``."""
-    count = 0
-    for pair in state.keys.with_prefix(prefix):
-        count += not pair.key.startswith(RESERVED)
-        if count > enough:
-            break
-    return count
+def _deleted_by(state: KeyValueState, step: DeletePrefix) -> Iterator[str]:
+    """Yield the keys that ``step`` deletes."""
+    spares_internal = isinstance(step, DeleteClientKeys)
+    for pair in state.keys.with_prefix(step.prefix):
+        if not pair.key.startswith(RESERVED) and not (spares_internal and is_internal(pair.key)):
+            yield pair.key
 
 
 def read_bytes(state: KeyValueState, steps: Iterable[Step]) -> int:
@@ -145,8 +147,7 @@ def _write(state: KeyValueState, step: Put | Delete | DeletePrefix) -> int:
         return state.put(step.key, step.value, step.lease)
     if isinstance(step, Delete):
         return state.delete((step.key,))
-    found = [pair.key for pair in state.keys.with_prefix(step.prefix) if not pair.key.startswith(RESERVED)]
-    return state.delete(found)
+    return state.delete(list(_deleted_by(state, step)))
 
 
 def _check_plain(key: str) -> None:

@@ -160,7 +160,7 @@ class ClusterNodeService(NodeService):
 
     def _begun(self, groups: MultiRaft) -> None:
         """Start the features that depend on replicated state, now that the Raft groups are running."""
-        self._api.start(groups, self._reactor, self._core.application)
+        self._api.start(groups, self._reactor, self._core.application, self.level)
         assert self._api.keys is not None
         aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
         self._core.application.add(AppConfig(self._api.keys, aside), own=True)

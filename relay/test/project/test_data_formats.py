@@ -28,6 +28,7 @@ from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.receiving import Receiver
+from relay.cluster.kv.internal_keys import is_internal
 from relay.errors import Conflict, Unauthenticated
 from relay.store.rollback_markers import MARK_SUFFIX, _inode
 from relay.test.support.fixtures.mqtt import ack, publish, subscribe
@@ -232,10 +233,10 @@ class FixtureCase(SynchronousTestCase):
 
         was = self.written["cluster"]
         now, recorded = await ask("range", prefix=""), was["pairs"]
-        # A cluster stores a revoked token as a key, and the token was revoked after the keys had been recorded.
-        later = [pair for pair in now["pairs"] if pair["key"].startswith("relay.shared.revoked.")]
-        self.assertEqual([pair for pair in now["pairs"] if pair not in later], recorded["pairs"])
-        self.assertEqual(now["revision"], recorded["revision"] + len(later))
+        self.assertEqual(now["pairs"], [pair for pair in recorded["pairs"] if not is_internal(pair["key"])])
+        # The only writes since the recording created internal keys, such as the one for the revoked token.
+        status = await ask("status")
+        self.assertEqual(status["revision"] - recorded["revision"], status["keys"] - len(recorded["pairs"]))
         self.assertEqual((await ask("lease_keep", leases=[was["lease"]]))["lost"], [])
         duty = await ask("election", election="chief", candidate="c1")
         self.assertEqual({key: duty[key] for key in was["duty"]}, was["duty"])

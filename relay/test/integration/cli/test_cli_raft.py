@@ -181,7 +181,9 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual((error["error"], error["outcome"]), ("not_found", "not_done"))
         saved = self.ask("get", "k/", "--prefix", "--json")
         self.assertRegex(self.ask("delete", "k/", "--prefix"), r"^2 deleted")
-        self.assertEqual(self.ask("load", stdin=saved.encode()), "set 2 keys; skipped 0 keys that belong to leases\n")
+        saved += '{"key": "relay.slots", "value": "{}"}\n{"key": "$election/a/duty", "value": "{}"}\n'
+        summary = "set 2 keys; skipped 2 keys that belong to leases or to relay itself\n"
+        self.assertEqual(self.ask("load", stdin=saved.encode()), summary)
         self.assertEqual(self.ask("get", "k/", "--prefix", node=2), "k/1\tgreen\nk/2\t(2 bytes)\n")
         self.assertIn("line 1 is not in the format", self.ask("load", stdin=b"green", status=2))
         self.assertRegex(self.ask("delete", "k/", "--prefix"), r"^2 deleted")

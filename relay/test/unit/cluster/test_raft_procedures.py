@@ -14,6 +14,7 @@ from relay import errors
 from relay.app import Application
 from relay.cluster.coordination import procedures
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
+from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.commands import CloseSession, Grant, KeepAlive, Limits, OpenSession, Put, Txn
 from relay.config import Handlers
 from relay.config.auth import EVERYTHING, Permit
@@ -277,7 +278,8 @@ class ProcedureTests(SynchronousTestCase):
         self.application = Application(self.core.node, Handlers(), self.core.clock, Metrics())
         self.addCleanup(self.application.stop)
         keys = self.cluster.keys[2]
-        self.application.add(KeyValueProcedures(keys), own=True)
+        self.level = FeatureLevel()
+        self.application.add(KeyValueProcedures(keys, self.level), own=True)
         self.application.add(ClusterProcedures(keys, lambda: {"node": 2}), own=True)
         self.core.hub.local.update(self.application.providers())
         self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=True)
@@ -313,6 +315,45 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("get", key="c"), "not_found")
         for wrong in ({}, {"value": "a", "data": "YQ=="}, {"value": 1}):
             self.assertEqual(self.call("put", key="a", **wrong), "bad_body")
+
+    def put_internal_keys(self) -> list[str]:
+        """Write one key of each internal kind as the node itself does, and return their names."""
+        names = ["relay.config.default/a", "relay.internal.x", "relay.level", "relay.shared.revoked.1", "relay.slots"]
+        written = Deferred.fromCoroutine(self.cluster.keys[2].execute(Txn(tuple(Put(each, b"1") for each in names))))
+        self.cluster.run(0.1)
+        self.successResultOf(written)
+        return names
+
+    def test_requests_that_name_an_internal_key_are_denied(self) -> None:
+        for key in self.put_internal_keys():
+            self.assertEqual(self.call("get", key=key), "denied")
+            self.assertEqual(self.call("put", key=key, value="2"), "denied")
+            self.assertEqual(self.call("delete", key=key), "denied")
+            self.assertEqual(self.call("txn", then=[], compare=[{"key": key, "what": "version"}]), "denied")
+            for do in ("get", "put", "delete"):
+                step = {"do": do, "key": key, "value": "2"}
+                self.assertEqual(self.call("txn", then=[step]), "denied")
+                self.assertEqual(self.call("txn", then=[], otherwise=[step]), "denied")
+
+    def test_requests_for_a_prefix_skip_internal_keys(self) -> None:
+        internal = self.put_internal_keys()
+        own = ["relay.a", "relay.slotsx", "z"]
+        for key in own:
+            self.call("put", key=key, value="1")
+        self.assertEqual([each["key"] for each in self.call("range")["pairs"]], own)
+        self.assertEqual(self.call("range", limit=1)["next"], "relay.slotsx")
+        events = self.successResultOf(Deferred.fromCoroutine(self.cluster.keys[2].watch("", 1).read(2)))
+        self.assertEqual([each.pair.key for each in events], ["relay.a"])
+        self.assertEqual(self.call("delete", prefix="relay.shared.revoked.")["deleted"], 0)
+        self.assertEqual(self.call("txn", then=[{"do": "delete_prefix", "key": "rel"}])["outputs"], [2])
+        self.assertEqual(self.call("delete", prefix="")["deleted"], 1)
+        self.assertEqual([each.key for each in self.cluster.keys[2].state.keys.pairs()], internal)
+
+    def test_deleting_around_internal_keys_waits_for_the_upgrade(self) -> None:
+        """An older node could not apply the step. Other prefixes are not affected."""
+        self.level.active = 0
+        self.assertEqual(self.call("delete", prefix=""), "unavailable")
+        self.assertEqual(self.call("delete", prefix="jobs/")["deleted"], 0)
 
     def test_compare_and_swap(self) -> None:
         """By absence, revision and value; a conflict otherwise."""

@@ -1,0 +1,29 @@
+"""The keys in which relay keeps its own state. Clients can neither read nor write them.
+
+The state machine uses these names to apply ``DeleteClientKeys``, so all releases must agree on them. Put any new
+internal key under ``relay.internal.`` instead of extending the lists.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+PREFIX: Final = "relay.internal."
+_CLUSTER_KEYS: Final = ("relay.level", "relay.slots")
+_DATA_PREFIXES: Final = ("relay.config.", "relay.shared.")
+_PREFIXES: Final = (PREFIX, *_DATA_PREFIXES)
+
+
+def is_internal(key: str) -> bool:
+    """Return whether ``key`` belongs to relay."""
+    return key.startswith(_PREFIXES) or key in _CLUSTER_KEYS
+
+
+def covers_internal(prefix: str) -> bool:
+    """Return whether an internal key can start with ``prefix``."""
+    return is_internal(prefix) or any(each.startswith(prefix) for each in (*_CLUSTER_KEYS, *_PREFIXES))
+
+
+def describes_cluster(key: str) -> bool:
+    """Return whether ``key`` describes this particular cluster, and so must not be copied into another one."""
+    return key.startswith(PREFIX) or key in _CLUSTER_KEYS
