@@ -63,6 +63,10 @@ class LinkLog:
             log.warn("the link {way} node {node} at {host} ended: {reason}",
                      way="to" if dialled else "from", host=host, node=node, reason=error)  # fmt: skip
 
+    def moved(self, node: int, address: str) -> None:
+        """Log that ``node`` has restarted with another address."""
+        log.info("node {node} has announced a new address, {address}", node=node, address=address)
+
     def not_reached(self, node: int, address: str, why: str) -> None:
         """Log that a connection attempt failed."""
         if self._nodes.allows((node, "not reached")):

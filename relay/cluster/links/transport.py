@@ -16,6 +16,9 @@ A node that is not in the configuration may connect if it knows the secret. It i
 the address in its hello. A removed node (see ``membership.removed_nodes``) is no longer dialled, unless it sends
 something that may need a response.
 
+A known node whose hello announces a different address may have moved. Until a link is up, the dialer alternates between
+that address and the one it had, because an announced address is not always reachable from here.
+
 Client messages use a second ``TcpTransport`` with its own outgoing links. All connections arrive on one port, so the
 first transport accepts them and passes them on according to the purpose in their hello.
 """
@@ -232,6 +235,7 @@ class TcpTransport:
         elif hello.address:
             owner.add(hello.node, hello.address)
         if hello.node in owner.dialers:
+            owner.dialers[hello.node].announced(hello.address, hello.boot)
             owner.dialers[hello.node].retry_now()
 
     def _receive(self, node: int, frame: bytes) -> None:
@@ -340,8 +344,8 @@ class Dialer:
     """Maintains the outgoing link to one node, reconnecting with exponential backoff."""
 
     __slots__ = (
-        "_attempts", "_call", "_connecting", "_keep_backoff", "_peer", "_quick", "_short", "_since", "_stopped",
-        "_transport", "_version", "address", "link", "node", "ups",
+        "_alternative", "_announced", "_attempts", "_call", "_connecting", "_keep_backoff", "_peer", "_quick", "_short",
+        "_since", "_stopped", "_switch", "_transport", "_version", "address", "link", "node", "ups",
     )  # fmt: skip
 
     def __init__(self, transport: TcpTransport, node: int, address: str) -> None:
@@ -350,6 +354,9 @@ class Dialer:
         self.ups = 0  # the number of times the link was established
         self._transport = transport
         self.address = address
+        self._announced = "", 0  # the address and boot ID in the node's last hello
+        self._alternative = ""  # another address to try, until a link is up
+        self._switch = False  # the next attempt uses the alternative address
         self._peer: object = address
         self._attempts = 0  # failures since a link last lasted LIVED_S
         self._short = 0  # consecutive short-lived links, with no failed connection in between
@@ -371,10 +378,31 @@ class Dialer:
         self._call = None
         if self._stopped or self.link is not None or self._connecting is not None:
             return
+        if self._switch and self._alternative:
+            self.address, self._alternative = self._alternative, self.address
+        self._switch = False
         endpoint = clientFromString(self._transport.reactor, self.address)
         connecting: Deferred[Any] = endpoint.connect(_DialFactory(self))
         self._connecting = connecting
         connecting.addCallbacks(self._connected, self._failed)
+
+    def announced(self, address: str, boot: int) -> None:
+        """Record the address in an authenticated hello from the node."""
+        (old_address, old_boot), self._announced = self._announced, (address, boot)
+        if address in ("", self.address):
+            return
+        if old_address not in ("", address) and old_boot != boot:
+            # It has restarted elsewhere. A link to its old host can look healthy until TCP times out.
+            self._transport.lines.moved(self.node, address)
+            self._alternative, self._switch = address, True
+            if self.link is not None:
+                self.link.end()
+            elif self._connecting is not None:
+                self._connecting.cancel()
+                if self._call is None:
+                    self.dial()
+        elif self.link is None or not self.link.stands:
+            self._alternative = address
 
     def retry_now(self) -> None:
         """Skip the remaining backoff, because the node is known to be up."""
@@ -423,6 +451,7 @@ class Dialer:
     def _up(self, link: OutgoingLink, hello: Hello) -> None:
         self.link = link
         self.ups += 1
+        self._alternative = ""
         self._since = self._transport.reactor.seconds()
         self._quick = False
         self._transport.linked(self.node, hello)
@@ -472,6 +501,7 @@ class Dialer:
 
     def _retry(self) -> None:
         if not self._stopped:
+            self._switch = bool(self._alternative)
             self._later(self._attempts, keep_backoff=False)
             self._attempts += 1
 

@@ -331,6 +331,28 @@ class TransportTests(SynchronousTestCase):
         self.accepted(3)
         self.assertEqual(self.reactor.tcpClients[-1][0], "h3")
 
+    def test_node_that_restarts_elsewhere_is_dialled_there(self):
+        """The link to its old host is ended, although it has not failed yet."""
+        self.accepted(2, address="tcp:h2:7400")
+        link, _ = self.connect()
+        self.accepted(2, address="tcp:moved:7400", boot=2)
+        self.assertFalse(self.transport.send(2, URGENT, b"x"))
+        link.connectionLost(Failure(ConnectionDone()))
+        self.assertEqual(self.reactor.tcpClients[-1][0], "moved")
+
+    def test_announced_and_configured_addresses_alternate_until_one_works(self):
+        """Either may be the wrong one: the file may be out of date, or there may be a NAT in between."""
+        self.accepted(2, address="tcp:announced:7400")
+        for host in ("announced", "h2"):
+            self.no_answer()
+            self.reactor.advance(2.0)
+            self.assertEqual(self.reactor.tcpClients[-1][0], host)
+        link, _ = self.connect()
+        link.connectionLost(Failure(ConnectionDone()))
+        self.no_answer()
+        self.reactor.advance(2.0)
+        self.assertEqual(self.reactor.tcpClients[-1][0], "h2")
+
     def test_bad_peers(self):
         """Wrong cluster, version, secret, garbage, another protocol, an oversized frame: refused with one line each."""
         bad: list[tuple[dict[str, Any], bytes, str]] = [
