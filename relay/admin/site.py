@@ -20,7 +20,7 @@ from relay.interfaces.problems import PROBLEM_KINDS
 from relay.util.addresses import NetworkFilter
 
 CONSOLE: Final = (
-    "api", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list", "log", "main",
+    "api", "banner", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list", "log", "main",
     "maintenance", "nodes", "overview", "polled", "procedures", "queues", "reader", "reference", "rows", "sessions",
     "settings", "tokens", "trace", "try", "users", "value", "webhooks",
 )  # fmt: skip

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator
+from datetime import timedelta
 
 import msgspec
 
@@ -14,6 +15,7 @@ from relay.admin.schema.status import STATUS, ClusterStatus
 from relay.cli.admin_run import table
 from relay.cli.client_run import Options, run_command
 from relay.cli.exit_codes import FAILED
+from relay.cli.progress import size_text
 from relay.client.aio import Client
 
 AGAIN_S = 0.5
@@ -44,10 +46,11 @@ def lines(status: ClusterStatus) -> Iterator[str]:
     views = {each.node: each.sees for each in sorted(status.views, key=lambda each: (len(each.node), each.node))}
     if all(each.by == "alone" for each in views.values()):
         yield "this node works on its own"
+        yield from table([{"not well": each} for each in status.troubles])
         return
     silent = [each.node for each in status.missing]
     links = _links(views, [*views, *silent]) if len(views) + len(silent) <= GRID_NODES_MAX else []
-    for rows in (_nodes(views, silent), links, _groups(views)):
+    for rows in (_nodes(views, silent), _health(status), links, _groups(views)):
         if rows:
             yield from table(rows)
             yield ""
@@ -70,6 +73,23 @@ def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, 
             "leads": [str(each.group) for each in own.groups if each.leader == node],
         })  # fmt: skip
     return rows
+
+
+def _health(status: ClusterStatus) -> list[dict[str, object]]:
+    return [
+        {
+            "node": view.node,
+            "state": health.state,
+            "problems": list(dict.fromkeys(each.kind for each in health.problems)),
+            "version": health.version,
+            "uptime": str(timedelta(seconds=health.uptime_s)),
+            "sessions": str(health.sessions),
+            "memory": size_text(health.resident_bytes),
+            "disk free": size_text(health.disk_free_bytes) if health.disk_total_bytes else "",
+        }
+        for view in sorted(status.views, key=lambda each: (len(each.node), each.node))
+        if (health := view.health).state  # Older versions do not report these.
+    ]
 
 
 def _links(views: dict[str, ClusterShown], nodes: list[str]) -> list[dict[str, object]]:

@@ -1,12 +1,12 @@
 /** The Cluster page: nodes, Raft groups, membership changes and leadership transfer. */
 
-/** @import {ClusterShown, GroupSeen, NodeSeen} from "./operations.js" */
+/** @import {ClusterShown, GroupSeen, NodeSeen, View} from "./operations.js" */
 
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
 import { h, named, put, update } from "./dom.js";
-import { bytes, count, several } from "./format.js";
+import { bytes, count, duration, several } from "./format.js";
 import { Polled } from "./polled.js";
 
 const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/deployment/cluster.md.";
@@ -18,17 +18,20 @@ export class Cluster extends Polled {
   constructor() {
     super("Cluster", 2000);
     this.body = h("div", { class: "cards stack" });
-    this.element.append(this.body);
+    this.health = h("div", { class: "cards stack" });
+    this.element.append(this.body, this.health);
     void this.read();
   }
 
   async load() {
-    const [found, { troubles }] = await Promise.all([ask("cluster.show", {}), ask("cluster.status", {})]);
+    const [found, { troubles, views }] = await Promise.all([ask("cluster.show", {}), ask("cluster.status", {})]);
     if (this.closed) return;
     const up = found.nodes.filter((each) => each.up).length;
     put(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
     update(this.body, [found, troubles], () => (found.by === "alone" ? [] : [
       troubles.length > 0 && wrong(troubles), this.#nodes(found), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found)]));
+    // Rendered separately because it changes at every poll, which would take the focus from the buttons above.
+    put(this.health, health(views));
   }
 
   /** @param {ClusterShown} found */
@@ -118,6 +121,26 @@ const trip = (each) => (each.round_trip_us ? `${(each.round_trip_us / 1000).toFi
 
 /** @param {readonly string[]} troubles */
 const wrong = (troubles) => h("section", { class: "card", "data-part": "troubles" }, h("h2", {}, "Problems"), ...troubles.map((each) => h("p", { class: "bad" }, each)));
+
+/** Render each node's readiness, problems and resource usage. @param {readonly View[]} views */
+function health(views) {
+  /** @type {[string, string, (each: View["health"]) => import("./dom.js").Child][]} */
+  const columns = [
+    ["State", "", (each) => h("span", { class: each.state === "ready" ? "" : "bad" }, each.state)],
+    ["Problems", "", (each) => (each.problems.length ? h("span", { class: "bad", title: each.problems.map(({ message }) => message).join("\n") }, each.problems.map(({ kind }) => kind).join(", ")) : "–")],
+    ["Version", "wide", (each) => each.version],
+    ["Uptime", "number wide", (each) => duration(each.uptime_s * 1000)],
+    ["Sessions", "number wide", (each) => count(each.sessions)],
+    ["Memory", "number wide", (each) => bytes(each.resident_bytes)],
+    ["Disk free", "number wide", (each) => (each.disk_total_bytes ? bytes(each.disk_free_bytes) : "–")],
+  ];
+  const rows = views.filter((each) => each.health.state).sort((a, b) => Number(a.node) - Number(b.node));
+  return h("section", { class: "card sheet", "data-part": "health" }, h("table", {},
+    h("thead", {}, h("tr", {}, h("th", { scope: "col", class: "short" }, h("span", { class: "cell" }, "Node")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
+    h("tbody", {}, ...rows.map((each) => h("tr", {},
+      h("th", { scope: "row" }, h("span", { class: "cell" }, each.node || "–")),
+      ...columns.map(([, kind, cell]) => h("td", { class: kind }, cell(each.health))))))));
+}
 
 /** @param {ClusterShown} found */
 function state(found) {

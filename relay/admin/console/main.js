@@ -8,6 +8,7 @@
  */
 
 import { authEvents, Problem, restoreLogin, signIn, signOut, who } from "./api.js";
+import { Banner } from "./banner.js";
 import { channels } from "./channels.js";
 import { Cluster } from "./cluster.js";
 import { h, put } from "./dom.js";
@@ -56,6 +57,8 @@ const THEME = "relay-console-theme";
 
 /** @type {Page | undefined} */
 let page;
+/** @type {Banner | undefined} */
+let banner;
 let shown = "";
 
 /** Parse the URL into the page name, the selected item and the page's state. */
@@ -83,7 +86,7 @@ function go() {
   const [title, make] = PAGES[name];
   page = make(id, state);
   document.title = `${title} · relay`;
-  put(main, page.element);
+  put(main, banner?.element, page.element);
   places(false);
   const button = document.querySelector(".menu");
   if (button) button.textContent = title;
@@ -103,10 +106,13 @@ function places(open) {
 function leave() {
   page?.close();
   page = undefined;
+  banner?.close();
 }
 
 /** Render the navigation, then the current page. */
 function enter() {
+  banner?.close();
+  banner = new Banner();
   put(
     document.body,
     h("a", { class: "skip", href: "#main", click: (/** @type {Event} */ event) => {

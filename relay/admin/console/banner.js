@@ -1,0 +1,27 @@
+/** The banner above every page that lists the current problems of the node or cluster. */
+
+import { ask, Problem } from "./api.js";
+import { h, update } from "./dom.js";
+import { Reader } from "./reader.js";
+
+const SHOWN_MAX = 3;
+
+export class Banner extends Reader {
+  constructor() {
+    super(5000, "status");
+    this.element = h("div", { class: "banner", role: "status", hidden: true });
+    void this.read();
+  }
+
+  async load() {
+    const { troubles } = await ask("cluster.status", {}).catch((error) => {
+      // A key that is limited to a realm may not read the status.
+      if (error instanceof Problem && error.status === 403) this.close();
+      throw error;
+    });
+    const more = troubles.length - SHOWN_MAX;
+    this.element.hidden = troubles.length === 0;
+    update(this.element, troubles, () => [
+      ...troubles.slice(0, SHOWN_MAX).map((each) => h("p", {}, each)), more > 0 && h("a", { href: "#/cluster" }, `${more} more`)]);
+  }
+}
