@@ -223,7 +223,7 @@ class Client(QueueCalls):
             end = handshake.read(reply, handshake.HistoryEnd)
             events += [Event(page[offset]) for offset in sorted(page, reverse=backwards)]
             if not end.next or len(events) >= limit:
-                return History(tuple(events), end.epoch, end.first, end.last, end.next)
+                return History(tuple(events), end.epoch, end.first, end.last, end.next, end.stale)
             after, before = (after, end.next) if backwards else (end.next, before)
 
     async def last_values(

@@ -232,6 +232,16 @@ class Cluster(Section, frozen=True, kw_only=True):
         PositiveSeconds,
         Meta(description="time limit for commands and reads; then a command's outcome is unknown, and a read fails"),
     ] = 5.0
+    unready_after_s: Annotated[
+        PositiveSeconds, Meta(description="a node that has had no majority for this long answers `/readyz` with 503")
+    ] = 10.0
+    disconnect_after_s: Annotated[
+        Seconds,
+        Meta(
+            description="a node that has been unready for lack of a majority for this long asks its clients to "
+            "reconnect, once, so that they can reach another node; 0: never"
+        ),
+    ] = 50.0
     snapshot_log_bytes: Annotated[
         Positive, Meta(description="growth of a group's log after which the group takes a snapshot")
     ] = 16_777_216

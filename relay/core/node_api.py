@@ -169,7 +169,7 @@ class NodeApi:
             events += [Event(event_of(each, page.epoch, now_ms)) for each in page.publications]
             following = next_of(wanted, page)
             if not following or len(events) >= limit:
-                return History(tuple(events), page.epoch, page.first, page.last, following)
+                return History(tuple(events), page.epoch, page.first, page.last, following, page.stale)
             if backwards:
                 before = following
             else:

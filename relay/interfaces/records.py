@@ -106,6 +106,7 @@ class HistoryResult(msgspec.Struct, frozen=True, gc=False):
         first: The oldest retained offset, or ``last`` + 1 if the history is empty.
         last: The highest offset ever assigned.
         forgotten: A number that changes when the channel is evicted. Only set if the query's ``after`` is 0.
+        stale: Whether the page is from a replica that could not confirm that it is up to date.
     """
 
     epoch: str
@@ -115,6 +116,7 @@ class HistoryResult(msgspec.Struct, frozen=True, gc=False):
     retained: Publication | None = None
     error: RelayError | None = None
     forgotten: int = 0
+    stale: bool = False
 
 
 class LastValue(msgspec.Struct, frozen=True, gc=False):

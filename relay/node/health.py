@@ -6,7 +6,6 @@ problems each time, so a problem cannot outlive its cause.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Collection, Iterator
 from typing import Final
 
@@ -22,22 +21,30 @@ from relay.interfaces.problems import PROBLEM_KINDS, Problem
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
+from relay.node.storage import disk_space
 from relay.util.version import release
 
 log = Logger(namespace="relay.health")
 
 READY: Final = "ready"
+DISCONNECT_OVER_S: Final = 3.0
+"""Clients are sent away over this time, so that they do not all arrive at the other nodes at once."""
+NO_MAJORITY: Final = "this node has no majority in its cluster; connect to another node"
 
 
 class HealthService(NodeService):
-    """Reports the problems and the readiness of the whole node, including its other workers."""
+    """Reports the problems and the readiness of the whole node, including its other workers.
+
+    It also sends clients to other nodes if this node was removed from its cluster or has lost the majority.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._hub = node[CoreService].hub
         self._admission = node[AdmissionService].gate
         self._started_s = self._hub.clock.seconds()
-        self._logged: set[str] = set()
+        self._since: dict[str, float] = {}  # when each current kind of problem was first seen
+        self._disconnected = False
         self._workers = None
         if node.place is not None:
             from relay.node.workers.health import WorkerHealthService
@@ -67,10 +74,7 @@ class HealthService(NodeService):
         """Describe the node for ``cluster.status``."""
         # Outside a cluster, the admin API shows each worker as a node of its own.
         others = [] if self._workers is None or self._node.config.cluster is None else self._workers.reports.values()
-        try:
-            total, _, free = shutil.disk_usage(self._node.config.data)
-        except OSError:  # A node that has stored nothing may not have a data directory.
-            total = free = 0
+        free, total = disk_space(self._node.config.data)
         return NodeHealth(
             state=self.state(),
             problems=tuple(NodeProblem(**asdict(each)) for each in self.current()),
@@ -83,16 +87,35 @@ class HealthService(NodeService):
         )
 
     def tick(self, now_s: float) -> None:
-        """Log each kind of problem when it appears and when it ends."""
-        if not self._node.owns_data:
-            return
-        first = {each.kind: each for each in reversed(self.current())}
-        for kind, problem in first.items():
-            if kind not in self._logged:
-                log.warn("problem ({kind}): {message}", kind=kind, message=problem.message)
-        for ended in sorted(self._logged - first.keys()):
-            log.info("problem ({kind}) has ended", kind=ended)
-        self._logged = set(first)
+        """React to the kinds of problem that have appeared or ended since the last tick."""
+        found: dict[str, Problem] = {each.kind: each for each in reversed(self.current())}
+        for kind, problem in found.items():
+            if kind not in self._since:
+                self._since[kind] = now_s
+                self._appeared(problem)
+        for kind in self._since.keys() - found.keys():
+            del self._since[kind]
+            self._ended(kind)
+        cluster = self._node.config.cluster
+        after_s = 0.0 if cluster is None else cluster.disconnect_after_s
+        if after_s and not self._disconnected and now_s - self._since.get("majority", now_s) >= after_s:
+            self._disconnected = True
+            # They may come back: if no node has a majority, this one still delivers plain messages.
+            self._admission.draining.disconnect_clients(DISCONNECT_OVER_S, NO_MAJORITY)
+
+    def _appeared(self, problem: Problem) -> None:
+        if self._node.owns_data:
+            log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
+        if problem.kind == "removed" and not self._node.draining:
+            self._admission.draining.start(DISCONNECT_OVER_S)
+
+    def _ended(self, kind: str) -> None:
+        if self._node.owns_data:
+            log.info("problem ({kind}) has ended", kind=kind)
+        if kind == "removed":  # The node was added back.
+            self._admission.draining.cancel()
+        elif kind == "majority":
+            self._disconnected = False
 
 
 class HealthCollector(Collector):

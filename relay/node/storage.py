@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -12,6 +14,9 @@ from relay.interfaces.problems import Problem
 from relay.node.service import NodeService, NodeServices
 from relay.store.factory import StoreFactory
 from relay.util.monotonic_clock import awake_or_asleep
+
+FREE_BYTES_MIN: Final = 1 << 20
+"""A disk with less free space counts as full."""
 
 
 class StorageService(NodeService):
@@ -28,6 +33,10 @@ class StorageService(NodeService):
         self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=awake_or_asleep)
         if any(each.history is not None and each.history.kind == "durable" for each in config.channels):
             _ = self.stores.history_durable
+        self._data = config.data
+        self._in_cluster = node.owns_data and config.cluster is not None
+        self._store_full = False
+        self._disk_space = 0, 0
         self.queues = self.stores.queue_store
         self.presence = self.stores.presence
         self.sessions = self.stores.sessions
@@ -43,10 +52,21 @@ class StorageService(NodeService):
         self.presence = RemotePresenceStore(lambda: node[WorkerLinkService].work)
         self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].work) if last_values else None
 
+    def tick(self, now_s: float) -> None:
+        """Check the disk."""
+        figures = self.stores.figures()
+        self._store_full = bool(figures.get("full"))
+        if self._in_cluster or "full" in figures:  # Otherwise this process stores nothing on disk.
+            self._disk_space = disk_space(self._data)
+
     def problems(self) -> Iterator[Problem]:
         """Yield the current problems of the node's own stores."""
-        if self.stores.figures().get("full"):
-            yield disk_problem("the store has no room left")
+        free, total = self._disk_space
+        if self._store_full:
+            yield disk_problem("a write to the store has failed because the disk is full")
+        elif total and free < FREE_BYTES_MIN:
+            # A node that load balancers avoid receives no writes, so failed writes alone would not keep it unready.
+            yield disk_problem(f"the disk of the data directory has only {free} bytes free")
 
     def startService(self) -> None:
         """Open the stores. May raise ``ConfigError``."""
@@ -59,6 +79,15 @@ class StorageService(NodeService):
         return self.stores.stop()
 
 
+def disk_space(directory: str) -> tuple[int, int]:
+    """Return the free and total bytes of a directory's file system, or (0, 0) if they cannot be determined."""
+    try:
+        usage = shutil.disk_usage(directory)
+    except OSError:  # A node that has stored nothing may not have a data directory.
+        return 0, 0
+    return usage.free, usage.total
+
+
 def disk_problem(cause: str) -> Problem:
     """Describe a full disk."""
-    return Problem("disk", f"durable writes are rejected: {cause}; free some disk space", unready=True)
+    return Problem("disk", f"{cause}; free some disk space, or durable writes are rejected", unready=True)

@@ -78,6 +78,7 @@ class HistoryOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         limit: The maximum number of publications. With 0, only the first and last offsets are reported.
         backwards: Start with the newest publication instead of the oldest.
         epoch: The expected epoch, or '' for any.
+        fresh: Fail with ``unavailable`` instead of returning a stale page.
     """
 
     after: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
@@ -87,6 +88,7 @@ class HistoryOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     backwards: bool = False
     epoch: str = ""
     tags: dict[str, str] | None = None
+    fresh: bool = False
 
 
 class HistoryEnd(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -96,12 +98,14 @@ class HistoryEnd(msgspec.Struct, frozen=True, omit_defaults=True):
         first: The oldest stored offset, or ``last + 1`` if the history is empty.
         last: The highest offset ever assigned.
         next: The ``after`` (when reading backwards, ``before``) for the next page, or 0 if there is none.
+        stale: Whether the node could not confirm that its copy of the history is up to date.
     """
 
     epoch: str = ""
     first: int = 0
     last: int = 0
     next: int = 0
+    stale: bool = False
 
 
 class LastValuesOptions(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -139,6 +139,7 @@ class History(msgspec.Struct, frozen=True):
         first: The oldest stored offset.
         last: The highest offset ever assigned.
         next: The ``after`` (when reading backwards, ``before``) for the next page, or 0 if there is none.
+        stale: Whether newer events may be missing, because the node could not catch up with its cluster.
     """
 
     events: tuple[Event, ...]
@@ -146,6 +147,7 @@ class History(msgspec.Struct, frozen=True):
     first: int
     last: int
     next: int
+    stale: bool = False
 
 
 def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:

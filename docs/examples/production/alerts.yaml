@@ -15,6 +15,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps restarting"
           description: "The log gives the reason before each exit. Status 70 is a storage failure; see docs/internals/storage.md."
+      - alert: RelayDataAtRisk
+        expr: relay_problems{kind=~"clock|damage|disk|divergence|majority|redis"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} reports a problem: {{ $labels.kind }}"
+          description: "relay status shows the cause and the remedy."
+      - alert: RelayProblemLasts
+        expr: relay_problems{kind!~"clock|damage|disk|divergence|majority|redis"} > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has reported a problem for 30 minutes: {{ $labels.kind }}"
+          description: "relay status shows the cause and the remedy."
       - alert: RelayStoreFull
         expr: relay_store_full == 1 or relay_store_room_bytes < 104857600
         for: 1m

@@ -114,8 +114,9 @@ class ChannelOperations:
         answer = self._requester.ask(caller, self._router.table[kinds.HISTORY], frame, parts)
         end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
         return HistoryPage(
-            messages=tuple(map(self._shown, parts)), epoch=end.epoch, first=end.first, last=end.last, next=end.next
-        )
+            messages=tuple(map(self._shown, parts)), epoch=end.epoch, first=end.first, last=end.last, next=end.next,
+            stale=end.stale,
+        )  # fmt: skip
 
     async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
         name = request.channel

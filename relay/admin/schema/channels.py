@@ -126,6 +126,7 @@ class HistoryPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
     first: Annotated[int, field(3, "the oldest stored offset; `last` + 1 if the history is empty")] = 0
     last: Annotated[int, field(4, "the newest offset")] = 0
     next: Annotated[int, field(5, "`after` (backwards: `before`) for the next page; absent: this is the last one")] = 0
+    stale: Annotated[bool, field(6, "true: the node could not confirm that its copy is up to date")] = False
 
 
 class PurgeHistory(Request, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 from zope.interface import implementer
@@ -30,9 +30,21 @@ Row = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
 """The wire form of a ``HistoryAppend``."""
 Stored = tuple[int, str, bool, Error | None]
 """The result of one append: offset, epoch, whether it was a duplicate, and the error."""
-PageRow = tuple[str, int, int, tuple[Publication, ...], Publication | None, Error | None, int]
 Told = tuple[str, str, str, Publication]
 """Realm, channel, epoch and publication."""
+
+
+class PageRow(NamedTuple):
+    """The wire form of a ``HistoryResult``. ``stale`` is sent only if it is set, and only between workers."""
+
+    epoch: str
+    first: int
+    last: int
+    publications: tuple[Publication, ...]
+    retained: Publication | None
+    error: Error | None
+    forgotten: int
+    stale: bool = False
 
 
 class HistoryStore(Protocol):
@@ -123,7 +135,7 @@ def take_stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, erro
 
 def page_of(row: PageRow | None, error: RelayError | None) -> HistoryResult:
     """Convert the response to a read into a ``HistoryResult``."""
-    return HistoryResult("", 1, 0, error=error) if row is None else HistoryResult(*row[:5], error_of(row[5]), row[6])
+    return HistoryResult("", 1, 0, error=error) if row is None else HistoryResult(*row[:5], error_of(row[5]), *row[6:])
 
 
 @implementer(ISharedHistory)
@@ -179,7 +191,8 @@ class HistoryServer:
 
         def found(page: HistoryResult) -> None:
             why = error_row(page.error)
-            answer((page.epoch, page.first, page.last, page.publications, page.retained, why, page.forgotten), None)
+            row = page.epoch, page.first, page.last, page.publications, page.retained, why, page.forgotten
+            answer((*row, True) if page.stale else row, None)
 
         part = msgspec.structs.replace(part, bytes_max=min(part.bytes_max or READ_BYTES_MAX, READ_BYTES_MAX))
         self._when_known(who, version, lambda: self._store.read(part, found))

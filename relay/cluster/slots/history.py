@@ -1,7 +1,8 @@
 """Durable channel history for a cluster: appends go through the channel's Raft group, and reads use the local replica.
 
 An append completes, with its offset and epoch, once a majority has it on disk and this node has stored it. A read first
-waits for this node to catch up. There is no ordering between channels in different groups.
+waits for this node to catch up. If it cannot, the local page is marked as stale, and an empty history is never
+returned. There is no ordering between channels in different groups.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from msgspec import structs
 from zope.interface import implementer
 
 from relay.cluster.slots.batching import CommandBatcher
@@ -42,22 +44,18 @@ class SlotHistory:
             done(HistoryResult("", 1, 0, error=error))
             return
 
-        def caught_up(error: RelayError | None) -> None:
-            def found(page: HistoryResult) -> None:
-                if error is not None and page.error is None and page.last < wanted.after:
-                    # The client has seen more than this node has, or its position is from another epoch.
-                    page = HistoryResult(
-                        "", 1, 0, error=Unavailable(f"this node cannot catch up with the others: {error}")
-                    )
-                done(page)
+        def read_local(error: RelayError | None) -> None:
+            if error is None:
+                slot.view.history.read(wanted, done)
+            elif slot.group.leader and not slot.caught_up:
+                done(_unavailable(f"this node is still catching up with the others: {error}"))
+            else:
+                slot.view.history.read(wanted, lambda page: done(_unconfirmed(page, wanted, error)))
 
-            slot.view.history.read(wanted, found)
-
-        if wanted.limit:
-            # Include everything acknowledged on any node. Without a majority, fall back to the local data.
-            slot.catch_up(caught_up)
+        if wanted.limit or not slot.caught_up or slot.cannot_catch_up():
+            slot.catch_up(read_local)
         else:
-            caught_up(None)
+            read_local(None)  # A new subscription needs only a position, and receives what follows it as events.
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
@@ -67,6 +65,19 @@ class SlotHistory:
             done(error)
             return
         slot.line.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
+
+
+def _unconfirmed(page: HistoryResult, wanted: HistoryQuery, error: RelayError) -> HistoryResult:
+    """Mark a page as stale, or replace it with an error if it would suggest that publications were lost."""
+    if page.error is not None:
+        return page
+    if page.first > page.last or page.last < wanted.after:
+        return _unavailable(f"this node cannot catch up with the others: {error}")
+    return structs.replace(page, stale=True)
+
+
+def _unavailable(why: str) -> HistoryResult:
+    return HistoryResult("", 1, 0, error=Unavailable(why))
 
 
 def _routing_key(append: HistoryAppend) -> tuple[str, str, int]:

@@ -84,6 +84,7 @@ class SlotGroup:
         view: Its replica store.
         line: Proposes this node's commands to it.
         ages: Expires its idempotency keys.
+        caught_up: Whether ``catch_up`` has succeeded since the node started or last lost the majority.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class SlotGroup:
         self.group = group
         self.view = view
         self.line = line
+        self.caught_up = False
         self._machine = machine
         self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
         machine.on_restored.append(line.restored)
@@ -115,18 +117,20 @@ class SlotGroup:
         if refusal:
             raise Full(refusal)
 
+    def cannot_catch_up(self) -> str:
+        """Return the reason why this replica receives no new writes, or "" if it does."""
+        return "no leader is known" if self._machine.alone_s > ALONE_S else self.line.refusal
+
     def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
         """Call ``done`` once the local store has every write that any node acknowledged before this call."""
-        if self._machine.alone_s > ALONE_S:
-            done(Unavailable("no leader is known"))
-            return
-        if self.line.refusal:
-            done(Unavailable(self.line.refusal))
+        if why := self.cannot_catch_up():
+            done(Unavailable(why))
             return
         key = object()  # using ``end`` as the key would create a reference cycle
 
         def end(error: RelayError | None) -> None:
             if self._catching_up.pop(key, None) is not None:
+                self.caught_up = self.caught_up or error is None
                 done(error)
 
         def read(_: None, error: RelayError | None) -> None:

@@ -11,7 +11,7 @@ reader from buffering more than one page. Reading a history requires permission 
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from relay.core.channels.recovery import RecoveryLimiter
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
+
+STALE: Final = "this node cannot confirm that its copy of the history is up to date; try again, or use another node"
 
 
 class HistoryRequestHandler:
@@ -79,6 +81,8 @@ class HistoryRequestHandler:
             self._done(session)
             if page.error is not None:
                 self._hub.refuse(session, message, page.error)
+            elif page.stale and options.fresh:
+                self._hub.refuse(session, message, errors.Unavailable(STALE))
             else:
                 epoch = page.epoch or self._histories.beginning(plan, page)
                 self._send(session, message.seq, plan, wanted, options, msgspec.structs.replace(page, epoch=epoch))
@@ -102,7 +106,7 @@ class HistoryRequestHandler:
         options: HistoryOptions,
         page: HistoryResult,
     ) -> None:
-        end = HistoryEnd(page.epoch, page.first, page.last)
+        end = HistoryEnd(page.epoch, page.first, page.last, stale=page.stale)
         # Offsets from another epoch are meaningless, so in that case send only the history's bounds.
         known = ("", page.epoch, self._histories.beginning(plan, page)) if not options.after else ("", page.epoch)
         if options.epoch in known:

@@ -129,6 +129,15 @@ class Drain:
             gate.hub.clock, remaining, over_s, lambda each, _: gate.disconnect(each, ELSEWHERE, to)
         )
 
+    def disconnect_clients(self, over_s: float, text: str) -> None:
+        """Ask the connected clients to reconnect, but keep admitting new ones. Do nothing during a drain."""
+        if not self.on:
+            gate = self._admission
+            self.cancel()
+            self._disconnects = GradualDisconnect(
+                gate.hub.clock, self._remaining(), over_s, lambda each, _: gate.disconnect(each, text)
+            )
+
     def cancel(self) -> None:
         """Admit clients again and keep those that are still connected."""
         if self._disconnects is not None:

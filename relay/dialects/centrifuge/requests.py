@@ -182,6 +182,7 @@ class CommandHandler:
             limit=most if request.limit < 0 else min(request.limit, most),
             backwards=request.reverse,
             epoch=since.epoch,
+            fresh=True,  # Centrifuge has no way to mark a page as stale.
         )
         name = name_of(request.channel)
         return (write(kinds.HISTORY, options, self._ask(id_, request, name), name),)

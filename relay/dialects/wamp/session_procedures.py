@@ -166,6 +166,7 @@ class SessionProcedures:
         options = HistoryOptions(
             after=after, before=before if before < OFFSETS else 0, since_time=int(since), backwards=given.reverse,
             limit=most if until == math.inf else SCAN_MAX,
+            fresh=True,  # WAMP has no way to mark a page as stale.
         )  # fmt: skip
         events = EventHistoryResult(message.request, entry, uri_of(name), most, until)
         return (

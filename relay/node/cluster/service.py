@@ -42,6 +42,7 @@ from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.builder import log_bytes, make_cluster, new_member
 from relay.node.cluster.discovery import registries
 from relay.node.cluster.exchange import NodeConnector
+from relay.node.cluster.health import ClusterHealth
 from relay.node.cluster.metrics import MessageCollector, RouteCollector, collector
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.slot_stores import SlotStores
@@ -117,6 +118,11 @@ class ClusterNodeService(NodeService):
             )
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.share(self.stores.catch_up)
+        self._health = ClusterHealth(
+            section.node, section.node in (service.identity.founders or service.founders), lambda: service.groups,
+            None if self.stores is None else self.stores.slots, service.transport.there, reactor.seconds,
+            section.unready_after_s,
+        )  # fmt: skip
         self.collectors = (
             collector(service), MessageCollector(self.exchange, self.connector.migrations), RouteCollector(routes),
         )  # fmt: skip
@@ -175,8 +181,13 @@ class ClusterNodeService(NodeService):
             kept = self._service.kept
             self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
 
+    def tick(self, now_s: float) -> None:
+        """Check this node's standing in the cluster."""
+        self._health.poll()
+
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems as a part of the cluster."""
+        yield from self._health.problems()
         if self.stores is not None:
             yield from self.stores.problems()
 

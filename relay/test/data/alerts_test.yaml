@@ -14,7 +14,25 @@ tests:
         values: '5x60'
       - series: 'relay_queue_events_total{instance="a",realm="default",queue="mails",event="acked"}'
         values: '0+1x60'
+      - series: 'relay_problems{instance="a",kind="clock"}'
+        values: '0x4 1x40'
+      - series: 'relay_problems{instance="a",kind="catching-up"}'
+        values: '1x45'
     alert_rule_test:
+      - eval_time: 8m
+        alertname: RelayDataAtRisk
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a, kind: clock}
+            exp_annotations:
+              summary: "a reports a problem: clock"
+              description: "relay status shows the cause and the remedy."
+      - eval_time: 40m
+        alertname: RelayProblemLasts
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a, kind: catching-up}
+            exp_annotations:
+              summary: "a has reported a problem for 30 minutes: catching-up"
+              description: "relay status shows the cause and the remedy."
       - eval_time: 8m
         alertname: RelayDown
         exp_alerts: []

@@ -22,6 +22,7 @@ from relay.admin.auth import ApiKeyAuthenticator, traced
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import channels, messages, node, sessions
 from relay.admin.schema.base import PAGE_MAX, Codec, Failed
+from relay.core.channels.history_requests import STALE
 from relay.dialects.centrifuge import codes
 from relay.dialects.centrifuge.channels import channel_of, name_of
 from relay.dialects.centrifuge.client_info import shown
@@ -162,6 +163,8 @@ class CentrifugoMethods:
             after=0 if wanted.reverse else since.offset, before=since.offset if wanted.reverse else 0,
         )  # fmt: skip
         found = await self._dispatcher.execute(channels.HISTORY, asked, caller)
+        if found.stale:
+            raise errors.Unavailable(STALE)
         if since.epoch and since.epoch != found.epoch:
             raise ApiError(codes.UNRECOVERABLE)
         return {"publications": list(map(_shown, found.messages)), "offset": found.last, "epoch": found.epoch}

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from relay.bench.ports import free_port
+from relay.interfaces.problems import PROBLEM_KINDS
 
 START_S = 60.0
 STOP_S = 30.0
@@ -149,12 +150,15 @@ class NodeProcess:
         return self
 
     def ready(self) -> bool:
-        """Return whether the node is ready, according to ``/readyz`` or its Unix socket."""
+        """Return whether the node serves clients, according to ``/readyz`` or its Unix socket.
+
+        Problems are ignored, because tests start nodes that have them.
+        """
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
         try:
-            with urllib.request.urlopen(self.page + "readyz", timeout=2) as answer:
+            with urllib.request.urlopen(f"{self.page}readyz?exclude={','.join(PROBLEM_KINDS)}", timeout=2) as answer:
                 return bool(answer.status == 200)
         except OSError:
             return False

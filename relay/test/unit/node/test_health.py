@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import shutil
+from types import SimpleNamespace
 
+from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.status import ClusterStatus, View
 from relay.config import Config
+from relay.config.cluster import Cluster
 from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
+from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
 from relay.node.core import CoreService
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
 from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import Talk
 
@@ -65,6 +71,24 @@ class HealthTests(SynchronousTestCase):
         status, body = self.readyz("?exclude=disc")
         self.assertEqual(status, 400)
         self.assertIn(b"is not a kind of problem", body)
+
+    def test_disk_without_free_space(self):
+        storage = self.node[StorageService]
+        storage.running, storage._in_cluster = True, True
+        for free, status in ((4096, 503), (1 << 30, 200)):
+            self.patch(shutil, "disk_usage", lambda path, free=free: SimpleNamespace(free=free, total=1 << 40))
+            storage.tick(0.0)
+            self.assertEqual(self.readyz()[0], status)
+
+    def test_clients_are_disconnected_once_without_a_majority(self):
+        self.node.config = structs.replace(self.node.config, cluster=Cluster(disconnect_after_s=50))
+        drain, texts = self.node[AdmissionService].gate.draining, []
+        self.patch(drain, "disconnect_clients", lambda over_s, text: texts.append(text))
+        self.reporter.found = [Problem("majority", "no majority", unready=True)]
+        for now_s, count in ((0, 0), (49, 0), (50, 1), (500, 1)):
+            self.node[HealthService].tick(now_s)
+            self.assertEqual(len(texts), count)
+        self.assertFalse(drain.on)
 
     def test_metrics(self):
         self.reporter.found = [DISK]

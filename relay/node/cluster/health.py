@@ -1,0 +1,128 @@
+"""Finds out whether this node is a working part of its cluster.
+
+    not a member yet ──added──▶ catching up ──every group confirmed by its leader──▶ working ──▶ removed
+                                     ▲                                                  │
+                                     └──── a leader is known again ◀── no majority ◀────┘
+
+A node that cannot reach a majority counts as working for ``cluster.unready_after_s``, also after it starts. This hides
+elections, and lets a supervisor start the nodes one by one and wait for each to be ready.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from relay.cluster.slots.membership import FIRST
+from relay.config.cluster import MEMBERS
+from relay.interfaces.problems import Problem
+
+if TYPE_CHECKING:
+    from relay.cluster.multiraft.group import RaftGroup
+    from relay.cluster.multiraft.manager import MultiRaft
+    from relay.cluster.slots.manager import SlotManager
+    from relay.errors import RelayError
+
+
+class ClusterHealth:
+    """Reports the ``majority``, ``removed`` and ``catching-up`` problems. Call ``poll`` periodically.
+
+    Args:
+        founder: Whether this node is one of the voters that bootstrap the cluster.
+        groups: Returns the Raft groups, or None until the cluster has bootstrapped.
+        slots: The Raft groups for histories and queues, or None in a single-node cluster.
+        linked: Returns the nodes that have working links to this one.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        founder: bool,
+        groups: Callable[[], MultiRaft | None],
+        slots: SlotManager | None,
+        linked: Callable[[], Collection[int]],
+        now_s: Callable[[], float],
+        unready_after_s: float,
+    ) -> None:
+        self._node = node
+        self._was_member = founder
+        self._groups = groups
+        self._slots = slots
+        self._linked = linked
+        self._now_s = now_s
+        self._unready_after_s = unready_after_s
+        self._leaderless_since: dict[int, float] = {}
+        self._confirming: set[int] = set()
+
+    def poll(self) -> None:
+        """Record which groups have no leader, and ask the leaders whether this node has caught up."""
+        groups, now = self._groups(), self._now_s()
+        leaderless = [FIRST] if groups is None else [each.number for each in groups.groups.values() if not each.leader]
+        self._leaderless_since = {number: self._leaderless_since.get(number, now) for number in leaderless}
+        if groups is not None and self._is_member(groups.groups[FIRST]):
+            self._was_member = True
+        lost = self._without_majority()
+        for slot in self._slots or ():
+            if slot.number in lost:
+                slot.caught_up = False
+            elif slot.group.leader and not slot.caught_up and slot.number not in self._confirming:
+                self._confirming.add(slot.number)
+                slot.catch_up(partial(self._confirmation_ended, slot.number))
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield the current problem, if there is one."""
+        groups = self._groups()
+        if groups is None:
+            if self._without_majority():
+                message = "the cluster has not bootstrapped; start all founding voters, and check their links"
+                yield Problem("majority", message, unready=True)
+        elif not self._is_member(groups.groups[FIRST]):
+            yield self._not_a_member()
+        elif self._without_majority():
+            message = (
+                f"there has been no majority for more than {self._unready_after_s:g} s, so durable writes are "
+                "rejected; check that the other voters are running and reachable, and that this node was not removed"
+            )
+            yield Problem("majority", message, unready=True)
+        elif not self._has_caught_up() and self._reaches_majority(groups.groups[FIRST]):
+            message = "histories and queues are still catching up with the other nodes; wait before you stop any node"
+            yield Problem("catching-up", message, unready=True)
+
+    def _not_a_member(self) -> Problem:
+        if self._node in MEMBERS:
+            message = "this member has not joined the cluster yet; if this lasts, check cluster.find and the voters"
+        elif self._was_member:
+            return Problem("removed", "this node was removed from the cluster; stop it", unready=True)
+        else:
+            message = (
+                f"this node is not a member of the cluster yet; add it with `relay raft member add {self._node}` and "
+                "wait for it to catch up, or stop it if it was removed"
+            )
+        return Problem("catching-up", message, unready=True)
+
+    def _is_member(self, group: RaftGroup) -> bool:
+        status = group.status()
+        if not status.voters:  # A founder has not applied the initial membership yet.
+            return self._was_member
+        return self._node in (*status.voters, *status.learners, *status.outgoing)
+
+    def _without_majority(self) -> list[int]:
+        """Return the groups that have had no leader for too long."""
+        groups, oldest = self._groups(), self._now_s() - self._unready_after_s
+        return [
+            number
+            for number, since in self._leaderless_since.items()
+            if since <= oldest and (groups is None or not groups.groups[number].leader)
+        ]
+
+    def _has_caught_up(self) -> bool:
+        return self._slots is None or (bool(self._slots.table) and all(each.caught_up for each in self._slots))
+
+    def _reaches_majority(self, group: RaftGroup) -> bool:
+        voters = set(group.status().voters)
+        return bool(group.leader) or 2 * len(voters & {self._node, *self._linked()}) > len(voters)
+
+    def _confirmation_ended(self, number: int, error: RelayError | None) -> None:
+        """Allow another attempt at the next poll. On success, the slot group has set its ``caught_up``."""
+        self._confirming.discard(number)

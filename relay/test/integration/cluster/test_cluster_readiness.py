@@ -1,0 +1,114 @@
+"""Tests readiness and ``relay cluster status`` on a real cluster whose nodes have workers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import time
+import urllib.error
+import urllib.request
+
+from click.testing import CliRunner
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.ports import free_port
+from relay.cli.main import cli
+from relay.client.aio import connect
+from relay.errors import Unavailable
+from relay.test.support.servers.cluster_processes import cluster
+from relay.test.support.servers.node_process import WAIT_S
+
+CHANNELS = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
+PROBES = 8
+"""Each request opens a new connection, so this many are likely to reach both workers."""
+
+
+def readiness(node):
+    """Return the status of ``/readyz`` and the kinds of problem that it lists."""
+    try:
+        response = urllib.request.urlopen(node.page + "readyz", timeout=WAIT_S)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return response.status, [each["kind"] for each in json.load(response).get("problems", ())]
+
+
+def wait_for(node, status, *kinds):
+    node.wait_until(lambda: all(readiness(node) == (status, list(kinds)) for _ in range(PROBES)))
+
+
+def run(node, *words):
+    return CliRunner().invoke(cli, [*words, "--url", node.tcp])
+
+
+async def publish(node):
+    async with await connect(node.tcp) as client:
+        await client.publish("kept.a", 1)
+
+
+class ReadinessTests(SynchronousTestCase):
+    def test_node_moves_is_removed_and_loses_the_majority(self):
+        """The steps share one cluster, because starting it takes most of the time."""
+
+        def add_workers(found):
+            for number in (1, 3):
+                found.nodes[number].config["workers"] = 2
+
+        settings = {"unready_after_s": 2}
+        with cluster(before=add_workers, channels=CHANNELS, cluster=settings) as found:
+            first, second, third = found.nodes.values()
+            self.check_healthy(first)
+            self.move(second)
+            self.check_healthy(first)
+            asyncio.run(publish(first))
+            asyncio.run(self.check_removal(first, third))
+            asyncio.run(self.check_lost_majority(first, second))
+
+    def check_healthy(self, node):
+        result = run(node, "cluster", "status", "--wait", str(WAIT_S), "--json")
+        self.assertEqual(result.exit_code, 0, result.output)
+        wait_for(node, 200)
+        for _ in range(PROBES):
+            views = json.loads(run(node, "cluster", "status", "--json").stdout)["views"]
+            self.assertEqual(sorted(each["node"] for each in views), ["1", "2", "3"])
+            self.assertTrue(all(each["health"]["resident_bytes"] and each["health"]["version"] for each in views))
+
+    def move(self, node):
+        """Restart a node at another address, without telling the others."""
+        node.stop()
+        port, section = free_port(), node.config["cluster"]
+        section["listen"] = f"tcp:{port}:interface=127.0.0.1"
+        section["peers"] = [
+            each | {"address": f"tcp:127.0.0.1:{port}"} if each["node"] == section["node"] else each
+            for each in section["peers"]
+        ]
+        node.start()
+
+    async def disconnected(self, client):
+        deadline = time.monotonic() + WAIT_S
+        while client.state == "ready":
+            self.assertLess(time.monotonic(), deadline)
+            await asyncio.sleep(0.01)
+
+    async def check_removal(self, remaining, removed):
+        async with await connect(removed.tcp) as client:
+            result = await asyncio.to_thread(run, remaining, "cluster", "remove", "--node", "3")
+            self.assertEqual(result.exit_code, 0, result.output)
+            await self.disconnected(client)
+        wait_for(removed, 503, "removed")
+        await asyncio.to_thread(wait_for, remaining, 200)
+
+    async def check_lost_majority(self, node, other):
+        other.signal(signal.SIGKILL)
+        wait_for(node, 503, "majority")
+        self.assertEqual(node.metrics()['relay_problems{kind="majority"}'], 1)
+        for words in (("status",), ("cluster", "status")):
+            result = await asyncio.to_thread(run, node, *words)
+            self.assertEqual(result.exit_code, 1, result.output)
+            self.assertIn("there has been no majority", result.stdout)
+        async with await connect(node.tcp) as client:
+            page = await client.history("kept.a")
+            self.assertEqual((page.last, page.stale), (1, True))
+            with self.assertRaises(Unavailable):
+                await client.history("kept.b")
