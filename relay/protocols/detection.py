@@ -11,7 +11,6 @@ from typing import Final
 from twisted.internet.address import UNIXAddress
 from twisted.internet.interfaces import IAddress, IHandshakeListener, IProtocol, IProtocolFactory
 from twisted.logger import Logger
-from twisted.protocols.tls import TLSMemoryBIOProtocol
 from zope.interface import implementer
 
 from relay.dialects.registry import GRPC, GRPC_FIRST, PROXY, ROWS
@@ -26,6 +25,7 @@ from relay.protocols.secure import SecureHandshakeProtocol
 from relay.protocols.stream import DialectStreamProtocol, StreamProtocol
 from relay.protocols.stun.stream import StunStream
 from relay.protocols.tls import common_name
+from relay.protocols.tls_records import TlsProtocol
 from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds
 from relay.wire.contracts import BINARY_STREAM, BoundedDialect
@@ -153,7 +153,7 @@ class ProtocolDetector(SetupProtocol):
         tls = self.arrival.listener_context.tls
         assert tls is not None
         self.arrival.secure = True
-        pass_on(self.transport, TLSMemoryBIOProtocol(tls, ProtocolDetector(self.arrival)), data)
+        pass_on(self.transport, TlsProtocol(tls, ProtocolDetector(self.arrival)), data)
 
 
 @implementer(IProtocolFactory)

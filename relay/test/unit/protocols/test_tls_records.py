@@ -1,0 +1,109 @@
+"""Tests that ``FastTlsProtocol`` behaves like Twisted's TLS protocol on an established connection."""
+
+from __future__ import annotations
+
+import contextlib
+from unittest import mock
+
+from OpenSSL import SSL
+from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.task import Clock
+from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
+
+from relay.protocols import tls_records
+from relay.protocols.tls import TlsContexts
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.listener import CLIENT
+from relay.test.unit.protocols.test_tls import TlsCase, TlsClient
+
+
+class Recorder(Protocol):
+    data = b""
+    reason = None
+
+    def dataReceived(self, data):
+        self.data += data
+
+    def connectionLost(self, reason):
+        self.reason = reason
+
+
+class RecordCases:
+    """The same cases run against both classes, with TLS 1.2 and 1.3."""
+
+    def connections(self):
+        for version in (SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION):
+            factory = TLSMemoryBIOFactory(TlsContexts(self.options(), Clock()), False, Factory(), Clock())
+            application, transport = Recorder(), WireTransport(CLIENT)
+            transport.protocol = self.protocol(factory, application)
+            transport.protocol.makeConnection(transport)
+            client = TlsClient(transport, version=version)
+            client.pump()
+            yield client, application, transport
+
+    def records(self, client, *payloads):
+        for payload in payloads:
+            client.tls.sendall(payload)
+        return client.tls.bio_read(1 << 20)
+
+    def test_records_split_anywhere(self):
+        payloads = (b"a", b"b" * 16_384, b"c" * 40_000, b"d")
+        for step in (0, 5, 16_400):
+            for client, application, transport in self.connections():
+                transport.feed(self.records(client, *payloads), step)
+                self.assertEqual(application.data, b"".join(payloads))
+
+    def test_writes_of_any_size(self):
+        payloads = [bytes([size % 251]) * size for size in (1, 0, 16_383, 16_384, 16_385, 100_000)]
+        for client, application, transport in self.connections():
+            for payload in payloads:
+                application.transport.write(payload)
+            client.tls.bio_write(transport.take())
+            with contextlib.suppress(SSL.WantReadError):
+                while True:
+                    client.received += client.tls.recv(65_536)
+            self.assertEqual(client.received, b"".join(payloads))
+
+    def test_data_before_close_notify_is_delivered(self):
+        for client, application, transport in self.connections():
+            client.tls.sendall(b"last words")
+            client.tls.shutdown()
+            transport.feed(self.records(client))
+            self.assertEqual(application.data, b"last words")
+            self.assertTrue(transport.ended)
+            client.tls.bio_write(transport.take())
+            self.assertRaises(SSL.ZeroReturnError, client.tls.recv, 1)
+
+    def test_damaged_record_closes_with_its_cause(self):
+        for client, application, transport in self.connections():
+            good, bad = self.records(client, b"good"), bytearray(self.records(client, b"bad"))
+            bad[-1] ^= 1
+            transport.feed(good + bytes(bad) + self.records(client, b"later"))
+            self.assertEqual(application.data, b"good")
+            self.assertTrue(transport.ended)
+            transport.lose()
+            self.assertIn("bad record mac", application.reason.getErrorMessage())
+
+    def test_nothing_is_written_after_closing(self):
+        for client, application, transport in self.connections():
+            application.transport.write(b"bye")
+            application.transport.loseConnection()
+            application.transport.write(b"too late")
+            client.tls.bio_write(transport.take())
+            self.assertEqual(client.tls.recv(100), b"bye")
+            self.assertRaises(SSL.ZeroReturnError, client.tls.recv, 100)
+
+
+class TwistedTests(RecordCases, TlsCase):
+    protocol = TLSMemoryBIOProtocol
+
+
+class ListenerTests(RecordCases, TlsCase):
+    protocol = tls_records.TlsProtocol
+
+    def test_installed_pyopenssl_has_the_handles(self):
+        self.assertTrue(tls_records.has_handles())
+
+    def test_missing_handles_are_detected(self):
+        with mock.patch.object(tls_records, "_lib", None):
+            self.assertFalse(tls_records.has_handles())
