@@ -18,6 +18,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from relay.core.fastpath.route_cache import count_paths
 from relay.core.queues.metrics import EVENTS
 from relay.http.message import Request, Response
 from relay.wire import kinds
@@ -90,6 +91,14 @@ class NodeCollector(Collector):
                 family.add_metric([label], row[kind])
             family.add_metric(["unknown"], sum(n for kind, n in enumerate(row) if kind not in kinds.KINDS))
             yield family
+        paths = CounterMetricFamily(
+            "relay_messages_routed",
+            "Calls, replies, pushes and publications from clients, by path: fast, or the reason for the Python path.",
+            labels=["path"],
+        )
+        for path, count in count_paths(self._admission.lane, metrics).items():
+            paths.add_metric([path], count)
+        yield paths
         yield CounterMetricFamily(
             "relay_deliveries", "Messages delivered to sessions, counting each recipient.", value=metrics.delivered
         )

@@ -1,7 +1,7 @@
 """The protocol of an established connection: it decodes bytes with a dialect and passes the messages to the core.
 
     transport ─▶ StreamProtocol ─┬─▶ dialect.receive ─▶ connection.receive, for each message
-                                 └─▶ the C fast path (``relay.core.fastpath``), for complete binary frames
+                                 └─▶ the C fast path (``relay.core.fastpath``), for complete frames of relay's protocol
 
 It implements ``IProtocol`` directly, because instances of Twisted's ``Protocol`` each have a dictionary. Any exception
 other than ``RelayError`` is a bug, which is logged and closes only this connection.
@@ -47,8 +47,8 @@ class StreamProtocol:
 
     __slots__ = ("connection", "dialect", "lane", "listener_context", "peer", "receive", "transport")
 
-    laned: type = BinaryStream
-    """The dialect whose frames the fast path can read directly from ``dataReceived``."""
+    laned: tuple[type, ...] = (BinaryStream,)
+    """The dialects whose frames the fast path can read directly from ``dataReceived``."""
 
     def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
         self.listener_context = listener_context
@@ -166,7 +166,7 @@ class StreamProtocol:
         self.dialect.frame_bytes_max = self.listener_context.limits.frame_bytes_max
         self.receive = self.connection.receive
         gate = self.listener_context.gate
-        if isinstance(gate, ConnectionAdmission) and type(self.dialect) is self.laned:
+        if isinstance(gate, ConnectionAdmission) and type(self.dialect) in self.laned:
             self.lane = gate.lane
         self.receive(message)
 

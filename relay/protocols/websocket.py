@@ -30,7 +30,7 @@ from twisted.python.failure import Failure
 from relay.core.fastpath import extension
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
-from relay.dialects.relay_v1 import WebSocketBinary
+from relay.dialects.relay_v1 import WebSocketBinary, WebSocketJson
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.http import origin
 from relay.http.client_address import Headers
@@ -93,7 +93,7 @@ class WebSocket(StreamProtocol):
     __slots__ = ("machine", "opcode")
 
     peer: WebSocketPeer
-    laned = WebSocketBinary
+    laned = (WebSocketBinary, WebSocketJson)
 
     def __init__(
         self,

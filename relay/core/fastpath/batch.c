@@ -1,4 +1,4 @@
-/* Batches consecutive frames for the same receivers. A batch is encoded once per framing and written once per
+/* Batches consecutive frames for the same receivers. A batch is encoded once per encoding and written once per
  * receiver.
  *
  * The Python equivalents are Session.send for one receiver and Hub.deliver for a dict of receivers. */
@@ -7,15 +7,15 @@
 
 /* Objects that are built from a batch on first use, and shared by its receivers. */
 struct made {
-    PyObject *joined[IN_WEBSOCKET + 1];
-    size_t count; /* the number of `messages` built */
+    PyObject *joined[WS_JSON + 1]; /* by encoding */
+    size_t count;                  /* the number of `messages` built */
     PyObject *messages[ENTRIES_MAX];
-    PyObject *fields; /* the fields of the last message with a deadline, reused if the next has the same one */
-    uint64_t deadline_ms;
-    int64_t kept_bytes, bytes_out;
+    PyObject *fields; /* the last fields that were built, reused if the next message has the same */
+    struct span section; /* their encoding */
+    int64_t bytes_out;
 };
 
-/* Return the peer of `session` (borrowed) if it can take binary frames directly: no slow-consumer policy applies,
+/* Return the peer of `session` (borrowed) if it can take frames directly: no slow-consumer policy applies,
  * and its resume buffer has space for `kept_bytes`. Otherwise return NULL. */
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
 {
@@ -27,8 +27,8 @@ PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max
         return NULL;
     const int64_t encoding = count_of(AT(peer, BufferedPeer, encoding));
     PyObject *outbox = AT(peer, BufferedPeer, outbox);
-    const bool binary = encoding == BINARY_STREAM || encoding == WS_BINARY;
-    return binary && IS_A(outbox, Outbox) && AT(outbox, Outbox, paused) == Py_False ? peer : NULL;
+    const bool known = encoding == BINARY_STREAM || encoding == WS_BINARY || encoding == WS_JSON;
+    return known && IS_A(outbox, Outbox) && AT(outbox, Outbox, paused) == Py_False ? peer : NULL;
 }
 
 /* Return the write function that the peer's `send` would call directly with a frame (borrowed), or NULL. */
@@ -51,8 +51,8 @@ static bool is_report_due(const struct run *run, size_t more)
 bool brings_report(const struct run *run, const struct frame *frame)
 {
     const struct batch *batch = &run->batch;
-    const size_t all = batch->body_bytes + frame->body_bytes + (batch->count + 1) * KEPT_OVERHEAD;
-    const size_t first = batch->count ? batch->first.body_bytes + KEPT_OVERHEAD : 0;
+    const size_t all = batch->body_bytes + frame->body.size + (batch->count + 1) * KEPT_OVERHEAD;
+    const size_t first = batch->count ? batch->first.body.size + KEPT_OVERHEAD : 0;
     if (first && is_report_due(run, first))
         return (int64_t)(all - first) >= run->report_bytes; /* the count restarts after the first frame */
     return is_report_due(run, all);
@@ -65,18 +65,23 @@ static PyObject *stamp_of(const struct run *run, PyObject *route)
     return route != NULL && IS(sender, Sender) ? AT(sender, Sender, binary) : NULL;
 }
 
+static int64_t kept_bytes_of(const struct frame *frame)
+{
+    return KEPT_OVERHEAD + (int64_t)frame->body.size + frame->metadata_cost;
+}
+
 /* Check whether `frame` can be sent to `to` as a `kind` frame, in the open batch or as the first of a new one. This
  * has no visible effect until `add_entry` is called. */
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind)
 {
     struct batch *batch = &run->batch;
     if (batch->count && (batch->to != to || batch->route != route || batch->count == ENTRIES_MAX ||
-                         batch->body_bytes + frame->body_bytes > BATCH_BYTES_MAX))
+                         batch->body_bytes + frame->body.size > BATCH_BYTES_MAX))
         return AGAIN;
-    const size_t kept_bytes = batch->body_bytes + frame->body_bytes + (batch->count + 1) * KEPT_OVERHEAD;
-    if (to != Py_None && !PyDict_CheckExact(to) && straight(to, (int64_t)kept_bytes, run->kept_bytes_max) == NULL)
+    const int64_t kept_bytes = batch->kept_bytes + kept_bytes_of(frame);
+    if (to != Py_None && !PyDict_CheckExact(to) && straight(to, kept_bytes, run->kept_bytes_max) == NULL)
         return LEFT;
-    if (frame->body_bytes > INT32_MAX)
+    if (frame->body.size > INT32_MAX)
         return LEFT; /* with its header, it might overflow the length prefix */
     if (batch->count)
         return TAKEN;
@@ -93,16 +98,16 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
     return TAKEN;
 }
 
-/* Add a frame to the batch, after `make_room` accepted it. `number` is `seq` as an int object, or NULL. With
- * `with_fields`, the frame's fields (a deadline) are forwarded. */
-void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number, bool with_fields)
+/* Add a frame to the batch, after `make_room` accepted it. `number` is `seq` as an int object, or NULL. */
+void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number)
 {
     struct batch *batch = &run->batch;
     batch->entries[batch->count++] = (struct entry){
-        .codec = frame->codec, .seq = seq, .number = Py_XNewRef(number), .fields = frame->fields, .body = frame->body,
-        .field_bytes = with_fields ? frame->field_bytes : 0, .body_bytes = frame->body_bytes, .whole = frame->whole,
+        .codec = frame->codec, .seq = seq, .number = Py_XNewRef(number), .fields = frame->forwarded,
+        .body = frame->body, .is_json = frame->is_json, .whole = frame->whole,
     };
-    batch->body_bytes += frame->body_bytes;
+    batch->body_bytes += frame->body.size;
+    batch->kept_bytes += kept_bytes_of(frame);
 }
 
 void empty(struct batch *batch)
@@ -110,6 +115,8 @@ void empty(struct batch *batch)
     while (batch->count)
         Py_XDECREF(batch->entries[--batch->count].number);
     batch->body_bytes = 0;
+    batch->kept_bytes = 0;
+    batch->acknowledged = false;
     Py_CLEAR(batch->to);
     Py_CLEAR(batch->route);
 }
@@ -117,13 +124,11 @@ void empty(struct batch *batch)
 /* Encode `count` frames of the batch, starting at `first`, as one bytes object. Return NULL on error. */
 PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *sender, enum framing framing)
 {
-    PyObject *stamp = sender == Py_None ? NULL : AT(sender, Sender, binary);
-    const size_t name_bytes = batch->first.name_bytes;
-    const size_t stamp_bytes = IS_BYTES(stamp) ? (size_t)PyBytes_GET_SIZE(stamp) : 0;
+    const struct span name = batch->first.name, stamp = span_of(sender == Py_None ? NULL : AT(sender, Sender, binary));
     const struct entry *begin = batch->entries + first, *end = begin + count;
     size_t all = 0;
     for (const struct entry *entry = begin; entry < end; entry++) {
-        const size_t size = HEADER_BYTES + name_bytes + stamp_bytes + entry->field_bytes + entry->body_bytes;
+        const size_t size = HEADER_BYTES + name.size + stamp.size + entry->fields.size + entry->body.size;
         all += prefix_bytes(framing, size) + size;
     }
     PyObject *joined = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)all);
@@ -131,18 +136,11 @@ PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *
         return NULL;
     unsigned char *at = (unsigned char *)PyBytes_AS_STRING(joined);
     for (const struct entry *entry = begin; entry < end; entry++) {
-        const size_t field_bytes = stamp_bytes + entry->field_bytes;
-        at = write_prefix(at, framing, HEADER_BYTES + name_bytes + field_bytes + entry->body_bytes);
+        const size_t field_bytes = stamp.size + entry->fields.size;
+        at = write_prefix(at, framing, HEADER_BYTES + name.size + field_bytes + entry->body.size);
         const uint32_t seq = batch->to == Py_None ? 0 : entry->seq; /* a stored frame has no seq */
-        at = write_header(at, batch->kind, entry->codec, 0, seq, name_bytes, field_bytes);
-        if (name_bytes)
-            memcpy(at, batch->first.name, name_bytes);
-        if (stamp_bytes)
-            memcpy(at + name_bytes, PyBytes_AS_STRING(stamp), stamp_bytes);
-        if (entry->field_bytes)
-            memcpy(at + name_bytes + stamp_bytes, entry->fields, entry->field_bytes);
-        memcpy(at + name_bytes + field_bytes, entry->body, entry->body_bytes);
-        at += name_bytes + field_bytes + entry->body_bytes;
+        at = write_header(at, batch->kind, entry->codec, 0, seq, name.size, field_bytes);
+        at = write_span(write_span(write_span(write_span(at, name), stamp), entry->fields), entry->body);
     }
     return joined;
 }
@@ -150,15 +148,11 @@ PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *
 /* Return the fields of the message for `entry` (borrowed), or NULL on error. */
 static PyObject *fields_of(const struct entry *entry, struct made *made)
 {
-    if (!entry->field_bytes)
+    if (!entry->fields.size)
         return Py_None;
-    const uint64_t ms = read_number(entry->fields + FIELD_HEAD_BYTES, entry->field_bytes - FIELD_HEAD_BYTES);
-    if (made->fields == NULL || made->deadline_ms != ms) {
-        const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
-        Py_XSETREF(made->fields, Py_BuildValue("{iK}", DEADLINE_MS, (unsigned long long)ms));
-        if (collects)
-            PyGC_Enable();
-        made->deadline_ms = ms;
+    if (made->fields == NULL || !is_same(made->section, entry->fields)) {
+        Py_XSETREF(made->fields, fields_object(entry->fields));
+        made->section = entry->fields;
     }
     return made->fields;
 }
@@ -168,10 +162,8 @@ static PyObject *message_of(const struct batch *batch, const struct entry *entry
     PyObject *name = batch->route == NULL ? NULL : AT(batch->route, CachedRoute, name);
     PyObject *parts[] = {
         PyLong_FromLong(batch->kind), name == NULL ? shapes.nothing : name,
-        entry->whole != NULL ? Py_NewRef(entry->whole)
-                             : PyBytes_FromStringAndSize((const char *)entry->body, (Py_ssize_t)entry->body_bytes),
-        PyLong_FromLong(entry->codec), shapes.zero,
-        entry->number == NULL ? PyLong_FromUnsignedLong(entry->seq) : Py_NewRef(entry->number),
+        entry->whole != NULL ? Py_NewRef(entry->whole) : bytes_of(entry->body), PyLong_FromLong(entry->codec),
+        shapes.zero, entry->number == NULL ? PyLong_FromUnsignedLong(entry->seq) : Py_NewRef(entry->number),
         fields_of(entry, made), sender,
     };
     PyObject *message = NULL;
@@ -192,30 +184,49 @@ static int make_messages(const struct batch *batch, PyObject *sender, struct mad
     return 0;
 }
 
+/* Return the whole batch in the `encoding` of `peer`, or NULL on error. */
+static PyObject *encode(const struct batch *batch, PyObject *sender, struct made *made, PyObject *peer,
+                        int64_t encoding)
+{
+    if (encoding != WS_JSON)
+        return join(batch, 0, batch->count, sender, encoding == WS_BINARY ? IN_WEBSOCKET : ON_STREAM);
+    PyObject *joined = join_json(batch, sender);
+    if (joined != NULL || PyErr_Occurred() || make_messages(batch, sender, made) < 0)
+        return joined;
+    PyObject *encoder = PyObject_GetAttr(peer, shapes.encode);
+    joined = encoder == NULL ? NULL : PyBytes_FromString("");
+    const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
+    for (size_t each = 0; joined != NULL && each < made->count; each++)
+        PyBytes_ConcatAndDel(&joined, PyObject_CallOneArg(encoder, made->messages[each]));
+    if (collects)
+        PyGC_Enable();
+    Py_XDECREF(encoder);
+    return joined;
+}
+
 /* Send the batch to one session, whose `peer` was returned by `straight`. */
 static int hand_over(const struct batch *batch, PyObject *sender, struct made *made, PyObject *session, PyObject *peer)
 {
-    const enum framing framing = count_of(AT(peer, BufferedPeer, encoding)) == WS_BINARY ? IN_WEBSOCKET : ON_STREAM;
+    const int64_t encoding = count_of(AT(peer, BufferedPeer, encoding));
+    PyObject **joined = made->joined + encoding;
     PyObject *write = shortcut(peer), *send = Py_NewRef(write == NULL ? AT(peer, BufferedPeer, send) : write);
-    const bool failed =
-        (made->joined[framing] == NULL &&
-         (made->joined[framing] = join(batch, 0, batch->count, sender, framing)) == NULL) ||
-        (AT(session, Session, unacked) != Py_None && make_messages(batch, sender, made) < 0) ||
-        keep(session, made->messages, batch->count, made->kept_bytes) < 0 ||
-        done(PyObject_CallOneArg(send, made->joined[framing])) < 0;
+    const bool failed = (*joined == NULL && (*joined = encode(batch, sender, made, peer, encoding)) == NULL) ||
+                        (AT(session, Session, unacked) != Py_None && make_messages(batch, sender, made) < 0) ||
+                        keep(session, made->messages, batch->count, batch->kept_bytes) < 0 ||
+                        done(PyObject_CallOneArg(send, *joined)) < 0;
     Py_DECREF(send);
     if (failed)
         return -1;
-    made->bytes_out += PyBytes_GET_SIZE(made->joined[framing]);
+    made->bytes_out += PyBytes_GET_SIZE(*joined);
     return 0;
 }
 
-/* Perform `row[kind] += more` on a list of metrics counters. */
-static int count_in_row(PyObject *row, unsigned kind, int64_t more)
+/* Perform `row[index] += more` on a list of counters. */
+int count_in_row(PyObject *row, unsigned index, int64_t more)
 {
-    if (is_exactly(row, &PyList_Type) && (Py_ssize_t)kind < PyList_GET_SIZE(row))
-        return increase(&((PyListObject *)row)->ob_item[kind], more);
-    PyErr_SetString(PyExc_TypeError, "the metrics have no row for this kind");
+    if (is_exactly(row, &PyList_Type) && (Py_ssize_t)index < PyList_GET_SIZE(row))
+        return increase(&((PyListObject *)row)->ob_item[index], more);
+    PyErr_SetString(PyExc_TypeError, "the metrics have no such counter");
     return -1;
 }
 
@@ -227,16 +238,18 @@ int count_arrived(struct run *run, const struct frame *first, size_t frames, siz
     PyObject *row = IS(metrics, Metrics) ? AT(metrics, Metrics, frames_in) : NULL;
     Py_XSETREF(AT(run->connection, Connection, heard), Py_NewRef(Py_True));
     if (count_in_row(row, first->kind, (int64_t)frames) < 0 ||
-        count_in_row(AT(metrics, Metrics, bytes_in), first->kind, (int64_t)body_bytes) < 0)
+        count_in_row(AT(metrics, Metrics, bytes_in), first->kind, (int64_t)body_bytes) < 0 ||
+        count_in_row(AT(run->lane, FastPath, paths), BY_FAST_PATH, (int64_t)frames) < 0 ||
+        charge(run, first, frames, body_bytes) < 0)
         return -1;
-    if (is_report_due(run, first->body_bytes + KEPT_OVERHEAD)) {
-        PyObject *size = increase(&AT(session, Session, received), 1) < 0 ? NULL : PyLong_FromSize_t(first->body_bytes);
+    if (is_report_due(run, first->body.size + KEPT_OVERHEAD)) {
+        PyObject *size = increase(&AT(session, Session, received), 1) < 0 ? NULL : PyLong_FromSize_t(first->body.size);
         const int failed = size == NULL ? -1 : done(CALL(count_bytes, session, size));
         Py_XDECREF(size);
         if (failed)
             return -1;
         frames--;
-        body_bytes -= first->body_bytes;
+        body_bytes -= first->body.size;
     }
     const size_t unreported = AT(session, Session, unacked) == Py_None ? 0 : body_bytes + frames * KEPT_OVERHEAD;
     if (increase(&AT(session, Session, received), (int64_t)frames) < 0)
@@ -256,18 +269,19 @@ static int count_left(const struct run *run, int64_t sessions, int64_t bytes_out
     return failed ? -1 : 0;
 }
 
-/* Deliver the batch to `others` through Python. Return how many the last message reached, or -1 on error. */
-static int64_t deliver_to_others(struct run *run, PyObject *sender, struct made *made, PyObject *others)
+/* Deliver the batch to `others` through Python, recording how many each entry reached. Return -1 on error. */
+static int deliver_to_others(struct run *run, PyObject *sender, struct made *made, PyObject *others)
 {
-    int64_t reached = make_messages(&run->batch, sender, made);
-    for (size_t each = 0; each < made->count && reached >= 0; each++) {
+    int failed = make_messages(&run->batch, sender, made);
+    for (size_t each = 0; each < made->count && !failed; each++) {
         PyObject *result = CALL(rest, run->lane, made->messages[each], others);
-        reached = result == NULL ? -1 : Py_MAX(0, count_of(result));
-        Py_XDECREF(result);
+        run->batch.entries[each].reached = Py_MAX(0, count_of(result));
+        failed = done(result);
     }
-    return reached;
+    return failed;
 }
 
+/* Deliver the batch to a dict of sessions. Return how many of them got it directly, or -1 on error. */
 static int64_t deliver_to_all(struct run *run, PyObject *sender, struct made *made)
 {
     const struct batch *batch = &run->batch;
@@ -279,7 +293,7 @@ static int64_t deliver_to_all(struct run *run, PyObject *sender, struct made *ma
         if (session == batch->skip)
             continue;
         Py_INCREF(session);
-        PyObject *peer = straight(session, made->kept_bytes, run->kept_bytes_max);
+        PyObject *peer = straight(session, batch->kept_bytes, run->kept_bytes_max);
         if (peer != NULL) {
             failed = hand_over(batch, sender, made, session, peer);
             reached++;
@@ -288,16 +302,15 @@ static int64_t deliver_to_all(struct run *run, PyObject *sender, struct made *ma
         }
         Py_DECREF(session);
     }
-    int64_t more = failed ? -1 : count_left(run, reached, made->bytes_out);
-    if (more == 0 && others != NULL)
-        more = deliver_to_others(run, sender, made, others);
+    failed = failed || count_left(run, reached, made->bytes_out) < 0 ||
+             (others != NULL && deliver_to_others(run, sender, made, others) < 0);
     Py_XDECREF(others);
-    return more < 0 ? -1 : reached + more;
+    return failed ? -1 : reached;
 }
 
 static int64_t send_to_one(struct run *run, PyObject *sender, struct made *made)
 {
-    PyObject *peer = straight(run->batch.to, made->kept_bytes, run->kept_bytes_max);
+    PyObject *peer = straight(run->batch.to, run->batch.kept_bytes, run->kept_bytes_max);
     if (peer == NULL) {
         PyErr_SetString(PyExc_RuntimeError, "a session has changed while frames for it were gathered");
         return -1;
@@ -307,9 +320,9 @@ static int64_t send_to_one(struct run *run, PyObject *sender, struct made *made)
     return 1;
 }
 
-/* Send and count the batch, leaving the core as if each frame had taken the slow path. Return how many sessions the
- * last frame reached, or -1 on error. */
-int64_t settle(struct run *run)
+/* Send, count and acknowledge the batch, leaving the core as if each frame had taken the slow path. Return -1 on
+ * error. */
+int settle(struct run *run)
 {
     if (!run->batch.count)
         return 0;
@@ -317,14 +330,16 @@ int64_t settle(struct run *run)
 }
 
 /* Settle a non-empty batch whose frames come from `sender`, which is a Sender or None. */
-int64_t settle_from(struct run *run, PyObject *sender)
+int settle_from(struct run *run, PyObject *sender)
 {
     struct batch *batch = &run->batch;
     struct made made;
-    made.joined[ON_STREAM] = made.joined[IN_WEBSOCKET] = made.fields = NULL;
-    made.count = 0;
+    struct receipts receipts;
+    memset(made.joined, 0, sizeof made.joined);
+    made.fields = NULL;
+    made.count = receipts.count = 0;
     made.bytes_out = 0;
-    made.kept_bytes = (int64_t)(batch->body_bytes + batch->count * KEPT_OVERHEAD);
+    receipts.addressed = batch->acknowledged && batch->kind == PUSH ? PyDict_GET_SIZE(batch->to) : 0;
     Py_INCREF(sender);
     run->looked = false;
     int64_t reached = batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes) : 0;
@@ -332,12 +347,16 @@ int64_t settle_from(struct run *run, PyObject *sender)
         reached = store(run, sender);
     else if (reached == 0)
         reached = PyDict_CheckExact(batch->to) ? deliver_to_all(run, sender, &made) : send_to_one(run, sender, &made);
+    for (size_t each = 0; batch->acknowledged && each < batch->count; each++) {
+        if ((receipts.seqs[receipts.count] = batch->entries[each].acknowledge))
+            receipts.reached[receipts.count++] = reached + batch->entries[each].reached;
+    }
     while (made.count)
         Py_DECREF(made.messages[--made.count]);
-    Py_XDECREF(made.joined[ON_STREAM]);
-    Py_XDECREF(made.joined[IN_WEBSOCKET]);
+    for (size_t each = 0; each <= WS_JSON; each++)
+        Py_XDECREF(made.joined[each]);
     Py_XDECREF(made.fields);
     Py_DECREF(sender);
     empty(batch);
-    return reached;
+    return reached < 0 ? -1 : receipts.count ? acknowledge(run, &receipts) : 0;
 }

@@ -4,24 +4,6 @@
 
 #include "lane.h"
 
-#define NO_DEADLINE (-1)
-#define OTHER_FIELDS (-2)
-#define DEADLINE_BYTES_MAX 7
-
-/* Return the deadline in ms if it is the only field and is canonically encoded; else NO_DEADLINE or OTHER_FIELDS. */
-static int64_t deadline_of(const struct frame *frame)
-{
-    if (!frame->field_bytes)
-        return NO_DEADLINE;
-    if (frame->field_bytes <= FIELD_HEAD_BYTES || frame->field_bytes > FIELD_HEAD_BYTES + DEADLINE_BYTES_MAX)
-        return OTHER_FIELDS;
-    const size_t bytes = frame->field_bytes - FIELD_HEAD_BYTES;
-    const unsigned char *value = frame->fields + FIELD_HEAD_BYTES;
-    if (frame->fields[0] != DEADLINE_MS || read_number(frame->fields + 1, 2) != bytes || (bytes > 1 && !value[0]))
-        return OTHER_FIELDS;
-    return (int64_t)read_number(value, bytes);
-}
-
 /* Check that the dict `calls` is below its limit and does not contain `number`. */
 static enum outcome has_room(const struct run *run, PyObject *calls, PyObject *number)
 {
@@ -33,10 +15,11 @@ static enum outcome has_room(const struct run *run, PyObject *calls, PyObject *n
 
 /* Finish an already counted call in Python, with `method(session, what, route, seq, codec, body, deadline_ms)`. */
 static enum outcome go_on_in_python(struct run *run, PyObject *method, PyObject *session, PyObject *what,
-                                    PyObject *route, const struct frame *frame, int64_t deadline_ms)
+                                    PyObject *route, const struct frame *frame)
 {
     PyObject *rest = Py_BuildValue("(OOOkIy#L)", session, what, route, (unsigned long)frame->seq, frame->codec,
-                                   (const char *)frame->body, (Py_ssize_t)frame->body_bytes, (long long)deadline_ms);
+                                   (const char *)frame->body.at, (Py_ssize_t)frame->body.size,
+                                   (long long)frame->deadline_ms);
     PyObject *function = rest == NULL ? NULL : PyObject_GetAttr(run->lane, method);
     run->looked = false;
     const bool failed = function == NULL || done(PyObject_CallObject(function, rest)) < 0;
@@ -54,35 +37,29 @@ static enum outcome send_result(struct run *run, PyObject *session, PyObject *nu
         return FAILED;
     if (run->session != session || !IS_BYTES(result))
         return LEFT;
-    const struct frame frame = {
-        .body = (const unsigned char *)PyBytes_AS_STRING(result), .body_bytes = (size_t)PyBytes_GET_SIZE(result),
-        .whole = result,
-    };
+    const struct frame frame = {.body = span_of(result), .whole = result};
     const enum outcome outcome = make_room(run, &frame, session, NULL, REPLY);
     if (outcome != TAKEN)
         return outcome;
-    add_entry(run, &frame, seq, number, false);
+    add_entry(run, &frame, seq, number);
     return settle(run) < 0 ? FAILED : TAKEN;
 }
 
-static enum outcome ask_handler(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms)
+static enum outcome ask_handler(struct run *run, const struct frame *frame, PyObject *number)
 {
     if (run->batch.count)
         return AGAIN;
     PyObject *direct = AT(run->route, CachedRoute, direct);
-    if (direct == NULL || direct == Py_None)
-        return LEFT;
+    if (direct == NULL || direct == Py_None || frame->metadata_cost)
+        return leave(run, frame->metadata_cost ? FOR_OPTIONS : FOR_RULE);
     PyObject *session = Py_NewRef(run->session), *route = Py_NewRef(run->route), *result = NULL;
     Py_INCREF(direct);
-    PyObject *asked[] = {
-        PyBytes_FromStringAndSize((const char *)frame->body, (Py_ssize_t)frame->body_bytes),
-        PyLong_FromLong(frame->codec),
-    };
-    if (asked[0] && asked[1] && count_arrived(run, frame, 1, frame->body_bytes) == 0)
+    PyObject *asked[] = {bytes_of(frame->body), PyLong_FromLong(frame->codec)};
+    if (asked[0] && asked[1] && count_arrived(run, frame, 1, frame->body.size) == 0)
         result = PyObject_Vectorcall(direct, asked, 2, NULL);
     enum outcome outcome = result == NULL ? FAILED : send_result(run, session, number, frame->seq, result);
     if (outcome == LEFT)
-        outcome = go_on_in_python(run, shapes.conclude, session, result, route, frame, deadline_ms);
+        outcome = go_on_in_python(run, shapes.conclude, session, result, route, frame);
     Py_XDECREF(result);
     Py_XDECREF(asked[0]);
     Py_XDECREF(asked[1]);
@@ -139,8 +116,7 @@ static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registrat
     return pending;
 }
 
-static enum outcome ask_provider(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms,
-                                 PyObject *registration)
+static enum outcome ask_provider(struct run *run, const struct frame *frame, PyObject *number, PyObject *registration)
 {
     if (!IS(registration, Registration))
         return LEFT;
@@ -160,10 +136,10 @@ static enum outcome ask_provider(struct run *run, const struct frame *frame, PyO
         outcome = make_room(run, frame, provider, run->route, PULL);
     if (outcome == TAKEN) {
         PyObject *pending = new_pull(run, number, registration, given, sent + (int64_t)run->batch.count + 1);
-        if (pending == NULL || watch(run, pending, deadline_ms) < 0)
+        if (pending == NULL || watch(run, pending, frame->deadline_ms) < 0)
             outcome = FAILED;
         else
-            add_entry(run, frame, seq, given, true);
+            add_entry(run, frame, seq, given);
         Py_XDECREF(pending);
     }
     Py_XDECREF(given);
@@ -171,27 +147,28 @@ static enum outcome ask_provider(struct run *run, const struct frame *frame, PyO
 }
 
 /* Call one of several providers. The policy's choice cannot be undone, so any fallback must keep it. */
-static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms,
-                               PyObject *procedure)
+static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObject *number, PyObject *procedure)
 {
     if (run->batch.count)
         return AGAIN;
+    if (frame->metadata_cost)
+        return leave(run, FOR_OPTIONS); /* the chosen provider's protocol might not support metadata */
     Py_INCREF(procedure);
     PyObject *chosen = CALL(choose, run->lane, procedure);
     Py_DECREF(procedure);
     if (chosen == NULL)
         return FAILED;
-    enum outcome outcome = ask_provider(run, frame, number, deadline_ms, chosen);
+    enum outcome outcome = ask_provider(run, frame, number, chosen);
     if (outcome == LEFT && chosen != Py_None)
-        outcome = count_arrived(run, frame, 1, frame->body_bytes) < 0
+        outcome = count_arrived(run, frame, 1, frame->body.size) < 0
                       ? FAILED
-                      : go_on_in_python(run, shapes.ask, run->session, chosen, run->route, frame, deadline_ms);
+                      : go_on_in_python(run, shapes.ask, run->session, chosen, run->route, frame);
     Py_DECREF(chosen);
     return outcome;
 }
 
 /* Find the handler or provider, as Procedures.find does for a literal name, and pass it the call. */
-static enum outcome ask(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms)
+static enum outcome ask(struct run *run, const struct frame *frame, PyObject *number)
 {
     PyObject *name = AT(run->route, CachedRoute, name), *handlers = AT(run->hub, Hub, local);
     PyObject *realm = AT(run->session, Session, realm);
@@ -200,23 +177,26 @@ static enum outcome ask(struct run *run, const struct frame *frame, PyObject *nu
         return LEFT;
     PyObject *handler = PyDict_GetItemWithError(handlers, name);
     if (handler != NULL)
-        return handler == AT(run->route, CachedRoute, local) ? ask_handler(run, frame, number, deadline_ms) : LEFT;
+        return handler == AT(run->route, CachedRoute, local) ? ask_handler(run, frame, number) : LEFT;
     PyObject *procedure = PyErr_Occurred() ? NULL : PyDict_GetItemWithError(AT(realm, Realm, procedures), name);
-    if (!IS(procedure, Procedure) || AT(run->hub, Hub, remote_nodes) != Py_None)
-        return PyErr_Occurred() ? FAILED : LEFT;
+    if (PyErr_Occurred())
+        return FAILED;
+    if (AT(run->hub, Hub, remote_nodes) != Py_None)
+        return leave(run, FOR_CLUSTER);
+    if (!IS(procedure, Procedure))
+        return LEFT;
     PyObject *providers = AT(procedure, Procedure, providers);
     if (!is_exactly(providers, &PyList_Type))
         return LEFT;
     if (PyList_GET_SIZE(providers) != 1)
-        return ask_one_of(run, frame, number, deadline_ms, procedure);
-    return ask_provider(run, frame, number, deadline_ms, PyList_GET_ITEM(providers, 0));
+        return ask_one_of(run, frame, number, procedure);
+    return ask_provider(run, frame, number, PyList_GET_ITEM(providers, 0));
 }
 
 enum outcome pull(struct run *run, const struct frame *frame)
 {
-    const int64_t deadline_ms = deadline_of(frame), asked_bytes = count_of(AT(run->session, Session, asked_bytes));
-    if (!frame->seq || deadline_ms == OTHER_FIELDS || asked_bytes < 0 ||
-        (int64_t)frame->body_bytes > run->asked_bytes_max - asked_bytes)
+    const int64_t asked_bytes = count_of(AT(run->session, Session, asked_bytes));
+    if (!frame->seq || asked_bytes < 0 || (int64_t)frame->body.size > run->asked_bytes_max - asked_bytes)
         return LEFT;
     enum outcome outcome = find_route(run, frame);
     if (outcome == TAKEN)
@@ -226,7 +206,7 @@ enum outcome pull(struct run *run, const struct frame *frame)
     PyObject *number = PyLong_FromUnsignedLong(frame->seq);
     outcome = number == NULL ? FAILED : has_room(run, AT(run->session, Session, calls), number);
     if (outcome == TAKEN)
-        outcome = ask(run, frame, number, deadline_ms);
+        outcome = ask(run, frame, number);
     Py_XDECREF(number);
     return outcome;
 }
@@ -244,7 +224,7 @@ static int take_out(PyObject *table, PyObject *key)
     return 0;
 }
 
-/* Complete a call with a final reply that has no fields. `number` is the provider's sequence number for the call. */
+/* Complete a call with a final reply. `number` is the provider's sequence number for the call. */
 static enum outcome finish(struct run *run, const struct frame *frame, PyObject *pending, PyObject *number)
 {
     PyObject *caller = AT(pending, RoutedCall, caller), *own = AT(pending, RoutedCall, seq);
@@ -259,7 +239,7 @@ static enum outcome finish(struct run *run, const struct frame *frame, PyObject 
     const enum outcome outcome = make_room(run, frame, caller, NULL, REPLY);
     if (outcome != TAKEN)
         return outcome;
-    add_entry(run, frame, (uint32_t)seq, own, false);
+    add_entry(run, frame, (uint32_t)seq, own);
     Py_SETREF(AT(pending, RoutedCall, done), Py_NewRef(Py_True));
     if (take_out(AT(pending, RoutedCall, bucket), pending) < 0 || take_out(AT(caller, Session, calls), own) < 0 ||
         take_out(AT(run->session, Session, pending), number) < 0 ||
@@ -272,7 +252,7 @@ static enum outcome finish(struct run *run, const struct frame *frame, PyObject 
 enum outcome reply(struct run *run, const struct frame *frame)
 {
     PyObject *asked = AT(run->session, Session, pending);
-    if (frame->name_bytes || frame->field_bytes || !IS_DICT(asked))
+    if (frame->name.size || !IS_DICT(asked))
         return LEFT;
     PyObject *number = PyLong_FromUnsignedLong(frame->seq);
     PyObject *pending = number == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(asked, number));

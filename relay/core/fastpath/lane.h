@@ -19,22 +19,33 @@
 #include "../../wire/frames.h"
 
 enum { PUSH = 16, PULL = 17, REPLY = 18, PUBLISH = 32, EVENT = 33 }; /* relay/wire/kinds.py */
-enum { USER = 6, DEADLINE_MS = 20 };
-enum { BINARY_STREAM = 0, WS_BINARY = 4 }; /* relay/wire/contracts.py */
-enum { OPEN = 2 };                         /* relay/core/sessions/connection.py */
-enum { KEPT_OVERHEAD = 128 };              /* relay/core/sessions/session.py */
+enum { USER = 6, DEADLINE_MS = 20, METADATA = 34, ADDRESSED = 41, REACHED = 42 };
+enum { RAW = 0, TEXT = 1, JSON = 2 };
+enum { BINARY_STREAM = 0, WS_BINARY = 4, WS_JSON = 5 }; /* relay/wire/contracts.py */
+enum { OPEN = 2 };                                      /* relay/core/sessions/connection.py */
+enum { KEPT_OVERHEAD = 128, KEPT_ENTRY = 160 };         /* relay/core/sessions/session.py */
+enum { RATE_HEAD_BYTES = 16 };                          /* relay/core/sessions/rate_limit.py */
+enum { NO_DEADLINE = -1 };                              /* relay/core/fastpath/route_cache.py */
+
+/* The path that a call, reply, push or publication took, or the reason why it took the slow one. These are the indexes
+ * of FastPath.paths, and match PATHS in route_cache.py. */
+enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE, FOR_STATE };
 
 /* --- the core's classes, and the slots that the C code uses ------------------------------------------------------- */
 
 #define CLASSES(X)                                                                                                    \
-    X(FastPath) X(CachedRoute) X(Connection) X(Session) X(Identity) X(Hub) X(Metrics) X(Realm) X(Procedure) X(Registration)      \
-    X(RoutedCall) X(BufferedPeer) X(Outbox) X(WriteThroughOutbox) X(Message) X(Sender) X(EmptyResumeBuffer) X(RelayError)
+    X(FastPath) X(CachedRoute) X(Connection) X(ConnectionRateLimiter) X(TokenBucket) X(Session) X(Identity) X(Hub)     \
+    X(Metrics) X(Realm) X(Procedure) X(Registration) X(RoutedCall) X(BufferedPeer) X(Outbox) X(WriteThroughOutbox)     \
+    X(Message) X(Sender) X(EmptyResumeBuffer) X(RelayError)
 
 #define SLOTS(X)                                                                                                      \
-    X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, held) X(FastPath, storing) X(FastPath, calls_max)                     \
-    X(FastPath, asked_bytes_max) X(FastPath, kept_bytes_max) X(FastPath, report_bytes)                                             \
-    X(CachedRoute, name) X(CachedRoute, allowed) X(CachedRoute, plain) X(CachedRoute, echo) X(CachedRoute, local) X(CachedRoute, direct) X(CachedRoute, durable) \
+    X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, held) X(FastPath, storing)                    \
+    X(FastPath, calls_max) X(FastPath, asked_bytes_max) X(FastPath, kept_bytes_max) X(FastPath, report_bytes)          \
+    X(FastPath, forwarded_bytes_max) X(FastPath, paths)                                                                \
+    X(CachedRoute, name) X(CachedRoute, allowed) X(CachedRoute, plain) X(CachedRoute, echo) X(CachedRoute, local)      \
+    X(CachedRoute, direct) X(CachedRoute, durable)                                                                     \
     X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \
+    X(ConnectionRateLimiter, _frames) X(ConnectionRateLimiter, _bytes) X(TokenBucket, _tokens)                         \
     X(Session, ended) X(Session, moving) X(Session, stored) X(Session, peer) X(Session, identity) X(Session, sender)   \
     X(Session, realm) X(Session, sent) X(Session, unacked) X(Session, unacked_bytes) X(Session, received)              \
     X(Session, received_bytes) X(Session, calls) X(Session, pending) X(Session, next_seq) X(Session, asked_bytes)      \
@@ -47,13 +58,15 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/sessions/session.py */
     X(RoutedCall, bucket) X(RoutedCall, hub) X(RoutedCall, caller) X(RoutedCall, seq) X(RoutedCall, done)              \
     X(RoutedCall, provider) X(RoutedCall, provider_seq) X(RoutedCall, registration) X(RoutedCall, index)               \
     X(RoutedCall, open) X(RoutedCall, asked)                                                                           \
-    X(BufferedPeer, encoding) X(BufferedPeer, encode) X(BufferedPeer, outbox) X(BufferedPeer, send) X(BufferedPeer, ended) X(Outbox, paused)         \
-    X(Outbox, _write) X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary)
+    X(BufferedPeer, encoding) X(BufferedPeer, encode) X(BufferedPeer, outbox) X(BufferedPeer, send)                    \
+    X(BufferedPeer, ended) X(Outbox, paused) X(Outbox, _write)                                                         \
+    X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary) X(Sender, json)
 
 /* The methods and attributes that are looked up by name. */
 #define NAMES(X)                                                                                                      \
-    X(receive) X(decode) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch) X(rest) X(answer)         \
-    X(conclude) X(store) X(count_bytes) X(before_message) X(after_message) X(push) X(is_elsewhere)
+    X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
+    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(before_message) X(after_message) X(push)         \
+    X(is_elsewhere)
 
 struct shapes {
 #define X(type) PyTypeObject *type;
@@ -122,25 +135,76 @@ static inline int done(PyObject *result)
 /* Perform `*place += more`. Return -1 with an exception set on failure. */
 int increase(PyObject **place, int64_t more);
 
+/* --- bytes -------------------------------------------------------------------------------------------------------- */
+
+struct span {
+    const unsigned char *at;
+    size_t size;
+};
+
+/* Return the contents of a bytes object, or an empty span for anything else. */
+static inline struct span span_of(PyObject *object)
+{
+    if (!IS_BYTES(object))
+        return (struct span){0};
+    return (struct span){(const unsigned char *)PyBytes_AS_STRING(object), (size_t)PyBytes_GET_SIZE(object)};
+}
+
+/* Return a new bytes object, or NULL on error. */
+static inline PyObject *bytes_of(struct span span)
+{
+    return PyBytes_FromStringAndSize((const char *)span.at, (Py_ssize_t)span.size);
+}
+
+static inline bool is_same(struct span one, struct span other)
+{
+    return one.size == other.size && (!one.size || memcmp(one.at, other.at, one.size) == 0);
+}
+
+static inline unsigned char *write_span(unsigned char *at, struct span span)
+{
+    return span.size ? (unsigned char *)memcpy(at, span.at, span.size) + span.size : at;
+}
+
+/* Skip JSON's white space. */
+static inline const unsigned char *skip_space(const unsigned char *at, const unsigned char *end)
+{
+    while (at < end && *at <= ' ' && (*at == ' ' || *at == '\n' || *at == '\r' || *at == '\t'))
+        at++;
+    return at;
+}
+
+/* Skip the punctuation mark `sign` and the white space around it. Return NULL if it is missing or `at` is NULL. */
+static inline const unsigned char *skip_sign(const unsigned char *at, const unsigned char *end, unsigned char sign)
+{
+    return at != NULL && (at = skip_space(at, end)) < end && *at == sign ? skip_space(at + 1, end) : NULL;
+}
+
 /* --- one read ---------------------------------------------------------------------------------------------------- */
 
-/* A received frame, already unmasked. Its bytes stay valid until the run ends. */
+/* A received frame in any encoding. Its bytes stay valid until the run ends. */
 struct frame {
     unsigned kind, codec, flags;
     uint32_t seq;
-    const unsigned char *name, *fields, *body;
-    size_t name_bytes, field_bytes, body_bytes;
+    struct span name, fields, body;
+    bool is_json;    /* the body is known to be valid JSON */
     PyObject *whole; /* the body as a bytes object if one exists, otherwise NULL */
+    /* Set by `read_fields`: */
+    struct span user;      /* its `at` is NULL if there is no such field */
+    struct span forwarded; /* the fields that receivers get */
+    int64_t deadline_ms, metadata_cost;
 };
 
 /* The parts of an outgoing frame that it does not share with the rest of its batch. */
 struct entry {
     unsigned codec;
     uint32_t seq;
+    uint32_t acknowledge; /* the seq of the reply that its sender wants, or 0 */
+    bool is_json;
     PyObject *number; /* seq as an owned int object, or NULL if none exists yet */
     PyObject *whole;
-    const unsigned char *fields, *body;
-    size_t field_bytes, body_bytes;
+    struct span fields, body;
+    int64_t reached; /* the sessions that it reached through Python */
 };
 
 #define ENTRIES_MAX 64
@@ -155,7 +219,17 @@ struct batch {
     unsigned kind;
     struct frame first; /* as received; its kind is 0 if it must not be counted as incoming */
     size_t body_bytes;
+    int64_t kept_bytes; /* the cost of the entries in a resume buffer */
+    bool acknowledged;  /* the sender wants a reply to at least one entry */
     struct entry entries[ENTRIES_MAX];
+};
+
+/* The replies that are due for a settled batch of pushes or publications. */
+struct receipts {
+    size_t count;
+    int64_t addressed; /* 0 for publications */
+    uint32_t seqs[ENTRIES_MAX];
+    int64_t reached[ENTRIES_MAX];
 };
 
 /* The state of one read. All references are owned except `lane` and `connection`, which are borrowed arguments. */
@@ -164,7 +238,9 @@ struct run {
     bool looked;       /* whether `look` has refreshed the fields below since Python code last ran */
     PyObject *session; /* NULL if every frame must take the slow path */
     bool storing;      /* the session has pending store writes, so only more durable publications may follow */
-    int64_t calls_max, asked_bytes_max, kept_bytes_max, report_bytes;
+    enum path reason;  /* why the current frame would take the slow path */
+    enum path closed;  /* why `session` is NULL */
+    int64_t calls_max, asked_bytes_max, kept_bytes_max, report_bytes, forwarded_bytes_max;
     PyObject *route; /* the cached route of the frame `routed` */
     struct frame routed;
     PyObject *bucket; /* the timer wheel's bucket for calls with `deadline_ms` */
@@ -181,6 +257,13 @@ struct run {
  *     PASSED  forwarded to other nodes, with nothing left to do */
 enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN, PASSED };
 
+/* Send the current frame to the slow path, for the given reason. */
+static inline enum outcome leave(struct run *run, enum path reason)
+{
+    run->reason = reason;
+    return LEFT;
+}
+
 /* read_loop.c */
 PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count);
 int look(struct run *run);
@@ -194,6 +277,7 @@ enum outcome reply(struct run *run, const struct frame *frame);
 /* publish.c */
 enum outcome publish_or_push(struct run *run, const struct frame *frame);
 int store(struct run *run, PyObject *sender);
+int acknowledge(struct run *run, const struct receipts *receipts);
 
 /* links.c */
 enum outcome ask_elsewhere(struct run *run, const struct frame *frame, PyObject *user, PyObject *to);
@@ -204,12 +288,35 @@ PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
 PyObject *shortcut(PyObject *peer);
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);
-void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number, bool with_fields);
+void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number);
 bool brings_report(const struct run *run, const struct frame *frame);
 int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
-int64_t settle(struct run *run);
-int64_t settle_from(struct run *run, PyObject *sender);
+int count_in_row(PyObject *row, unsigned index, int64_t more);
+int settle(struct run *run);
+int settle_from(struct run *run, PyObject *sender);
 void empty(struct batch *batch);
+
+/* rate.c */
+bool within_rate(const struct run *run, const struct frame *frame);
+int charge(const struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
+
+/* fields.c. The functions `next_…` remove the first item of their first argument, or return false. */
+bool next_field(struct span *section, unsigned *number, struct span *value);
+bool next_pair(struct span *map, struct span *key, struct span *value);
+unsigned char *write_number_field(unsigned char *at, unsigned number, uint64_t value);
+bool read_fields(struct frame *frame, int64_t forwarded_bytes_max);
+PyObject *fields_object(struct span section);
+
+/* text.c */
+bool is_utf8(struct span text);
+size_t characters(struct span text);
+const unsigned char *skip_unescaped(const unsigned char *at, const unsigned char *end);
+const unsigned char *skip_escape(const unsigned char *at, const unsigned char *end, uint32_t *code);
+const unsigned char *skip_value(const unsigned char *at, const unsigned char *end);
+
+/* json_read.c and json_write.c */
+bool read_json(struct span message, struct frame *frame, unsigned char *buffer);
+PyObject *join_json(const struct batch *batch, PyObject *sender);
 
 /* resume.c */
 bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);

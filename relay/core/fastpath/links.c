@@ -17,21 +17,22 @@ static enum outcome pass_on(struct run *run, const struct frame *frame, PyObject
 {
     PyObject *realm = AT(run->session, Session, realm), *sender = AT(run->session, Session, sender);
     PyObject *remote_nodes = AT(run->hub, Hub, remote_nodes);
-    if (frame->seq || brings_report(run, frame) || remote_nodes == NULL || !IS(realm, Realm) ||
-        AT(realm, Realm, name) == NULL || !IS(sender, Sender) || !IS_BYTES(AT(sender, Sender, binary)))
+    run->reason = FOR_CLUSTER;
+    if (frame->seq || frame->forwarded.size || brings_report(run, frame) || remote_nodes == NULL ||
+        !IS(realm, Realm) || AT(realm, Realm, name) == NULL || !IS(sender, Sender) ||
+        !IS_BYTES(AT(sender, Sender, binary)))
         return LEFT;
-    const size_t size = HEADER_BYTES + frame->name_bytes + frame->body_bytes;
+    const size_t size = HEADER_BYTES + frame->name.size + frame->body.size;
     PyObject *bare = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
     if (bare == NULL)
         return FAILED;
     unsigned char *at = (unsigned char *)PyBytes_AS_STRING(bare);
-    at = write_header(at, PUSH, frame->codec, 0, 0, frame->name_bytes, 0);
-    memcpy(at, frame->name, frame->name_bytes);
-    memcpy(at + frame->name_bytes, frame->body, frame->body_bytes);
+    at = write_header(at, PUSH, frame->codec, 0, 0, frame->name.size, 0);
+    write_span(write_span(at, frame->name), frame->body);
     PyObject *taken = CALL(push, remote_nodes, AT(realm, Realm, name), user, AT(sender, Sender, binary), bare);
     const bool passed = taken == Py_True;
     Py_DECREF(bare);
-    if (done(taken) < 0 || (passed && count_arrived(run, frame, 1, frame->body_bytes) < 0))
+    if (done(taken) < 0 || (passed && count_arrived(run, frame, 1, frame->body.size) < 0))
         return FAILED;
     return passed ? PASSED : LEFT;
 }
@@ -44,7 +45,7 @@ enum outcome ask_elsewhere(struct run *run, const struct frame *frame, PyObject 
         return pass_on(run, frame, user);
     PyObject *far = CALL(is_elsewhere, run->lane, run->session, user);
     const bool here_alone = far == Py_False;
-    return done(far) < 0 ? FAILED : here_alone ? TAKEN : LEFT;
+    return done(far) < 0 ? FAILED : here_alone ? TAKEN : leave(run, FOR_CLUSTER);
 }
 
 /* --- from other nodes -------------------------------------------------------------------------------------------- */
@@ -88,8 +89,8 @@ static bool read_push(const unsigned char *at, size_t size, struct record *recor
     if (at[0] != PUSH || read_number(at + 2, 6) || at[8] > size || read_number(at + 10, 2))
         return false;
     record->frame = (struct frame){
-        .kind = PUSH, .codec = at[1], .name = at + HEADER_BYTES, .name_bytes = at[8],
-        .body = at + HEADER_BYTES + at[8], .body_bytes = size - at[8],
+        .kind = PUSH, .codec = at[1], .name = {at + HEADER_BYTES, at[8]},
+        .body = {at + HEADER_BYTES + at[8], size - at[8]},
     };
     return true;
 }
@@ -139,7 +140,7 @@ static enum outcome deliver(struct run *run, const struct frame *frame, PyObject
     if (AT(hub, Hub, on_delivered) != Py_None || !IS(AT(hub, Hub, metrics), Metrics))
         return LEFT;
     run->kept_bytes_max = count_of(AT(lane, FastPath, kept_bytes_max));
-    PyObject *to = sessions_of(run, PyTuple_GET_ITEM(origin, 0), user, frame->body_bytes);
+    PyObject *to = sessions_of(run, PyTuple_GET_ITEM(origin, 0), user, frame->body.size);
     if (to == NULL)
         return PyErr_Occurred() ? FAILED : LEFT;
     struct batch *batch = &run->batch;
@@ -149,7 +150,7 @@ static enum outcome deliver(struct run *run, const struct frame *frame, PyObject
     batch->kind = PUSH;
     batch->first = *frame;
     batch->first.kind = 0; /* not sent by a local client, so not counted as incoming */
-    add_entry(run, frame, 0, NULL, false);
+    add_entry(run, frame, 0, NULL);
     return settle_from(run, PyTuple_GET_ITEM(origin, 1)) < 0 ? FAILED : TAKEN;
 }
 
@@ -196,7 +197,8 @@ PyObject *lane_arrive(PyObject *module, PyObject *const *args, Py_ssize_t count)
     run.lane = args[0];
     run.hub = Py_NewRef(AT(args[0], FastPath, hub));
     run.connection = run.session = run.route = run.bucket = run.batch.to = run.batch.route = NULL;
-    run.batch.count = run.batch.body_bytes = 0;
+    run.batch.count = 0;
+    empty(&run.batch);
     enum outcome outcome = TAKEN;
     while ((size = size_of(data + at, end - at)) && read_push(data + at, size, &record)) {
         if ((outcome = take(&run, &record, args[3], args[4])) == FAILED)

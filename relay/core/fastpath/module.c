@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 5 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 6 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 
@@ -82,8 +82,9 @@ static PyObject *prepare(PyObject *module, PyObject *classes)
 PyDoc_STRVAR(run_doc,
              "run(lane, connection, data, size_max, masked)\n--\n\n"
              "Handle the frames in data, or pass them to connection.receive. If masked is true, each is a WebSocket\n"
-             "message from a client. Return the offset of the first frame that is incomplete, invalid, larger than\n"
-             "size_max or another type of WebSocket frame, or that follows the closing of the peer.");
+             "message from a client, in the encoding of the connection's peer. Return the offset of the first frame\n"
+             "that is incomplete, invalid, larger than size_max or another type of WebSocket frame, or that follows\n"
+             "the closing of the peer.");
 
 PyDoc_STRVAR(arrive_doc,
              "arrive(lane, batch, at, origins, users, failed)\n--\n\n"

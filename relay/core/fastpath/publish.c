@@ -4,20 +4,12 @@
 
 #include "lane.h"
 
-#define LOOKED_AT_MAX 8 /* subscribers to sample: if none uses the binary encoding, few of the rest will */
-
-/* Return whether the frame's only field is `user`. */
-static bool names_user(const struct frame *frame)
-{
-    return frame->field_bytes >= FIELD_HEAD_BYTES && frame->fields[0] == USER &&
-           read_number(frame->fields + 1, 2) == frame->field_bytes - FIELD_HEAD_BYTES;
-}
+#define LOOKED_AT_MAX 8 /* subscribers to sample: if none can take frames directly, few of the rest will */
 
 /* Set `*to` to a new reference to the sessions of the user that `frame` is addressed to. */
 static enum outcome find_user(struct run *run, const struct frame *frame, PyObject **to)
 {
-    PyObject *user = PyUnicode_DecodeUTF8((const char *)frame->fields + FIELD_HEAD_BYTES,
-                                          (Py_ssize_t)(frame->field_bytes - FIELD_HEAD_BYTES), NULL);
+    PyObject *user = PyUnicode_DecodeUTF8((const char *)frame->user.at, (Py_ssize_t)frame->user.size, NULL);
     if (user == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_UnicodeDecodeError))
             return FAILED;
@@ -44,7 +36,7 @@ static enum outcome find_members(struct run *run, PyObject **to)
     if (outcome != TAKEN)
         return outcome;
     *to = CALL(members, run->lane, run->session, run->route);
-    return *to == NULL ? FAILED : TAKEN;
+    return *to == NULL ? FAILED : *to == Py_None ? leave(run, FOR_HOOK) : TAKEN;
 }
 
 /* Return whether at least one session in `to` will certainly get the message, or there are no receivers. A message
@@ -99,35 +91,58 @@ int store(struct run *run, PyObject *sender)
 
 static enum outcome publish_durable(struct run *run, const struct frame *frame)
 {
-    enum outcome outcome = permitted(run, shapes.nothing);
+    enum outcome outcome = frame->fields.size ? leave(run, FOR_OPTIONS) : permitted(run, shapes.nothing);
     if (outcome == TAKEN)
         outcome = make_room(run, frame, Py_None, run->route, EVENT);
     if (outcome == TAKEN)
-        add_entry(run, frame, frame->seq, NULL, false);
+        add_entry(run, frame, frame->seq, NULL);
     return outcome;
 }
 
-/* Deliver the batch, and reply to its last frame, which requested an acknowledgement. */
-static enum outcome answer(struct run *run, const struct frame *frame)
+static int acknowledge_in_python(struct run *run, uint32_t seq, int64_t addressed, int64_t reached)
 {
-    const Py_ssize_t addressed = frame->kind == PUSH ? PyDict_GET_SIZE(run->batch.to) : 0;
-    const int64_t reached = settle(run);
-    if (reached < 0)
-        return FAILED;
-    PyObject *numbers[] = {
-        PyLong_FromUnsignedLong(frame->seq), PyLong_FromSsize_t(addressed), PyLong_FromLongLong(reached),
-    };
+    PyObject *numbers[] = {PyLong_FromUnsignedLong(seq), PyLong_FromLongLong(addressed), PyLong_FromLongLong(reached)};
     const bool failed = !numbers[0] || !numbers[1] || !numbers[2] ||
                         done(CALL(answer, run->lane, run->session, numbers[0], numbers[1], numbers[2])) < 0;
     for (size_t each = 0; each < 3; each++)
         Py_XDECREF(numbers[each]);
-    return failed ? FAILED : TAKEN;
+    return failed ? -1 : 0;
+}
+
+/* Send the replies for a batch that has been settled, as a batch of their own. Return -1 on error. */
+int acknowledge(struct run *run, const struct receipts *receipts)
+{
+    unsigned char fields[ENTRIES_MAX][2 * (FIELD_HEAD_BYTES + sizeof(uint64_t))];
+    for (size_t each = 0; each < receipts->count; each++) {
+        unsigned char *end = fields[each];
+        if (receipts->addressed)
+            end = write_number_field(end, ADDRESSED, (uint64_t)receipts->addressed);
+        end = write_number_field(end, REACHED, (uint64_t)receipts->reached[each]);
+        const struct frame frame = {.forwarded = {fields[each], (size_t)(end - fields[each])}};
+        if (make_room(run, &frame, run->session, NULL, REPLY) == TAKEN)
+            add_entry(run, &frame, receipts->seqs[each], NULL);
+        else if (settle(run) < 0 ||
+                 acknowledge_in_python(run, receipts->seqs[each], receipts->addressed, receipts->reached[each]) < 0)
+            return -1;
+    }
+    return settle(run);
+}
+
+/* Note that the sender wants a reply to the last entry. If the sender is also a receiver, that reply must precede its
+ * next message, so the batch ends here. */
+static enum outcome request_receipt(struct run *run, uint32_t seq)
+{
+    struct batch *batch = &run->batch;
+    batch->entries[batch->count - 1].acknowledge = seq;
+    batch->acknowledged = true;
+    const int echoed = batch->skip == run->session ? 0 : PyDict_Contains(batch->to, run->session);
+    return echoed < 0 || (echoed && settle(run) < 0) ? FAILED : TAKEN;
 }
 
 enum outcome publish_or_push(struct run *run, const struct frame *frame)
 {
-    if (frame->kind == PUSH ? !names_user(frame) : frame->field_bytes != 0)
-        return LEFT;
+    if (frame->kind == PUSH && frame->user.at == NULL)
+        return leave(run, FOR_OPTIONS);
     enum outcome outcome = find_route(run, frame);
     if (outcome != TAKEN)
         return outcome;
@@ -138,13 +153,12 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
     const struct batch *batch = &run->batch;
     if (!batch->count)
         outcome = begin_batch(run, frame);
-    else if (batch->route != run->route || batch->first.field_bytes != frame->field_bytes ||
-             memcmp(batch->first.fields, frame->fields, frame->field_bytes) != 0)
+    else if (batch->route != run->route || !is_same(batch->first.user, frame->user))
         outcome = AGAIN;
     else
         outcome = make_room(run, frame, batch->to, run->route, batch->kind);
     if (outcome != TAKEN)
         return outcome == PASSED ? TAKEN : outcome;
-    add_entry(run, frame, 0, NULL, false);
-    return frame->seq ? answer(run, frame) : TAKEN;
+    add_entry(run, frame, 0, NULL);
+    return frame->seq ? request_receipt(run, frame->seq) : TAKEN;
 }

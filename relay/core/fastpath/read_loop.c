@@ -2,7 +2,7 @@
 
 #include "lane.h"
 
-#define SCRATCH_BYTES 2048 /* reads up to this size are unmasked on the stack */
+#define SCRATCH_BYTES 4096 /* small reads are unmasked and decoded on the stack */
 
 /* Return 1 if the hook `name` is not set, 0 if it is, or -1 on error. */
 static int has_no(PyObject *hooks, PyObject *name)
@@ -36,6 +36,7 @@ int look(struct run *run)
     PyObject *lane = run->lane, *hub = run->hub, *connection = run->connection;
     forget(run);
     run->looked = true;
+    run->closed = FOR_HOOK;
     if (AT(lane, FastPath, config) != AT(hub, Hub, config) && done(CALL(refresh, lane)) < 0)
         return -1;
     int open = has_no(AT(hub, Hub, hooks), shapes.before_message);
@@ -44,9 +45,11 @@ int look(struct run *run)
     if (open <= 0)
         return open;
     PyObject *session = AT(connection, Connection, session), *on_sent = AT(hub, Hub, on_sent);
-    if (count_of(AT(connection, Connection, state)) != OPEN || AT(connection, Connection, _pace) != Py_None ||
-        AT(hub, Hub, on_accepted) != Py_None || AT(hub, Hub, on_delivered) != Py_None ||
-        !is_exactly(on_sent, &PyTuple_Type) || PyTuple_GET_SIZE(on_sent) || !IS(AT(hub, Hub, metrics), Metrics) ||
+    if (AT(hub, Hub, on_accepted) != Py_None || AT(hub, Hub, on_delivered) != Py_None ||
+        !is_exactly(on_sent, &PyTuple_Type) || PyTuple_GET_SIZE(on_sent))
+        return 0;
+    run->closed = FOR_STATE;
+    if (count_of(AT(connection, Connection, state)) != OPEN || !IS(AT(hub, Hub, metrics), Metrics) ||
         !IS(session, Session) || AT(session, Session, ended) != Py_False || AT(session, Session, moving) != Py_None ||
         !IS(AT(session, Session, realm), Realm) || !IS(AT(session, Session, identity), Identity) ||
         !IS(AT(session, Session, sender), Sender))
@@ -60,6 +63,7 @@ int look(struct run *run)
     run->asked_bytes_max = count_of(AT(lane, FastPath, asked_bytes_max));
     run->kept_bytes_max = count_of(AT(lane, FastPath, kept_bytes_max));
     run->report_bytes = count_of(AT(lane, FastPath, report_bytes));
+    run->forwarded_bytes_max = count_of(AT(lane, FastPath, forwarded_bytes_max));
     run->session = Py_NewRef(session);
     return 0;
 }
@@ -67,18 +71,17 @@ int look(struct run *run)
 /* Set `run->route` to the CachedRoute for the kind and name of `frame`. */
 enum outcome find_route(struct run *run, const struct frame *frame)
 {
-    if (run->route != NULL && run->routed.kind == frame->kind && run->routed.name_bytes == frame->name_bytes &&
-        memcmp(run->routed.name, frame->name, frame->name_bytes) == 0)
+    if (run->route != NULL && run->routed.kind == frame->kind && is_same(run->routed.name, frame->name))
         return TAKEN;
     Py_CLEAR(run->route);
     PyObject *routes = AT(run->lane, FastPath, routes);
     if (!IS_DICT(routes))
         return LEFT;
-    PyObject *key = PyBytes_FromStringAndSize(NULL, 1 + (Py_ssize_t)frame->name_bytes);
+    PyObject *key = PyBytes_FromStringAndSize(NULL, 1 + (Py_ssize_t)frame->name.size);
     if (key == NULL)
         return FAILED;
     PyBytes_AS_STRING(key)[0] = (char)frame->kind;
-    memcpy(PyBytes_AS_STRING(key) + 1, frame->name, frame->name_bytes);
+    write_span((unsigned char *)PyBytes_AS_STRING(key) + 1, frame->name);
     PyObject *route = Py_XNewRef(PyDict_GetItemWithError(routes, key));
     if (route == NULL && !PyErr_Occurred())
         route = CALL(learn, run->lane, key);
@@ -87,7 +90,7 @@ enum outcome find_route(struct run *run, const struct frame *frame)
         return FAILED;
     if (!IS(route, CachedRoute) || AT(route, CachedRoute, plain) != Py_True || AT(route, CachedRoute, name) == NULL) {
         Py_DECREF(route);
-        return LEFT;
+        return leave(run, FOR_RULE);
     }
     run->route = route;
     run->routed = *frame;
@@ -110,75 +113,84 @@ enum outcome permitted(struct run *run, PyObject *user)
     return done(verdict) < 0 ? FAILED : allowed ? TAKEN : LEFT;
 }
 
-static enum outcome attempt(struct run *run, const struct frame *frame)
+static bool is_routed(unsigned kind)
 {
-    const unsigned kind = frame->kind;
-    if (frame->flags || (kind != PULL && kind != REPLY && kind != PUSH && kind != PUBLISH))
-        return LEFT;
-    if (kind == PUBLISH && AT(run->hub, Hub, remote_nodes) != Py_None)
-        return LEFT; /* it must be forwarded to other nodes */
-    if (!run->looked && look(run) < 0)
-        return FAILED;
-    if (run->session == NULL || (run->storing && kind != PUBLISH))
-        return LEFT;
-    if (run->batch.count && brings_report(run, frame))
-        return AGAIN; /* start a new batch with it, so that the acknowledgement is sent first */
-    return kind == PULL ? pull(run, frame) : kind == REPLY ? reply(run, frame) : publish_or_push(run, frame);
+    return kind == PULL || kind == REPLY || kind == PUSH || kind == PUBLISH;
 }
 
-/* Decode the frame of `size` bytes at `at` into a Message. Return NULL on error. */
-static PyObject *message_of(struct run *run, const struct frame *frame, const unsigned char *at, size_t size)
+/* Try to handle a frame on the fast path. The frame is a copy, because this fills in its fields. */
+static enum outcome attempt(struct run *run, struct frame frame)
+{
+    const unsigned kind = frame.kind;
+    if (frame.flags || !is_routed(kind))
+        return leave(run, FOR_OPTIONS);
+    if (kind == PUBLISH && AT(run->hub, Hub, remote_nodes) != Py_None)
+        return leave(run, FOR_CLUSTER); /* it must be forwarded to other nodes */
+    if (!run->looked && look(run) < 0)
+        return FAILED;
+    if (run->session == NULL)
+        return leave(run, run->closed);
+    if (!read_fields(&frame, run->forwarded_bytes_max))
+        return leave(run, FOR_OPTIONS);
+    if (!within_rate(run, &frame))
+        return leave(run, FOR_RATE);
+    run->reason = FOR_STATE;
+    if (run->storing && kind != PUBLISH)
+        return LEFT;
+    if (run->batch.count && brings_report(run, &frame))
+        return AGAIN; /* start a new batch with it, so that the acknowledgement is sent first */
+    return kind == PULL ? pull(run, &frame) : kind == REPLY ? reply(run, &frame) : publish_or_push(run, &frame);
+}
+
+/* Fill in the zeroed `frame` from the binary encoding. Return false if the header is malformed. */
+static bool read_binary(struct span whole, struct frame *frame)
+{
+    const unsigned char *at = whole.at;
+    if (whole.size < HEADER_BYTES)
+        return false;
+    const size_t name_bytes = at[8], field_bytes = (size_t)read_number(at + 10, 2);
+    const size_t head_bytes = HEADER_BYTES + name_bytes + field_bytes;
+    if (head_bytes > whole.size)
+        return false;
+    frame->kind = at[0];
+    frame->codec = at[1];
+    frame->flags = (unsigned)read_number(at + 2, 2);
+    frame->seq = (uint32_t)read_number(at + 4, 4);
+    frame->name = (struct span){at + HEADER_BYTES, name_bytes};
+    frame->fields = (struct span){at + HEADER_BYTES + name_bytes, field_bytes};
+    frame->body = (struct span){at + head_bytes, whole.size - head_bytes};
+    return true;
+}
+
+/* Return the Message for a frame without fields or critical flags, or NULL on error. */
+static PyObject *message_of(const struct frame *frame)
 {
     PyObject *message = NULL;
-    if (!frame->field_bytes && frame->flags <= 0xFF) {
-        PyObject *parts[] = {
-            PyLong_FromLong(frame->kind), NULL,
-            PyBytes_FromStringAndSize((const char *)frame->body, (Py_ssize_t)frame->body_bytes),
-            PyLong_FromLong(frame->codec), PyLong_FromLong(frame->flags), PyLong_FromUnsignedLong(frame->seq),
-        };
-        if (parts[0] && parts[2] && parts[3] && parts[4] && parts[5])
-            parts[1] = PyUnicode_DecodeUTF8((const char *)frame->name, (Py_ssize_t)frame->name_bytes, NULL);
-        if (parts[1] != NULL)
-            message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 6, NULL);
-        for (size_t each = 0; each < 6; each++)
-            Py_XDECREF(parts[each]);
-        return message;
-    }
-    PyObject *whole = PyBytes_FromStringAndSize((const char *)at, (Py_ssize_t)size);
-    if (whole != NULL)
-        message = CALL(decode, run->lane, whole);
-    Py_XDECREF(whole);
+    PyObject *parts[] = {
+        PyLong_FromLong(frame->kind), NULL, bytes_of(frame->body), PyLong_FromLong(frame->codec),
+        PyLong_FromLong(frame->flags), PyLong_FromUnsignedLong(frame->seq),
+    };
+    if (parts[0] && parts[2] && parts[3] && parts[4] && parts[5])
+        parts[1] = PyUnicode_DecodeUTF8((const char *)frame->name.at, (Py_ssize_t)frame->name.size, NULL);
+    if (parts[1] != NULL)
+        message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 6, NULL);
+    for (size_t each = 0; each < 6; each++)
+        Py_XDECREF(parts[each]);
     return message;
 }
 
-/* Handle the frame at `at` on the fast or slow path. Return LEFT if it is malformed or its peer has closed. */
-static enum outcome execute_frame(struct run *run, PyObject *peer, const unsigned char *at, size_t size)
+/* Return the Message that Python decodes from `whole`, or NULL on error. */
+static PyObject *decode(struct run *run, struct span whole, bool json)
 {
-    if (size < HEADER_BYTES)
-        return LEFT;
-    struct frame frame = {
-        .kind = at[0], .codec = at[1], .flags = (unsigned)read_number(at + 2, 2),
-        .seq = (uint32_t)read_number(at + 4, 4), .name = at + HEADER_BYTES, .name_bytes = at[8],
-        .field_bytes = (size_t)read_number(at + 10, 2),
-    };
-    if (HEADER_BYTES + frame.name_bytes + frame.field_bytes > size)
-        return LEFT;
-    frame.fields = frame.name + frame.name_bytes;
-    frame.body = frame.fields + frame.field_bytes;
-    frame.body_bytes = size - HEADER_BYTES - frame.name_bytes - frame.field_bytes;
-    for (;;) {
-        PyObject *ended = AT(peer, BufferedPeer, ended);
-        if (!is_exactly(ended, &PyUnicode_Type) || PyUnicode_GET_LENGTH(ended))
-            return LEFT;
-        const enum outcome outcome = attempt(run, &frame);
-        if (outcome == TAKEN || outcome == FAILED)
-            return outcome;
-        if (!run->batch.count)
-            break;
-        if (settle(run) < 0) /* the open batch may be what blocked the frame, so flush it and retry */
-            return FAILED;
-    }
-    PyObject *message = message_of(run, &frame, at, size);
+    PyObject *data = bytes_of(whole);
+    PyObject *message = data == NULL ? NULL : json ? CALL(decode_json, run->lane, data) : CALL(decode, run->lane, data);
+    Py_XDECREF(data);
+    return message;
+}
+
+/* Pass `message` to Connection.receive and release it. It is NULL if decoding has failed. */
+static enum outcome execute_in_python(struct run *run, PyObject *message)
+{
     if (message == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_UnicodeDecodeError) && !PyErr_ExceptionMatches((PyObject *)shapes.RelayError))
             return FAILED;
@@ -186,29 +198,56 @@ static enum outcome execute_frame(struct run *run, PyObject *peer, const unsigne
         return LEFT;
     }
     run->looked = false;
-    const int failed = done(CALL(receive, run->connection, message));
+    const bool routed = IS(message, Message) && is_routed((unsigned)count_of(AT(message, Message, kind)));
+    const bool failed = (routed && count_in_row(AT(run->lane, FastPath, paths), run->reason, 1) < 0) ||
+                        done(CALL(receive, run->connection, message)) < 0;
     Py_DECREF(message);
     return failed ? FAILED : TAKEN;
 }
 
-/* Handle the frames in `data`, and return the offset at which it stopped, or -1 on error. `scratch` is a buffer for
- * unmasking WebSocket frames, or NULL if the data is not masked. */
-static Py_ssize_t read_frames(struct run *run, PyObject *peer, const unsigned char *data, size_t end, size_t size_max,
-                              unsigned char *scratch)
+/* Handle the frame `whole` on the fast or slow path. `buffer` is for decoding JSON, and is NULL if the frame is binary.
+ * Return LEFT if the frame is malformed or its peer has closed. */
+static enum outcome execute_frame(struct run *run, PyObject *peer, struct span whole, unsigned char *buffer)
+{
+    struct frame frame = {0};
+    const bool parsed = buffer == NULL ? read_binary(whole, &frame) : read_json(whole, &frame, buffer);
+    for (;;) {
+        PyObject *ended = AT(peer, BufferedPeer, ended);
+        if (!is_exactly(ended, &PyUnicode_Type) || PyUnicode_GET_LENGTH(ended))
+            return LEFT;
+        const enum outcome outcome = parsed ? attempt(run, frame) : leave(run, FOR_OPTIONS);
+        if (outcome == TAKEN || outcome == FAILED)
+            return outcome;
+        if (!run->batch.count)
+            break;
+        if (settle(run) < 0) /* the open batch may be what blocked the frame, so flush it and retry */
+            return FAILED;
+    }
+    const bool simple = parsed && !frame.fields.size && frame.flags <= 0xFF;
+    return execute_in_python(run, simple ? message_of(&frame) : decode(run, whole, buffer != NULL));
+}
+
+/* Handle the frames in `data`, and return the offset at which it stopped, or -1 on error. `scratch` is NULL on a
+ * stream. For a WebSocket, it has space for `data` unmasked and, if that is `json`, as much again for decoding it. */
+static Py_ssize_t read_frames(struct run *run, PyObject *peer, struct span data, size_t size_max,
+                              unsigned char *scratch, bool json)
 {
     size_t at = 0;
-    while (end - at >= LENGTH_BYTES) {
+    while (data.size - at >= LENGTH_BYTES) {
+        const unsigned char *const head = data.at + at;
         size_t begin = LENGTH_BYTES, size = 0;
         if (scratch == NULL) {
-            size = (size_t)read_number(data + at, LENGTH_BYTES);
-            if (size > end - at - begin || size > size_max)
+            size = (size_t)read_number(head, LENGTH_BYTES);
+            if (size > data.size - at - begin || size > size_max)
                 break;
         } else {
-            if (data[at] != WHOLE_BINARY || !(begin = masked_payload(data + at, end - at, size_max, &size)))
+            if (*head != (json ? WHOLE_TEXT : WHOLE_BINARY) ||
+                !(begin = masked_payload(head, data.size - at, size_max, &size)))
                 break;
-            unmask(scratch + at + begin, data + at + begin, size, data + at + begin - MASK_BYTES);
+            unmask(scratch + at + begin, head + begin, size, head + begin - MASK_BYTES);
         }
-        const enum outcome outcome = execute_frame(run, peer, (scratch == NULL ? data : scratch) + at + begin, size);
+        const struct span whole = {scratch == NULL ? head + begin : scratch + at + begin, size};
+        const enum outcome outcome = execute_frame(run, peer, whole, json ? scratch + data.size + at : NULL);
         if (outcome == FAILED)
             return -1;
         if (outcome == LEFT)
@@ -226,20 +265,23 @@ PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count)
         PyErr_SetString(PyExc_TypeError, "run(FastPath, Connection of an BufferedPeer, bytes, int, bool)");
         return NULL;
     }
-    const size_t end = (size_t)PyBytes_GET_SIZE(args[2]);
+    const struct span data = span_of(args[2]);
+    const bool masked = args[4] == Py_True;
+    const bool json = masked && count_of(AT(AT(args[1], Connection, peer), BufferedPeer, encoding)) == WS_JSON;
+    const size_t needed = json ? 2 * data.size : data.size;
     unsigned char small[SCRATCH_BYTES], *scratch = NULL;
-    if (args[4] == Py_True && (scratch = end <= sizeof small ? small : PyMem_Malloc(end)) == NULL)
+    if (masked && (scratch = needed <= sizeof small ? small : PyMem_Malloc(needed)) == NULL)
         return PyErr_NoMemory();
-    struct run run; /* only partly initialized, because the entries take 3 KB */
+    struct run run; /* only partly initialized, because the entries take 4 KB */
     run.lane = args[0];
     run.connection = args[1];
     run.hub = Py_NewRef(AT(args[0], FastPath, hub));
     run.looked = false;
     run.session = run.route = run.bucket = run.batch.to = run.batch.route = NULL;
-    run.batch.count = run.batch.body_bytes = 0;
+    run.batch.count = 0;
+    empty(&run.batch);
     PyObject *peer = Py_NewRef(AT(args[1], Connection, peer));
-    const Py_ssize_t at = read_frames(&run, peer, (const unsigned char *)PyBytes_AS_STRING(args[2]), end,
-                                      (size_t)count_of(args[3]), scratch);
+    const Py_ssize_t at = read_frames(&run, peer, data, (size_t)count_of(args[3]), scratch, json);
     empty(&run.batch);
     forget(&run);
     Py_DECREF(peer);

@@ -1,6 +1,6 @@
 """The Python side of the C fast path: cached routing decisions, and callbacks for the cases that C does not handle.
 
-    read ─▶ extension.run ─┬─ call, reply, push to a user or publication, without flags, to binary receivers
+    read ─▶ extension.run ─┬─ call, reply, push to a user or publication, without flags, in relay's protocol
                            │     ─▶ the same tables and counters as in Python ─▶ one write per receiver
                            └─ anything else ─▶ Connection.receive
 
@@ -30,12 +30,15 @@ from relay.core.rpc.load_balancing import choose
 from relay.core.rpc.pending_calls import HandlerCall, RoutedCall
 from relay.core.sessions.connection import Connection
 from relay.core.sessions.outbox import BufferedPeer, Outbox, WriteThroughOutbox
+from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.session import EmptyResumeBuffer, Session
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
+from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds, names
 from relay.wire.binary import decode_frame
 from relay.wire.internode import USER, Target
 from relay.wire.message import Message, Sender
+from relay.wire.text import decode_json
 
 if TYPE_CHECKING:
     from relay.core.permissions import Action, Permissions
@@ -46,6 +49,11 @@ log = Logger(namespace="relay.core.lane.routes")
 COMPILED: Final = extension.prepare is not None
 ACTIONS: Final[dict[int, Action]] = {kinds.PULL: "call", kinds.PUSH: "push", kinds.PUBLISH: "publish"}
 NO_DEADLINE: Final = -1
+PATHS: Final = ("fast", "hook", "cluster", "rate", "options", "rule", "state")
+"""The indexes of ``FastPath.paths``: the fast path, and the reasons for leaving it.
+
+They match ``enum path`` in ``lane.h``, and ``docs/internals/fast-path.md`` explains them.
+"""
 _NOBODY: Final[dict[Session, None]] = {}
 _NO_FIELDS: Final = Message(kinds.PULL)
 
@@ -104,19 +112,24 @@ class FastPath:
 
     The methods defined before ``rest`` are called in the middle of routing a frame. They must not change any state that
     the C code has already read.
+
+    Attributes:
+        paths: The number of calls, replies, pushes and publications that the C code has seen, for each of ``PATHS``.
     """
 
     __slots__ = (
-        "_router", "asked_bytes_max", "calls_max", "config", "held", "hub", "kept_bytes_max", "report_bytes",
-        "routes", "storing",
+        "_router", "asked_bytes_max", "calls_max", "config", "forwarded_bytes_max", "held", "hub", "kept_bytes_max",
+        "paths", "report_bytes", "routes", "storing",
     )  # fmt: skip
 
     decode = staticmethod(decode_frame)
+    decode_json = staticmethod(decode_json)
 
     def __init__(self, hub: Hub, router: Router) -> None:
         self.hub = hub
         self.held = router.held
         self.storing = router.behind.lines
+        self.paths = [0] * len(PATHS)
         self._router = router
         self.refresh()
 
@@ -126,6 +139,7 @@ class FastPath:
         self.routes: dict[bytes, CachedRoute] = {}
         self.calls_max = config.limits.pending_pulls_max
         self.asked_bytes_max = config.limits.pending_bytes_max
+        self.forwarded_bytes_max = config.limits.metadata_bytes_max
         self.kept_bytes_max = config.timing.resume_bytes_max
         self.report_bytes = config.timing.resume_ack_bytes
 
@@ -226,6 +240,18 @@ class FastPath:
         return min(deadline_ms / 1000, limits.deadline_s_max)
 
 
+def count_paths(lane: FastPath | None, metrics: Metrics) -> dict[str, int]:
+    """Count the calls, replies, pushes and publications that clients have sent, by the path that they took.
+
+    The keys are ``PATHS``, ``protocol`` for messages in another protocol or on a transport that the C code does not
+    read, and ``uncompiled`` for all messages if there is no C code.
+    """
+    total = sum(metrics.frames_in[kind] for kind in (*ACTIONS, kinds.REPLY))
+    if lane is None:
+        return {"fast": 0, "uncompiled": total}
+    return dict(zip(PATHS, lane.paths, strict=True)) | {"protocol": max(0, total - sum(lane.paths))}
+
+
 def lane_of(hub: Hub, router: Router) -> FastPath | None:
     """Create a node's ``FastPath``, or return None if the C extension is not available."""
     return FastPath(hub, router) if COMPILED else None
@@ -235,8 +261,8 @@ if extension.prepare is not None:
     extension.prepare({
         each.__name__: each
         for each in (
-            FastPath, CachedRoute, Connection, Session, Identity, Hub, Metrics, Realm, Procedure, Registration,
-            RoutedCall,
-            BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender, EmptyResumeBuffer, errors.RelayError,
+            FastPath, CachedRoute, Connection, ConnectionRateLimiter, TokenBucket, Session, Identity, Hub, Metrics,
+            Realm, Procedure, Registration, RoutedCall, BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender,
+            EmptyResumeBuffer, errors.RelayError,
         )
     })  # fmt: skip

@@ -41,15 +41,22 @@ class ConnectionRateLimiter:
         self._delay_s_max = limits.rate_delay_s_max
 
     def keeps(self, message: Message) -> bool:
-        """Charge a message against the rate limit, pausing the connection if it is over.
+        """Charge a message against the rate limit. The result is that of ``charge``."""
+        return self.charge(1, len(message.body) + len(message.name))
+
+    def charge(self, frames: int, size: int) -> bool:
+        """Charge frames against the rate limit, pausing the connection if it is over.
+
+        Args:
+            size: The total length of their bodies and names.
 
         Returns:
             False if the pause would exceed ``rate_delay_s_max``.
         """
         now = self._wheel.clock.seconds()
-        wait_s = self._frames.take(1, now) if self._frames is not None else 0.0
+        wait_s = self._frames.take(frames, now) if self._frames is not None else 0.0
         if self._bytes is not None:
-            wait_s = max(wait_s, self._bytes.take(len(message.body) + len(message.name) + HEAD_BYTES, now))
+            wait_s = max(wait_s, self._bytes.take(size + frames * HEAD_BYTES, now))
         if wait_s > self._delay_s_max:
             return False
         if wait_s > 0:

@@ -22,7 +22,6 @@ from relay.config.auth import Permit
 from relay.core.fastpath import extension
 from relay.test.support.models.fastpath_twins import ANYTHING, FORMS, Client, Side, Twins
 from relay.wire import kinds
-from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 USERS = ("ann", "bob", "doomed", "")
@@ -31,6 +30,13 @@ PROCEDURES = (*("add", "many") * 6, "far.x", "nobody", "$own")
 HANDLERS = ("echo", "echo", "large", "upper", "tagged", "refuses", "who", "later", "parts", "tells", "closes")
 NARROW = Permit(publish=("room",), subscribe=("**",), push=("ann", "{user}"), call=("add", "own.echo"), bind=("**",))
 SIZES = (0, 1, 20, 20, 20, 100, 113, 114, 300, 2100)
+BODIES = (
+    b'{"a": [1, -0.5e+3, true, null], "b": {"c": "\\u00e9\\ud83d\\ude00\\n"}}', '"grüße 😀"'.encode(), b" 1", b"[1,]",
+    b'"\\ud83d"', b"[" * 40 + b"]" * 40, b'say "hi"\n\x01\\\x7f', b"\xed\xa0\x80",
+)  # fmt: skip
+METADATA = (
+    {"a": "b"}, {"a": "b"}, {"é\n": '"😀"', "b": ""}, {}, {"relay.x": "y"}, {"wamp.disclose": "admin"}, {"a": "b" * 90},
+)  # fmt: skip
 CLIENTS = 7
 MUTATED = 0.01
 """The part of a walk's frames that has bytes changed: many of them end their connection."""
@@ -41,7 +47,8 @@ def configuration(rng: random.Random) -> Config:
     return Config(
         limits=Limits(
             pending_pulls_max=rng.choice((5, 1000, 1000, 1000)), pending_bytes_max=rng.choice((2500, 1 << 20, 1 << 20)),
-            frame_bytes_max=100_000,
+            frame_bytes_max=100_000, metadata_bytes_max=rng.choice((100, 4096)),
+            frames_per_s_max=rng.choice((0, 0, 100, 10_000)), bytes_per_s_max=rng.choice((0, 0, 20_000, 1 << 30)),
         ),
         timing=Timing(resume_bytes_max=rng.choice((9000, *[1 << 20] * 3)), resume_ack_bytes=rng.choice((1500, 9000))),
         slow=Slow(queue_bytes_max=rng.choice((100_000, 1 << 20))),
@@ -63,7 +70,8 @@ class Walk:
         rng = self.rng
         permit = NARROW if rng.random() < 0.15 else ANYTHING
         self.twins.both(lambda side: setattr(side.core, "permit", permit))
-        client = self.twins.client(rng.choice(("tcp", "ws", *FORMS)), rng.choice(USERS), rng.random() < 0.7, was)
+        form = rng.choice(("tcp", "ws", "browser", "browser", *FORMS))
+        client = self.twins.client(form, rng.choice(USERS), rng.random() < 0.7, was)
         offer = Message(kinds.REGISTER, "many", b'{"policy":"round_robin"}', kinds.JSON)
         offer = offer if rng.random() < 0.5 else Message(kinds.REGISTER, "add")
         client.send(offer, *(self.interest() for _ in range(4)))
@@ -95,9 +103,10 @@ class Walk:
         if rng.random() >= MUTATED:
             return client.written(message)
         outside = rng.random() < 0.05
-        data = bytearray(client.written(message) if outside else encode_frame(message))
-        at = rng.randrange(min(len(data), 8 if outside else 12 + len(message.name) + 8 * bool(message.fields)))
-        data[at] = rng.choice((0, 1, 255, data[at] ^ 1 << rng.randrange(8), rng.randrange(256)))
+        data = bytearray(client.written(message) if outside else client.encoded(message))
+        head = 150 if client.form == "browser" else 12 + len(message.name) + 16 * bool(message.fields)
+        at = rng.randrange(min(len(data), 8 if outside else head))
+        data[at] = rng.choice((0, 1, 255, data[at] ^ 1 << rng.randrange(8), rng.randrange(256), *b' ",\\'))
         if rng.random() < 0.02:
             del data[rng.randrange(len(data)) :]
         return bytes(data) if outside else client.framed(bytes(data))
@@ -127,18 +136,22 @@ class Walk:
         """One like ``first``, with a body, and seldom with something that the lane does not take."""
         rng = self.rng
         message = msgspec.structs.replace(first, body=b"1" * rng.choice(SIZES), codec=rng.randrange(3))
-        if first.kind == kinds.PULL or (first.kind != kinds.REPLY and rng.random() < 0.1):
+        if first.kind == kinds.PULL or (first.kind != kinds.REPLY and rng.random() < 0.3):
             self.seq += rng.random() < 0.98
             message.seq = self.seq
         odd = rng.random()
         if odd < 0.02:
             message.flags = rng.choice((kinds.MORE, kinds.NO_ECHO, kinds.LATEST, kinds.RETAINED))
         elif odd < 0.04:
-            message.fields = {**(first.fields or {}), kinds.METADATA: {"a": "b"}}
+            message.fields = {kinds.METADATA: rng.choice(METADATA), **(first.fields or {})}
         elif odd < 0.06:
             message.body = b"\xff"  # no text and no JSON: some receivers have no form for it
         elif odd < 0.062:
             message.body = b"1" * 66_000
+        elif odd < 0.15:
+            message.fields = {**(first.fields or {}), kinds.METADATA: rng.choice(METADATA)}
+        elif odd < 0.25:
+            message.body = rng.choice(BODIES)
         return message
 
     def interest(self) -> Message:
@@ -200,7 +213,7 @@ def mutate(seed: int, reads: int = 10_000) -> int:
         answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.pending, 4)]
         frames = [_changed(client, each, rng) for each in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
         while frames and not connection.peer.ended:
-            at = extension.run(side.core.gate.lane, connection, b"".join(frames), 100_000, client.form == "ws")
+            at = extension.run(side.core.gate.lane, connection, b"".join(frames), 100_000, client.masks)
             taken = 1 + bisect.bisect_right(list(itertools.accumulate(map(len, frames))), at)
             seen += min(taken, len(frames))
             del frames[:taken]
@@ -216,7 +229,7 @@ def _changed(client: Client, message: Message, rng: random.Random) -> bytes:
     """Its frame, with another byte in or near its header, or in what the transport has put before it."""
     frame = bytearray(client.written(message))
     chance = rng.getrandbits(32)
-    frame[(chance >> 8) % min(len(frame), 40)] ^= chance & 0xFF or 1
+    frame[(chance >> 8) % min(len(frame), 150 if client.form == "browser" else 40)] ^= chance & 0xFF or 1
     return bytes(frame[: (chance >> 16) % len(frame) + 1] if chance >> 26 == 0 else frame)
 
 

@@ -22,6 +22,7 @@ from relay.core import hub
 from relay.core.realm import Registration
 from relay.core.rpc.pending_calls import PendingCall
 from relay.core.sessions import session
+from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.errors import ApplicationError
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.listener_context import ListenerContext
@@ -32,10 +33,13 @@ from relay.test.support.fixtures.listener import CLIENT, MASK, request_head
 from relay.wire import binary, kinds, websocket
 from relay.wire.binary import BinaryDecoder, decode_frame, encode_frame
 from relay.wire.message import Message, Sender
-from relay.wire.text import LineDecoder, encode_line
+from relay.wire.text import LineDecoder, decode_json, encode_json, encode_line
 
-FORMS = ("tcp", "joined", "ws", "json")
-"""The client transports. ``joined`` is TCP on a reactor that coalesces writes."""
+FORMS = ("tcp", "joined", "ws", "browser", "json")
+"""The client transports.
+
+``joined`` is TCP on a reactor that coalesces writes, ``browser`` is JSON over WebSocket, and ``json`` is JSON over TCP.
+"""
 ANYTHING = msgspec.structs.replace(EVERYTHING, bind=("**",))
 RULES = (
     ChannelRule(pattern="quiet", echo=False),
@@ -157,7 +161,9 @@ class Side:
         transport.protocol = protocol
         protocol.makeConnection(transport)
         self.transports.append(transport)
-        if form != "json":
+        if form == "browser":
+            transport.feed(request_head(subprotocol=kinds.SUBPROTOCOL_JSON))
+        elif form != "json":
             transport.feed(request_head() if form == "ws" else kinds.PREFACE)
         transport.take()
 
@@ -168,6 +174,7 @@ class Side:
             "metrics": _slots(core.hub.metrics),
             "sessions": {name: _slots(each) for name, each in core.hub.sessions.items()},
             "heard": [each.heard for each in core.gate.connections],
+            "tokens": [_tokens(each._pace) for each in core.gate.connections],
             "wheel": {
                 slot: sorted(
                     (each.caller.id, each.seq) for each in bucket if isinstance(each, PendingCall) and each.caller
@@ -179,6 +186,11 @@ class Side:
             "reading": [each.producerState for each in self.transports],
             "ends": [each.ended for each in self.transports],
         }
+
+
+def _tokens(limiter: ConnectionRateLimiter | None) -> list[float]:
+    buckets = () if limiter is None else (limiter._frames, limiter._bytes)
+    return [round(each._tokens, 3) for each in buckets if each is not None]
 
 
 @functools.cache
@@ -213,6 +225,7 @@ class Client:
     def __init__(self, twins: Twins, form: str, number: int) -> None:
         self.twins = twins
         self.form = form
+        self.masks = form in ("ws", "browser")
         self.number = number
         self.got: list[Message] = []
         self.received = 0
@@ -220,16 +233,20 @@ class Client:
         self._decoder = LineDecoder(1 << 24) if form == "json" else BinaryDecoder(1 << 24)
 
     def framed(self, frame: bytes) -> bytes:
-        """Wrap a binary frame for this client's transport."""
-        if self.form == "ws":
-            return websocket.client_frame(websocket.BINARY, frame, MASK)
+        """Wrap an encoded message for this client's transport."""
+        if self.masks:
+            return websocket.client_frame(websocket.BINARY if self.form == "ws" else websocket.TEXT, frame, MASK)
         return len(frame).to_bytes(4) + frame
+
+    def encoded(self, message: Message) -> bytes:
+        """Encode a message for ``framed``."""
+        return encode_json(message) if self.form == "browser" else encode_frame(message)
 
     def written(self, *messages: Message) -> bytes:
         """Encode messages as this client would send them."""
         if self.form == "json":
             return b"".join(map(encode_line, messages))
-        return b"".join(self.framed(encode_frame(each)) for each in messages)
+        return b"".join(self.framed(self.encoded(each)) for each in messages)
 
     def feed(self, data: bytes, step: int = 0) -> None:
         """Send bytes to both nodes."""
@@ -251,6 +268,8 @@ class Client:
         """Decode data that both nodes have sent."""
         if self.form == "ws":
             found = [decode_frame(payload) for opcode, payload in frames_of(data) if opcode == websocket.BINARY]
+        elif self.form == "browser":
+            found = [decode_json(payload) for opcode, payload in frames_of(data) if opcode == websocket.TEXT]
         else:
             found = self._decoder.receive(data)
         for message in found:

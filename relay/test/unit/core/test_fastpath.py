@@ -256,8 +256,8 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.configured(limits=Limits(pending_pulls_max=1)), {"pull", "handler"})
 
     def test_each_frame_counts_against_rate_limits(self) -> None:
-        """Each frame is counted against them."""
-        self.assertEqual(self.configured(limits=Limits(frames_per_s_max=1000)), ALL)
+        """A limit that is set later applies: the first of the four frames uses up its burst."""
+        self.assertEqual(self.configured(limits=Limits(frames_per_s_max=1, rate_burst_s=1)), ALL - {"pull"})
 
     def test_room_for_a_resume(self) -> None:
         """Where old frames have to make room, Python finds them."""
@@ -445,14 +445,16 @@ class SafetyTests(LaneCase):
 
     def test_no_leak(self) -> None:
         """Neither memory nor references."""
-        self.meet(alone=True)
-        members = [self.bob, *(self.twins.client(form) for form in ("tcp", "json", "json", "json"))]
+        self.meet(alone=True, config=Config(limits=Limits(frames_per_s_max=10**6, bytes_per_s_max=10**9)))
+        members = [self.bob, *(self.twins.client(form) for form in ("tcp", "browser", "json", "json"))]
         for each in members:
             each.send(asking(kinds.SUBSCRIBE, "room"), asking(kinds.REGISTER, "many", policy="round_robin"))
 
         def round_() -> None:
             names = ("add", "add", "many", "many", "own.echo", "own.upper", "own.refuses", "a..b")
             told = (PUSH, PUBLISH, PUBLISH, msgspec.structs.replace(PUBLISH, seq=1000))
+            tagged = Message(kinds.PUBLISH, "room", b"[1]", kinds.JSON, 0, 1001, {kinds.METADATA: {"key": "value"}})
+            members[2].send(tagged, PUBLISH)
             self.ann.send(*(self.pull(name, b"a" * 300, deadline_ms=5000) for name in names), *told)
             for each in (*members, self.ann):
                 each.send(*self.answers(each), Message(kinds.PONG, fields={kinds.RECEIVED: each.received}))

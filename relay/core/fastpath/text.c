@@ -1,0 +1,189 @@
+/* Checks UTF-8 and the syntax of JSON. It accepts only what Python accepts, but not everything that Python does.
+ *
+ * A function named `skip_…` returns the position after the piece that starts at `at`, or NULL if there is none. */
+
+#include "lane.h"
+
+#define NESTING_MAX 32
+#define ONES 0x0101010101010101u
+#define HIGH_BITS 0x8080808080808080u
+
+typedef const unsigned char *cursor;
+
+/* Skip a character of two to four bytes (RFC 3629 section 4). */
+static cursor skip_character(cursor at, cursor end)
+{
+    const unsigned first = *at;
+    const ptrdiff_t size = first < 0xE0 ? 2 : first < 0xF0 ? 3 : 4;
+    if (first < 0xC2 || first > 0xF4 || end - at < size)
+        return NULL;
+    const unsigned lowest = first == 0xE0 ? 0xA0 : first == 0xF0 ? 0x90 : 0x80;
+    const unsigned highest = first == 0xED ? 0x9F : first == 0xF4 ? 0x8F : 0xBF;
+    if (at[1] < lowest || at[1] > highest)
+        return NULL;
+    for (ptrdiff_t each = 2; each < size; each++)
+        if ((at[each] & 0xC0) != 0x80)
+            return NULL;
+    return at + size;
+}
+
+bool is_utf8(struct span text)
+{
+    cursor at = text.at, end = at + text.size;
+    while (at != NULL && at < end)
+        at = *at < 0x80 ? at + 1 : skip_character(at, end);
+    return at != NULL;
+}
+
+size_t characters(struct span text)
+{
+    size_t count = 0;
+    for (size_t each = 0; each < text.size; each++)
+        count += (text.at[each] & 0xC0) != 0x80;
+    return count;
+}
+
+/* Skip the characters that stand for themselves in a JSON string, if any. Return NULL if they are not UTF-8. */
+cursor skip_unescaped(cursor at, cursor end)
+{
+    for (;;) {
+        for (uint64_t word; end - at >= 8; at += 8) { /* eight ASCII characters at a time */
+            memcpy(&word, at, 8);
+            const uint64_t control = word - 0x20 * ONES, quote = (word ^ '"' * ONES) - ONES;
+            if ((word | control | quote | ((word ^ '\\' * ONES) - ONES)) & HIGH_BITS)
+                break;
+        }
+        while (at < end && *at >= 0x20 && *at < 0x80 && *at != '"' && *at != '\\')
+            at++;
+        if (at == end || *at < 0x80)
+            return at;
+        if ((at = skip_character(at, end)) == NULL)
+            return NULL;
+    }
+}
+
+/* Return the value of the escape `\uXXXX` at `at`, or -1. */
+static int32_t code_unit(cursor at, cursor end)
+{
+    if (end - at < 6 || at[0] != '\\' || at[1] != 'u')
+        return -1;
+    int32_t value = 0;
+    for (int each = 2; each < 6; each++) {
+        const int letter = at[each] | 0x20;
+        if (at[each] >= '0' && at[each] <= '9')
+            value = value << 4 | (at[each] - '0');
+        else if (letter >= 'a' && letter <= 'f')
+            value = value << 4 | (letter - 'a' + 10);
+        else
+            return -1;
+    }
+    return value;
+}
+
+/* Skip an escape, and set `*code` to its character. Half of a surrogate pair is not accepted. */
+cursor skip_escape(cursor at, cursor end, uint32_t *code)
+{
+    static const char letters[] = "\"\\/bfnrt", meanings[] = "\"\\/\b\f\n\r\t";
+    if (end - at < 2 || *at != '\\')
+        return NULL;
+    const char *letter = memchr(letters, at[1], sizeof letters - 1);
+    if (letter != NULL) {
+        *code = (uint32_t)meanings[letter - letters];
+        return at + 2;
+    }
+    const int32_t high = code_unit(at, end);
+    *code = (uint32_t)high;
+    if (high < 0xD800 || high > 0xDFFF)
+        return high < 0 ? NULL : at + 6;
+    const int32_t low = code_unit(at + 6, end);
+    if (high > 0xDBFF || low < 0xDC00 || low > 0xDFFF)
+        return NULL;
+    *code = 0x10000 + ((uint32_t)(high - 0xD800) << 10 | (uint32_t)(low - 0xDC00));
+    return at + 12;
+}
+
+static cursor skip_string(cursor at, cursor end)
+{
+    uint32_t code;
+    if (at == end || *at++ != '"')
+        return NULL;
+    while (at != NULL && (at = skip_unescaped(at, end)) != NULL && at < end) {
+        if (*at == '"')
+            return at + 1;
+        at = skip_escape(at, end, &code);
+    }
+    return NULL;
+}
+
+static cursor skip_digits(cursor at, cursor end)
+{
+    const cursor begin = at;
+    while (at < end && *at >= '0' && *at <= '9')
+        at++;
+    return at == begin ? NULL : at;
+}
+
+static cursor skip_number(cursor at, cursor end)
+{
+    at += *at == '-';
+    at = at < end && *at == '0' ? at + 1 : skip_digits(at, end);
+    if (at != NULL && at < end && *at == '.')
+        at = skip_digits(at + 1, end);
+    if (at != NULL && at < end && (*at == 'e' || *at == 'E')) {
+        at++;
+        at = skip_digits(at + (at < end && (*at == '+' || *at == '-')), end);
+    }
+    return at;
+}
+
+static cursor skip_nested(cursor at, cursor end, int depth);
+
+static cursor skip_container(cursor at, cursor end, int depth)
+{
+    const unsigned char closing = *at == '{' ? '}' : ']';
+    at = skip_space(at + 1, end);
+    if (depth == NESTING_MAX || at == end)
+        return NULL;
+    if (*at == closing)
+        return at + 1;
+    for (;;) {
+        if (closing == '}' && (at = skip_sign(skip_string(at, end), end, ':')) == NULL)
+            return NULL;
+        if ((at = skip_nested(at, end, depth + 1)) == NULL || (at = skip_space(at, end)) == end)
+            return NULL;
+        if (*at != ',')
+            return *at == closing ? at + 1 : NULL;
+        at = skip_space(at + 1, end);
+    }
+}
+
+static cursor skip_word(cursor at, cursor end, const char *word)
+{
+    return (size_t)(end - at) >= strlen(word) && memcmp(at, word, strlen(word)) == 0 ? at + strlen(word) : NULL;
+}
+
+static cursor skip_nested(cursor at, cursor end, int depth)
+{
+    switch (at == end ? 0 : *at) {
+    case 0:
+        return NULL;
+    case '"':
+        return skip_string(at, end);
+    case '{':
+    case '[':
+        return skip_container(at, end, depth);
+    case 't':
+        return skip_word(at, end, "true");
+    case 'f':
+        return skip_word(at, end, "false");
+    case 'n':
+        return skip_word(at, end, "null");
+    default:
+        return skip_number(at, end);
+    }
+}
+
+cursor skip_value(cursor at, cursor end)
+{
+    return skip_nested(at, end, 0);
+}
