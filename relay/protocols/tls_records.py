@@ -35,7 +35,10 @@ def has_handles() -> bool:
     return _ffi is not None and functions and all(hasattr(connection, name) for name in _HANDLES)
 
 
-class FastTlsProtocol(TLSMemoryBIOProtocol):
+_Base: Any = TLSMemoryBIOProtocol  # its methods have no type annotations
+
+
+class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
     """Twisted's TLS protocol, with a direct path to OpenSSL for application data."""
 
     _handles: tuple[Any, Any, Any] | None = None
@@ -85,7 +88,7 @@ class FastTlsProtocol(TLSMemoryBIOProtocol):
             while size == _BUFFER_BYTES and (size := _lib.BIO_read(outgoing, _buffer, _BUFFER_BYTES)) > 0:
                 self.transport.write(_view[:size])
 
-    def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # the reason is always given
+    def connectionLost(self, reason: Failure) -> None:
         """Release OpenSSL's objects now, rather than in a later garbage collection."""
         self._handles = None
         super().connectionLost(reason)
