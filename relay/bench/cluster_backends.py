@@ -66,7 +66,7 @@ def table(figures: dict[str, Any]) -> Iterator[str]:
     for line in lines:
         yield "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
     for engine in figures["missing"]:
-        yield f"{engine}: left out; it needs {ENGINES[engine]}, and for Redis relay-messaging[redis]"
+        yield f"{engine}: left out; it needs {ENGINES[engine]}, and for Redis the redis extra"
     yield "ok: nothing was lost" if figures["ok"] else "NOT ok"
 
 

@@ -12,7 +12,7 @@ from relay.config.types import Count, Name, Positive, PositiveSeconds, Section, 
 class Tracing(Section, frozen=True, kw_only=True):
     """Exports message spans to an OpenTelemetry collector, using OTLP over HTTP (docs/deployment/monitoring.md#traces).
 
-    Requires the `otel` extra: `pip install 'relay-messaging[otel]'`.
+    Requires the `otel` extra (docs/getting-started/installation.md#extras).
     """
 
     url: Annotated[

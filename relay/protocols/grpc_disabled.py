@@ -13,7 +13,7 @@ from relay.protocols.listener_context import PendingConnection, SetupProtocol
 
 NEEDS_TLS: Final = "this port needs TLS"
 NO_GRPC: Final = "this port does not speak gRPC: add grpc to the protocols of its listener"
-NOT_INSTALLED: Final = ", and install relay-messaging[grpc] on the node"
+NOT_INSTALLED: Final = ", and install relay's grpc extra on the node"
 
 PREFACE_BYTES: Final = 24
 READ_BYTES_MAX: Final = 65_536

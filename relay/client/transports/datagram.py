@@ -12,6 +12,7 @@ from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Transport
 from relay.errors import ConfigError
+from relay.util.extras import install_hint
 
 if TYPE_CHECKING:
     from relay.client.transports.adapter import TransportAdapter
@@ -81,7 +82,7 @@ def maker(address: Address, options: ClientOptions, runtime: Runtime, adapter: T
         try:
             from relay.client.transports.quic import QuicConnection
         except ImportError as error:
-            raise ConfigError(f"quic: needs aioquic: pip install 'relay-messaging[quic]' ({error})") from None
+            raise ConfigError(f"quic: needs aioquic ({error}); {install_hint('quic')}") from None
 
         return lambda send, shut: QuicConnection(address, options.tls, runtime, adapter, send, shut)
     from relay.client.transports.udp import UdpConnection

@@ -16,6 +16,7 @@ from relay.config.addresses import host_and_port
 from relay.config.bridges import Broker, Route, Sink, Source
 from relay.config.webhooks import OCCURRENCES
 from relay.errors import RelayError
+from relay.util.extras import install_hint
 from relay.wire.names import check_name, check_pattern, refuse_own
 
 ONLY: Final = {
@@ -49,7 +50,7 @@ def problems(config: Config) -> Iterator[str]:
 def _broker(path: str, broker: Broker) -> Iterator[str]:
     kind = KINDS[broker.kind]
     if find_spec(kind.needs) is None:
-        yield f"{path}: the client for {broker.kind} is not installed: pip install 'relay-messaging[{kind.extra}]'"
+        yield f"{path}: the client for {broker.kind} is not installed; {install_hint(kind.extra)}"
     elif broker.kind == "kafka" and broker.options:
         from relay.bridges.brokers.kafka import wrong_options
 

@@ -17,6 +17,7 @@ from relay.config.mesh import MULTICAST, Mesh
 from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
 from relay.errors import BadName, ConfigError
 from relay.node.endpoints import endpoint
+from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
 SECRET_BYTES_MIN: Final = 16
@@ -147,7 +148,7 @@ def check_registry(config: Config) -> Iterator[str]:
         elif not _URL.fullmatch(server):
             yield f"registry.servers[{index}]: expected a URL such as http://10.0.0.5:2379, without a password"
     if registry.kind == "zookeeper" and find_spec("kazoo") is None:
-        yield "registry: kazoo is not installed: pip install 'relay-messaging[zookeeper]'"
+        yield f"registry: kazoo is not installed; {install_hint('zookeeper')}"
     if registry.username and not registry.password:
         yield "registry.password: registry.username needs a password"
     if isinstance(registry.token, str) and not re.fullmatch(r"[!-~]*", registry.token):
@@ -165,7 +166,7 @@ def _services(registry: Registry) -> Iterator[str]:
     for index, service in enumerate(registry.services):
         key = f"registry.services[{index}]"
         if service.protocol == "grpc" and find_spec("h2") is None:
-            yield f"{key}.protocol: h2 is not installed: pip install 'relay-messaging[grpc]'"
+            yield f"{key}.protocol: h2 is not installed; {install_hint('grpc')}"
         for number, procedure in enumerate(service.procedures):
             try:
                 check_name(procedure.name)

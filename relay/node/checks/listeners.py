@@ -33,6 +33,7 @@ from relay.node.endpoints import endpoint
 from relay.protocols.kcp.endpoint import cipher_for, options_of
 from relay.protocols.quic.endpoint import check_package
 from relay.protocols.tls import context_of
+from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
 OWN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
@@ -154,7 +155,7 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
     if listener.websocket != WebSocket() and "websocket" not in listener.protocols:
         yield f"{path}.websocket: has no effect without websocket in {path}.protocols"
     if GRPC in listener.protocols and not GRPC_INSTALLED:
-        yield f"{path}.protocols: grpc needs h2 and protobuf: pip install 'relay-messaging[grpc]'"
+        yield f"{path}.protocols: grpc needs h2 and protobuf; {install_hint('grpc')}"
     if listener.grpc != Grpc() and GRPC not in listener.protocols:
         yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
     if listener.http != Http() and not {"http", ADMIN, PROXY} & set(listener.protocols):

@@ -10,6 +10,7 @@ from twisted.internet.endpoints import clientFromString
 
 from relay.config import Config
 from relay.config.addresses import host_and_port
+from relay.util.extras import install_hint
 
 
 def check_redis(config: Config) -> Iterator[str]:
@@ -27,7 +28,7 @@ def check_redis(config: Config) -> Iterator[str]:
             "remove this section or set redis.users"
         )
     if find_spec("txredisapi") is None or find_spec("hiredis") is None:
-        yield "redis: txredisapi and hiredis are not installed: pip install 'relay-messaging[redis]'"
+        yield f"redis: txredisapi and hiredis are not installed; {install_hint('redis')}"
     if redis.username and not redis.password:
         yield "redis.password: redis.username needs a password"
     try:

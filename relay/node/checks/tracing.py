@@ -7,6 +7,7 @@ from importlib.util import find_spec
 
 from relay.config import Config
 from relay.node.checks.common import HTTP_URL, bad_url
+from relay.util.extras import install_hint
 
 
 def check_tracing(config: Config) -> Iterator[str]:
@@ -17,4 +18,4 @@ def check_tracing(config: Config) -> Iterator[str]:
     if not HTTP_URL.fullmatch(tracing.url):
         yield f"tracing.url: {bad_url(tracing.url)}"
     if find_spec("opentelemetry") is None or find_spec("opentelemetry.exporter.otlp.proto.http") is None:
-        yield "tracing: the OpenTelemetry SDK is not installed: pip install 'relay-messaging[otel]'"
+        yield f"tracing: the OpenTelemetry SDK is not installed; {install_hint('otel')}"

@@ -1,6 +1,6 @@
 """Creates the port for a listener with ``transport: quic``, and sets up its certificates and TLS key log.
 
-aioquic is optional (``pip install relay-messaging[quic]``), so it is imported only when a listener uses QUIC.
+aioquic is optional (the ``quic`` extra), so it is imported only when a listener uses QUIC.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from relay.protocols.datagram.endpoint import DatagramEndpoint
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.tls import TlsContexts, context_of
+from relay.util.extras import install_hint
 
 if TYPE_CHECKING:
     from aioquic.quic.configuration import QuicConfiguration
@@ -38,7 +39,7 @@ def check_package() -> None:
     try:
         import relay.wire.quic_connection  # noqa: F401 - Imported only to see whether that works.
     except ImportError as error:
-        raise ConfigError(f"transport quic needs aioquic: pip install 'relay-messaging[quic]' ({error})") from None
+        raise ConfigError(f"transport quic needs aioquic ({error}); {install_hint('quic')}") from None
 
 
 def certificate_of(options: config.Tls) -> QuicConfiguration:

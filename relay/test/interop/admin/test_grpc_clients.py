@@ -422,11 +422,11 @@ class WithoutTests(SynchronousTestCase):
             error = self.assertRaises(
                 grpc.RpcError, services.RelayStub(channel).Publish, messages.Publish(channel="a"), timeout=WAIT_S
             )
-            self.assertIn("install relay-messaging[grpc]", error.details())
+            self.assertIn("install relay's grpc extra", error.details())
         node.stop()
         node.config["listeners"][0]["protocols"].append("grpc")
         error = self.assertRaises(RuntimeError, node.start)
-        self.assertIn("pip install 'relay-messaging[grpc]'", str(error))
+        self.assertIn("install relay's grpc extra: pip install 'h2", str(error))
 
 
 class StopTests(SynchronousTestCase):

@@ -97,7 +97,7 @@ class Listeners(SynchronousTestCase):
         """One clear sentence where aioquic is not installed, for a listener and for a client."""
         with Without():
             (said,) = self.found()
-            self.assertIn("transport quic needs aioquic: pip install 'relay-messaging[quic]'", said)
+            self.assertRegex(said, "transport quic needs aioquic .*; install relay's quic extra: pip install 'aioquic")
             with self.assertRaises(ConfigError):
                 certificate_of(self.tls)
             with self.assertRaisesRegex(ConfigError, "needs aioquic"):

@@ -1,0 +1,25 @@
+"""Tells the user how to install the libraries of an optional feature."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError, requires
+from typing import Final
+
+DISTRIBUTIONS: Final = ("relay-messaging", "relay-messaging-client")
+
+
+def install_hint(extra: str) -> str:
+    """Return the instruction for installing one of relay's extras, to end an error message with.
+
+    The command names the extra's libraries and never relay itself: relay is not on a package index, where its name
+    could belong to anyone.
+    """
+    for distribution in DISTRIBUTIONS:
+        with suppress(PackageNotFoundError):
+            entries = (entry.partition(";") for entry in requires(distribution) or ())
+            libraries = [library.strip() for library, _, marker in entries if f'extra == "{extra}"' in marker]
+            if libraries:
+                return f"install relay's {extra} extra: pip install {shlex.join(libraries)}"
+    return f"install relay's {extra} extra: pip install '.[{extra}]' in relay's source directory"
