@@ -1,4 +1,4 @@
-"""``relay init``: writes a starter configuration with a newly generated secret."""
+"""``relay init``: writes a starter configuration with a newly generated secret and API keys."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from typing import Final
 
 import click
 
-from relay.config import Config, Listener
+from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
+from relay.config import Config
 from relay.errors import ConfigError
-from relay.node.checks.preflight import free_port
+from relay.node.checks.preflight import ports
 
 SECRET_BYTES: Final = 32
 TEXT: Final = """\
@@ -21,12 +22,14 @@ TEXT: Final = """\
 
 data: {data}                 # the data directory
 
-listeners:                          # local only; for remote clients use tcp:{stream} with tls
+listeners:                          # local only; for remote clients use tcp:8000 with tls
   - name: web                       # the demo app, HTTP and WebSocket
-    address: tcp:{web}:interface=127.0.0.1
+    address: tcp:8080:interface=127.0.0.1
     protocols: [http, websocket]
+    # Pages from other origins, such as your front end's development server, must be listed:
+    # websocket: {{origins: ["http://localhost:5173"]}}
   - name: stream                    # TCP clients
-    address: tcp:{stream}:interface=127.0.0.1
+    address: tcp:8000:interface=127.0.0.1
     protocols: [relay]
 
 auth:                               # every client needs a token: relay token create ann
@@ -43,6 +46,15 @@ auth:                               # every client needs a token: relay token cr
         call: ["**"]
         register: ["hello.{{user}}"]
 
+api:
+  keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
+    - name: backend                 # may only publish, push, enqueue and call
+      role: publish
+      hash: {backend_hash}
+    - name: operator                # may do everything, also in the console
+      role: admin
+      hash: {operator_hash}
+
 channels:
   - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
 """
@@ -51,14 +63,19 @@ channels:
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False), default="relay.yaml")
 def init(file: str) -> None:
-    """Write a starter configuration with a new secret to FILE (by default relay.yaml), and print the next steps."""
+    """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
+
+    The file has a new secret for tokens, and API keys for a back end and an operator, which are printed only once. It
+    always uses the ports 8080 and 8000.
+    """
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
         raise ConfigError(f"{file}: the file name must end in .yaml or .yml")
-    web, stream = (free_port(each) for each in _default_listeners())
+    backend_key, operator_key = (PREFIX + secrets.token_urlsafe(KEY_BYTES) for _ in range(2))
     text = TEXT.format(
-        name=path.name, data="./relay-data", web=web, stream=stream, secret=secrets.token_urlsafe(SECRET_BYTES)
-    )
+        name=path.name, data="./relay-data", secret=secrets.token_urlsafe(SECRET_BYTES),
+        backend_hash=hash_of(backend_key), operator_hash=hash_of(operator_key),
+    )  # fmt: skip
     try:
         # Anyone who can read the file can create tokens.
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -71,11 +88,12 @@ def init(file: str) -> None:
         f"wrote {file}\n"
         f"  start the node   relay run --config={quoted}\n"
         f"  create a token   relay token create ann --config={quoted}\n"
-        f"  sign in with it  http://127.0.0.1:{web}/, under “Token and realm”"
+        "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”\n"
+        "\n"
+        "Save these API keys now. The file holds only their hashes.\n"
+        f"  back end         {backend_key}\n"
+        f"  operator         {operator_key}\n"
+        "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console."
     )
-
-
-def _default_listeners() -> tuple[Listener, Listener]:
-    """Return the default web and stream listeners."""
-    web, stream = Config().listeners
-    return web, stream
+    for obstacle in ports(Config()):  # The file has the default addresses.
+        click.echo(f"\nnote: before you start the node: {obstacle}", err=True)

@@ -102,12 +102,6 @@ def ports(config: Config) -> Iterator[str]:
     yield from others
 
 
-def free_port(listener: Listener) -> int:
-    """Return the listener's port if it is free, or else the next free one."""
-    port = int(_port(listener))
-    return next((each for each in range(port, port + TRIES_MAX) if _try(listener, each) is None), port)
-
-
 def _try(listener: Listener, port: int) -> OSError | None:
     """Try to bind the listener to ``port``, and return the error if that fails."""
     found = endpoint(listener.address)

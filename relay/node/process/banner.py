@@ -14,7 +14,7 @@ from relay.core.auth.chain import asks_anonymous
 from relay.dialects.registry import ADMIN, CARRIERS, RELAY
 from relay.node.endpoints import endpoint
 
-PLACES_MAX: Final = 8
+PLACES_MAX: Final = 12
 USUAL: Final = "tcp://127.0.0.1:8000"
 """The default server address of the ``relay`` command."""
 ANYWHERE: Final = ("", "localhost", "0.0.0.0")
@@ -32,6 +32,8 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
             lines.append(f"  demo app     {'https' if secure else 'http'}://{place}/")
         if CONSOLE_PAGES in pages:
             lines.append(f"  console      {'https' if secure else 'http'}://{place}/console{ticket}")
+            if not ticket:
+                lines.append(f"               {_sign_in_hint(config, path)}")
         if "websocket" in listener.protocols:
             lines.append(f"  WebSocket    {'wss' if secure else 'ws'}://{place}{listener.websocket.path}")
         if RELAY in listener.protocols:
@@ -41,7 +43,12 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
                 others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
     if others:
         lines.append(f"  protocols    {', '.join(others.values())}")
-    return "\n".join(["relay runs", *lines[:PLACES_MAX], *_to_try(config, path)])
+    if len(lines) > PLACES_MAX:
+        lines[PLACES_MAX:] = [f"               and {len(lines) - PLACES_MAX} more lines; the log lists every listener"]
+    lines.append(f"  reachable    {_reachability(config)}")
+    lines.append(f"  config       {path or 'none; relay init writes a file'}")
+    lines.append(f"  data         {os.path.abspath(config.data)}")
+    return "\n".join(["relay runs", *lines, *_to_try(config, path)])
 
 
 def place_of(listener: Listener) -> str:
@@ -54,6 +61,26 @@ def place_of(listener: Listener) -> str:
     if found.kind == "tcp6" or ":" in host:
         return f"[{'::1' if host in ('', '::') else host}]:{port}"
     return f"{'127.0.0.1' if host in ANYWHERE else host}:{port}"
+
+
+def _sign_in_hint(config: Config, path: str) -> str:
+    """Explain how to open the console when there is no sign-in link, which is printed only to a terminal."""
+    names = [key.name for key in config.api.keys if key.role != "publish"]
+    if names:
+        return f"sign in with the API key of {' or '.join(names[:3])}"
+    if config.api.this_machine in ("read", "operate", "admin"):
+        return "needs no API key on this machine"
+    if path:
+        return f"needs an API key: {_command()} key api operator --role admin"
+    return f"needs an API key: {_command()} init writes a configuration file with one"
+
+
+def _reachability(config: Config) -> str:
+    """Say which listeners other hosts can reach. The URLs do not show it, and in a container it is easily missed."""
+    public = [each.label for each in config.listeners if not endpoint(each.address).local]
+    if public:
+        return f"from other hosts too: {', '.join(public)}"
+    return "from this machine only; in a container, remove :interface=127.0.0.1 from the listeners' addresses"
 
 
 def _scheme(listener: Listener, kind: str) -> str:

@@ -197,17 +197,23 @@ class Node(RelayService):
         if self._terminal is not None:
             self._terminal.release()
         if self._banner:
-            # twistd has redirected sys.stdout to the log, but the banner is for the terminal.
-            terminal = sys.__stdout__
-            ticket = ""
-            if terminal is not None and terminal.isatty():
-                # Never write the ticket to a file, where anyone who read it later could sign in.
-                keys = self.parts[AdminService].api.keys
-                ticket = "#" + keys.issue(Caller(who="the start-up link"), CONSOLE_LINK_S, once=True)
-            print(banner(self.config, ticket, self.path or ""), file=terminal, flush=True)
+            self._print_banner(self.parts)
         if self._reload_pending:
             self._reload()
         freeze_startup_objects()
+
+    def _print_banner(self, parts: NodeServices) -> None:
+        output = sys.__stdout__  # twistd has redirected sys.stdout to the log
+        ticket = ""
+        if output is not None and output.isatty():
+            # Never write the ticket to a file, where anyone who read it later could sign in.
+            keys = parts[AdminService].api.keys
+            ticket = "#" + keys.issue(Caller(who="the start-up link"), CONSOLE_LINK_S, once=True)
+        text = banner(self.config, ticket, self.path or "")
+        if not ticket and self.config.log.format == "json" and not self._written:
+            log.info("{banner}", banner=text)  # A log collector expects every line of the output to be JSON.
+        else:
+            print(text, file=output, flush=True)
 
     # --- signals --------------------------------------------------------------------------------------------------
 

@@ -124,9 +124,9 @@ class SqliteStore:
                 path=self.path, why=self._file.doubt, skipped=NUMBERS_SKIPPED,
             )  # fmt: skip
         if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
-            log.warn(
-                "SQLite {version} can damage {path} when another program writes to it or copies its log (the WAL-reset"
-                " bug); relay alone does not: keep others away, or update SQLite to 3.51.3, 3.50.7 or 3.44.6",
+            # Not a warning: relay avoids the bug, and most systems have one of these versions.
+            log.debug(
+                "SQLite {version} has the WAL-reset bug, so no other program may write to {path} while the node runs",
                 version=sqlite3.sqlite_version, path=self.path,
             )  # fmt: skip
 

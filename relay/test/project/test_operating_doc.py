@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shutil
@@ -14,10 +15,12 @@ import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.auth import hash_of
 from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.config.loader import load as config_load
 from relay.config.loader.env import override
+from relay.node.checks import preflight
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 
@@ -95,6 +98,28 @@ class InitTests(CopyCase):
         self.assertEqual(len(secrets), 2)
         again = runner.invoke(cli, ["init", str(self.folder / "one.yaml")])
         self.assertIn("already exists", str(again.exception))
+
+    def test_init_writes_keys_and_origins(self) -> None:
+        """The printed keys match the hashes in the file, and the ``origins`` line is valid once it is uncommented."""
+        file = self.folder / "relay.yaml"
+        printed = re.findall(r"relay_[\w-]{43}", CliRunner().invoke(cli, ["init", str(file)]).stdout)
+        file.write_text(file.read_text().replace("# websocket:", "websocket:"))
+        config = config_load.load(str(file), {})
+        self.assertEqual(
+            [(key.role, key.hash) for key in config.api.keys],
+            [("publish", hash_of(printed[0])), ("admin", hash_of(printed[1]))],
+        )
+        self.assertEqual(config.listeners[0].websocket.origins, ("http://localhost:5173",))
+
+    def test_init_keeps_the_default_ports(self) -> None:
+        """If a port is in use, the file still has it, and a note says so."""
+        in_use = OSError(errno.EADDRINUSE, "in use")
+        self.patch(preflight, "_try", lambda listener, port: in_use if port == 8080 else None)
+        file = str(self.folder / "relay.yaml")
+        done = CliRunner().invoke(cli, ["init", file])
+        self.assertIn("port 8080 is in use by another program; to use free ones, add --port 8081", done.stderr)
+        addresses = [each.address for each in config_load.load(file, {}).listeners]
+        self.assertEqual(addresses, [each.address for each in config_load.load(None, {}).listeners])
 
     def test_token_has_only_requested_permission(self) -> None:
         """``relay token --user ann --publish 'room.*'`` prints a token with that permission alone."""

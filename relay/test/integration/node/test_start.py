@@ -17,10 +17,13 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
+from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
+from relay.cli.main import cli
 from relay.config import Config, Listener, Timing
+from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth, Jwt
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.node.process.banner import banner
@@ -134,6 +137,47 @@ class BannerTests(SynchronousTestCase):
             self.assertIn(f"\n  {line}\n", shown)
         shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
         self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
+
+    def test_console_without_a_terminal(self) -> None:
+        """Without a sign-in link, it says which key opens the console, or how to get one."""
+        backend, operator = (
+            ApiKey(name=name, role=role, hash="sha256$" + "0" * 64)
+            for name, role in (("shop", "publish"), ("ops", "admin"))
+        )
+        self.assertIn("init writes a configuration file with one", banner(Config()))
+        self.assertIn("key api operator --role admin", banner(Config(api=Api(keys=(backend,))), "", "relay.yaml"))
+        self.assertIn("with the API key of ops\n", banner(Config(api=Api(keys=(backend, operator))), "", "relay.yaml"))
+        self.assertNotIn("API key", banner(Config(), "#ticket"))
+
+    def test_reachability_and_files(self) -> None:
+        """It says whether other hosts can connect, and where the configuration and the data are."""
+        self.assertIn("from this machine only; in a container", banner(Config()))
+        config = Config(data="/var/lib/relay", listeners=(Listener(name="web", address="tcp:8080"),))
+        self.assertIn(
+            "from other hosts too: web\n  config       /etc/relay.yaml\n  data         /var/lib/relay\n",
+            banner(config, "", "/etc/relay.yaml"),
+        )
+
+
+class FirstStartTests(StartCase):
+    """The output of a first start that is not on a terminal, as under Docker or systemd."""
+
+    def output(self, *options: str) -> list[str]:
+        ports = [f"--port={self.web}", f"--port=stream={self.stream}"]
+        process = self.twistd("-n", "relay", "--banner", *ports, *options)
+        self.runs(self.web)
+        process.terminate()
+        return process.communicate(timeout=WAIT_S)[0].splitlines()
+
+    def test_no_warnings_and_only_json(self) -> None:
+        """With the file from ``relay init`` there is no warning, and the banner does not break a JSON log."""
+        file = self.folder / "relay.yaml"
+        CliRunner().invoke(cli, ["init", str(file)])
+        file.write_text(file.read_text() + "log: {format: json}\n")
+        entries = [json.loads(line) for line in self.output(f"--config={file}")]
+        self.assertEqual({entry["level"] for entry in entries}, {"info"})
+        self.assertIn("sign in with the API key of operator", str(entries))
+        self.assertNotIn("SQLite", str(entries))
 
 
 class RunningTests(StartCase):
