@@ -49,6 +49,9 @@ LAYERS = {
     "relay.node": 5,
     "relay.config.loader": 5,
     "relay.client": 5,
+    "relay.backend": 5,
+    "relay.testing": 6,
+    "relay._pytest_plugin": 6,
     "relay.cli": 6,
     "relay.bench": 6,
     "relay.__main__": 6,
@@ -77,7 +80,10 @@ IMPURE_MODULES = (
 IMPURE_CALLS = ("os.urandom", "os.getrandom", "datetime.now", "datetime.utcnow", "date.today", "uuid.uuid4")
 IMPURE_NAMES = ("urandom", "getrandom", "generate_private_key")
 
-PACKAGES_WITH_CODE = ("relay", "relay.admin", "relay.app", "relay.client", "relay.config", "relay.interfaces")
+PACKAGES_WITH_CODE = (
+    "relay", "relay.admin", "relay.app", "relay.backend", "relay.client", "relay.config", "relay.interfaces",
+    "relay.testing",
+)  # fmt: skip
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {

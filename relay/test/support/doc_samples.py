@@ -107,7 +107,7 @@ def node_for(setup: Setup) -> NodeProcess:
     node.file = node.folder / "relay.yaml"
     node.environment = dict.fromkeys(re.findall(r"\benv: *(\w+)", setup.config), SECRET)
     for name, content in setup.files:
-        (node.folder / name).write_text(content)
+        (node.folder / name).write_text(with_ports(content, node))
     return node
 
 

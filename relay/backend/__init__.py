@@ -1,0 +1,22 @@
+"""A small synchronous library for application back ends, such as Django, Flask and Celery.
+
+::
+
+    from relay.backend import Backend
+
+    relay = Backend("http://127.0.0.1:8080", api_key=API_KEY, secret=JWT_SECRET)
+    token = relay.token("ann")
+    relay.publish("news", {"headline": "Hello"})
+
+It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
+
+    api         signs tokens and sends messages
+    transport   HTTP requests, connection reuse and error conversion
+    webhooks    verifies the requests that a node sends to the back end
+"""
+
+from relay.backend.api import Backend, Enqueued, Published, Pushed
+from relay.backend.webhooks import verify_webhook
+from relay.wire.names import to_segment
+
+__all__ = ["Backend", "Enqueued", "Published", "Pushed", "to_segment", "verify_webhook"]

@@ -1,0 +1,219 @@
+"""The ``Backend`` class, which signs tokens and sends messages through the HTTP API."""
+
+from __future__ import annotations
+
+import secrets
+import ssl
+import time
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final, Self
+
+import jwt
+import msgspec
+
+from relay.backend.transport import HttpTransport
+from relay.errors import BadBody, ConfigError
+from relay.wire.names import check_name, check_pattern
+
+TOKEN_LIFETIME_S: Final = 600.0
+SECRET_BYTES_MIN: Final = 32
+"""A node accepts no shorter secret for HS256."""
+
+
+class Published(msgspec.Struct, frozen=True):
+    """The result of a publish.
+
+    Attributes:
+        reached: The number of sessions that received the message.
+        offset: Its position in the channel's history, or 0 if the channel has none.
+        epoch: The history's epoch. Offsets restart when it changes.
+        repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
+    """
+
+    reached: int = 0
+    offset: int = 0
+    epoch: str = ""
+    repeated: bool = False
+
+
+class Pushed(msgspec.Struct, frozen=True):
+    """The result of a push.
+
+    Attributes:
+        addressed: The number of sessions that the message was addressed to.
+        reached: The number of sessions that received it.
+        offset: Its position in the user's inbox, or 0 if it was not stored.
+        repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
+    """
+
+    addressed: int = 0
+    reached: int = 0
+    offset: int = 0
+    repeated: bool = False
+
+
+class Enqueued(msgspec.Struct, frozen=True):
+    """The result of an enqueue.
+
+    Attributes:
+        offset: The message's number in the queue.
+        repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
+    """
+
+    offset: int = 0
+    repeated: bool = False
+
+
+class Backend:
+    """A back end's access to relay. Create one at start-up and share it, also between threads and across ``fork``.
+
+    A message's ``value`` is sent as text if it is a string, as raw bytes if it is bytes, and otherwise as JSON. A
+    failed request raises a ``relay.errors.RelayError`` and is not retried.
+
+    Args:
+        url: The node's HTTP URL. Nothing connects to it until the first request.
+        api_key: A key from ``relay init`` or ``relay key api``. It is needed for sending messages.
+        secret: The ``secret`` of an ``auth.jwt`` entry, or a private key in PEM. It is needed for signing tokens.
+        algorithm: One of that entry's ``algorithms``.
+        audience: That entry's ``audience``, if it has one.
+        issuer: That entry's ``issuer``, if it has one.
+        timeout_s: The time limit for connecting, for sending a request, and for each read of the response.
+        tls: For an ``https`` URL, a context with your own certificate authority or a client certificate.
+    """
+
+    def __init__(
+        self,
+        url: str = "http://127.0.0.1:8080",
+        *,
+        api_key: str = "",
+        secret: str | bytes = "",
+        algorithm: str = "HS256",
+        audience: str = "",
+        issuer: str = "",
+        timeout_s: float = 5.0,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._secret = secret.encode() if isinstance(secret, str) else secret
+        if 0 < len(self._secret) < SECRET_BYTES_MIN:
+            raise ConfigError(f"secret: it has {len(self._secret)} bytes, but at least {SECRET_BYTES_MIN} are needed")
+        self._algorithm = algorithm
+        self._claims = {name: value for name, value in (("aud", audience), ("iss", issuer)) if value}
+        self._transport = HttpTransport(url, api_key, timeout_s, tls)
+
+    def token(
+        self,
+        user: str,
+        *,
+        permissions: Mapping[str, Sequence[str]] | None = None,
+        lifetime_s: float = TOKEN_LIFETIME_S,
+        **claims: Any,
+    ) -> str:
+        """Sign a token with which a client connects as ``user``. This makes no request.
+
+        Args:
+            permissions: Patterns by action, such as ``{"subscribe": ["team.42.**"]}``. They replace the permissions in
+                the node's configuration.
+            claims: Other claims, such as ``realm`` or ``subscriptions``.
+        """
+        if not self._secret:
+            raise ConfigError("signing a token needs Backend(secret=...), with the secret of the node's auth.jwt entry")
+        if not isinstance(user, str) or not user:
+            raise ConfigError(f"user: expected a non-empty string, not {user!r}; convert a numeric ID with str()")
+        if permissions is not None:
+            claims["permissions"] = {action: _patterns(action, each) for action, each in permissions.items()}
+        now = time.time()
+        standard = {"sub": user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
+        try:
+            return jwt.encode(standard | self._claims | claims, self._secret, self._algorithm)
+        except (jwt.PyJWTError, NotImplementedError, ValueError) as error:
+            raise ConfigError(f"cannot sign with this secret and the algorithm {self._algorithm}: {error}") from None
+
+    def subscription_token(
+        self, user: str, channel: str, *, publish: bool = False, lifetime_s: float = TOKEN_LIFETIME_S, **claims: Any
+    ) -> str:
+        """Sign a token that admits ``user`` to one private channel, with its history and presence.
+
+        Args:
+            publish: Whether the user may also publish to the channel.
+        """
+        check_name(channel)
+        permissions = {"publish": [channel]} if publish else None
+        return self.token(user, permissions=permissions, lifetime_s=lifetime_s, channel=channel, **claims)
+
+    def publish(self, channel: str, value: Any, **options: Any) -> Published:
+        """Publish a message to a channel's subscribers.
+
+        Args:
+            options: Other fields of the API's ``publish``, such as ``idempotency_key``, ``tags`` or ``retained``.
+        """
+        return msgspec.convert(self.request("publish", channel=channel, **_content(value), **options), Published)
+
+    def push(self, name: str, value: Any = b"", **options: Any) -> Pushed:
+        """Send a direct message called ``name``, for example with ``user="ann"``.
+
+        Args:
+            options: Other fields of the API's ``push``: the target (``user``, ``device``, ``session`` or
+                ``everybody``), ``level=1`` to store the message while the user is offline, and so on.
+        """
+        return msgspec.convert(self.request("push", name=name, **_content(value), **options), Pushed)
+
+    def enqueue(
+        self,
+        queue: str,
+        value: Any = b"",
+        *,
+        name: str = "",
+        delay_s: float | None = None,
+        deliver_at: int | datetime | None = None,
+        **options: Any,
+    ) -> Enqueued:
+        """Add a message to a queue, and return once it is stored.
+
+        Args:
+            name: The message name that the consumer sees. The default is the queue's name.
+            delay_s: Deliver the message no sooner than this many seconds from now.
+            deliver_at: Deliver it no sooner than this time: an aware ``datetime``, or Unix time in milliseconds.
+            options: Other fields of the API's ``push``, such as ``idempotency_key``, ``priority`` or ``ordering_key``.
+        """
+        check_name(queue)  # Without a queue, the API would send the message to the procedure called ``name``.
+        if delay_s is not None:
+            if deliver_at is not None:
+                raise BadBody("give either delay_s or deliver_at, not both")
+            deliver_at = int((time.time() + delay_s) * 1000)
+        elif isinstance(deliver_at, datetime):
+            if deliver_at.utcoffset() is None:
+                raise BadBody("deliver_at needs a time zone, as in datetime.now(UTC)")
+            deliver_at = int(deliver_at.timestamp() * 1000)
+        fields = {"queue": queue, "name": name or queue, "deliver_at": deliver_at or 0}
+        return msgspec.convert(self.request("push", **fields, **_content(value), **options), Enqueued)
+
+    def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
+        """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""
+        return self._transport.post(operation, fields)
+
+    def close(self) -> None:
+        """Close the idle connections. A later request opens a new one."""
+        self._transport.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def _content(value: Any) -> dict[str, Any]:
+    """Return the API field that carries ``value``."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return {"data": value}
+    return {"text" if isinstance(value, str) else "body": value}
+
+
+def _patterns(action: str, patterns: Sequence[str]) -> list[str]:
+    # A string is a sequence too: "room.*" would become one pattern per character, including "*".
+    if isinstance(patterns, str):
+        raise ConfigError(f"permissions: {action} needs a list of patterns, such as [{patterns!r}]")
+    for pattern in patterns:
+        check_pattern(pattern)
+    return list(patterns)

@@ -1,0 +1,167 @@
+"""Sends blocking requests to a node's HTTP API, and converts failures to relay's exceptions."""
+
+from __future__ import annotations
+
+import os
+import re
+import selectors
+import ssl
+import time
+from collections import deque
+from contextlib import suppress
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from typing import Any, Final
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from relay import errors
+
+IDLE_CONNECTIONS_MAX: Final = 16
+IDLE_S_MAX: Final = 4.0
+"""Shorter than common keep-alive timeouts, so that a server does not close a connection just as it is reused."""
+RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
+
+_ERRORS_BY_STATUS: Final[dict[int, type[errors.RelayError]]] = {
+    400: errors.BadBody, 401: errors.Unauthenticated, 403: errors.Denied, 404: errors.NotFound,
+    413: errors.FrameTooLarge, 422: errors.BadBody, 429: errors.RateExceeded,
+}  # fmt: skip
+"""For responses without one of relay's error codes, which come from the HTTP layer or from a proxy."""
+
+
+class _Problem(msgspec.Struct):
+    """An error response (RFC 9457)."""
+
+    detail: str
+    code: int | None = None
+    temporary: bool = False
+    outcome: str = ""
+    at: str = ""
+
+
+class HttpTransport:
+    """Posts JSON to the API over a pool of keep-alive connections.
+
+    A connection belongs to one thread during a request. The pool relies on atomic ``deque`` operations instead of a
+    lock, because a lock that is held during ``fork`` would stay locked in the child. A request is never sent twice.
+    """
+
+    def __init__(self, url: str, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
+        try:
+            parts = urlsplit(url)
+            self._host, self._port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+        except ValueError as error:
+            raise errors.ConfigError(f"url: {error}") from None
+        if parts.username is not None or parts.query:
+            raise errors.ConfigError("url: remove the credentials and the query; pass the key as api_key")
+        if parts.scheme not in ("http", "https") or not re.fullmatch(r"\S+", self._host):
+            raise errors.ConfigError(f"url: expected the node's HTTP URL, such as http://127.0.0.1:8080, not {url!r}")
+        if tls is not None and parts.scheme != "https":
+            raise errors.ConfigError("tls: the URL must start with https://")
+        if not re.fullmatch(r"[!-~]*", api_key):
+            raise errors.ConfigError("api_key: the key contains a space, a line break or a non-ASCII character")
+        if not 0 < timeout_s < float("inf"):
+            raise errors.ConfigError(f"timeout_s: expected a positive number of seconds, not {timeout_s}")
+        self._url = url
+        self._path = parts.path.rstrip("/").removesuffix("/api/v1") + "/api/v1/"
+        self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
+        self._timeout_s = timeout_s
+        self._headers = {"Content-Type": "application/json"}
+        if api_key:
+            self._headers["Authorization"] = f"Bearer {api_key}"
+        self._idle: deque[tuple[HTTPConnection, int, float]] = deque()
+        """Each idle connection, with the process that opened it and the time at which it expires."""
+
+    def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Run an operation and return its reply. Raises a ``RelayError`` for every failure."""
+        try:
+            request = msgspec.json.encode(fields)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
+        status, body = self._exchange(self._path + quote(operation, safe=""), request)
+        if status != 200:
+            raise self._error(status, body)
+        try:
+            return msgspec.json.decode(body, type=dict[str, Any])
+        except msgspec.DecodeError:
+            message = f"{self._url} did not respond with a JSON object; check that this is the URL of a relay node"
+            raise errors.RemoteProtocolError(message, outcome="unknown") from None
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        while (idle := self._pop_idle()) is not None:
+            idle[0].close()
+
+    def _exchange(self, path: str, request: bytes) -> tuple[int, bytes]:
+        connection = self._reusable_connection() or self._connect()
+        reusable = False
+        try:
+            # A server rejects an oversized request without reading it all. Its response says why.
+            with suppress(BrokenPipeError, ConnectionResetError):
+                connection.request("POST", path, request, self._headers)
+            with connection.getresponse() as response:
+                body = response.read(RESPONSE_BYTES_MAX + 1)
+                if len(body) > RESPONSE_BYTES_MAX:
+                    raise errors.FrameTooLarge(f"the response exceeds {RESPONSE_BYTES_MAX} bytes", outcome="unknown")
+                if response.length:
+                    raise HTTPException("the response is incomplete")
+                reusable = response.isclosed() and not response.will_close
+            return response.status, body
+        except TimeoutError:
+            raise errors.DeadlineExceeded(f"{self._url} did not respond within {self._timeout_s:g} s") from None
+        except (OSError, HTTPException) as error:
+            raise errors.ConnectionClosed(f"the request to {self._url} failed: {error!r}") from None
+        finally:
+            if reusable and len(self._idle) < IDLE_CONNECTIONS_MAX:
+                self._idle.append((connection, os.getpid(), time.monotonic() + IDLE_S_MAX))
+            else:
+                connection.close()
+
+    def _connect(self) -> HTTPConnection:
+        if self._tls is None:
+            connection = HTTPConnection(self._host, self._port, self._timeout_s)
+        else:
+            connection = HTTPSConnection(self._host, self._port, timeout=self._timeout_s, context=self._tls)
+        try:
+            connection.connect()
+        except OSError as error:
+            connection.close()
+            temporary = not isinstance(error, ssl.SSLCertVerificationError)
+            raise errors.Unavailable(f"cannot connect to relay at {self._url}: {error}", temporary=temporary) from None
+        return connection
+
+    def _reusable_connection(self) -> HTTPConnection | None:
+        while (idle := self._pop_idle()) is not None:
+            connection, pid, expires_at = idle
+            if pid == os.getpid() and time.monotonic() < expires_at and not _closed_by_peer(connection):
+                return connection
+            # This only closes the descriptor and sends nothing, so a parent process can go on using the connection.
+            connection.close()
+        return None
+
+    def _pop_idle(self) -> tuple[HTTPConnection, int, float] | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _error(self, status: int, body: bytes) -> errors.RelayError:
+        """Convert an error response to an exception."""
+        try:
+            problem = msgspec.json.decode(body, type=_Problem)
+        except msgspec.DecodeError:
+            problem = _Problem(f"{self._url} responded with HTTP status {status}; check the URL and any proxy")
+        message = problem.detail if problem.at in ("", "$") else f"{problem.at.removeprefix('$.')}: {problem.detail}"
+        if problem.code is not None:
+            outcome: errors.Outcome = "not_done" if problem.outcome == "not_done" else "unknown"
+            return errors.from_wire(problem.code, message, temporary=problem.temporary, outcome=outcome)
+        if status >= 500:
+            return errors.Unavailable(message, outcome="unknown")
+        return _ERRORS_BY_STATUS.get(status, errors.RemoteProtocolError)(message)
+
+
+def _closed_by_peer(connection: HTTPConnection) -> bool:
+    """Return whether an idle connection is readable, which means that the server has closed it."""
+    with selectors.DefaultSelector() as selector:
+        selector.register(connection.sock, selectors.EVENT_READ)
+        return bool(selector.select(0))

@@ -1,0 +1,133 @@
+"""Tests ``relay.testing`` and the pytest plugin as an application would use them."""
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from unittest import mock
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.client import connect
+from relay.testing import RelayServer, StartupError
+
+CONFIG = """
+data: ./production-data
+log: {file: ./production.log}
+listeners:
+  - {address: "tcp:1:interface=127.0.0.1", protocols: [http, websocket], websocket: {path: /live}}
+auth:
+  jwt:
+    - algorithms: [HS256]
+      secret: {env: UNSET_IN_TESTS}
+      user_claim: name
+      permissions: {subscribe: ["user.{user}"]}
+channels:
+  - {pattern: "**", history: {}}
+"""
+TESTS = """
+import sys
+import pytest
+
+@pytest.fixture
+def relay_settings():
+    return {"channels": [{"pattern": "extra", "history": {}}]}
+
+def test_unused_plugin_imports_nothing():
+    loaded = {name for name in sys.modules if name.partition(".")[0] in ("relay", "twisted")}
+    assert loaded == {"relay", "relay._aliases", "relay._pytest_plugin"}
+
+def test_fails(relay_server):
+    print("pid", relay_server.pid, relay_server.url)
+    offsets = [relay_server.backend.publish(channel, 1).offset for channel in ("extra", "other")]
+    assert offsets != [1, 0], "settings applied"
+"""
+WAIT_S = 60
+
+
+class ServerCase(SynchronousTestCase):
+    def setUp(self):
+        self.directory = Path(tempfile.mkdtemp(prefix="relay-application-"))
+        self.addCleanup(shutil.rmtree, self.directory)
+        self.config = self.directory / "relay.yaml"
+        self.config.write_text(CONFIG)
+
+
+class RelayServerTests(ServerCase):
+    """The context manager."""
+
+    def test_application_configuration(self):
+        """The file's permissions apply, but not its ports, paths or key, nor the developer's variables."""
+
+        async def subscribe(server):
+            async with await connect(server.url, token=server.token("ann")) as client:
+                await client.subscribe("user.ann")
+                with self.assertRaises(errors.Denied):
+                    await client.subscribe("user.bob")
+
+        with mock.patch.dict(os.environ, RELAY_LIMITS__CONNECTIONS_MAX="invalid"):
+            server = RelayServer(config=self.config)
+        with server:
+            asyncio.run(subscribe(server))
+        self.assertEqual(os.listdir(self.directory), ["relay.yaml"])
+        self.assertEqual((server.pid, server.directory.exists()), (None, False))
+
+    def test_restart_and_log_on_failure(self):
+        server = RelayServer({"channels": [{"pattern": "a", "history": {"kind": "durable"}}]})
+        with self.assertRaises(ZeroDivisionError) as caught, server:
+            offsets = [server.backend.publish("a", 1).offset]
+            server.stop()
+            self.assertRaises(errors.Unavailable, server.backend.publish, "a", 1)
+            offsets.append(server.start().backend.publish("a", 1).offset)
+            raise ZeroDivisionError
+        self.assertEqual(offsets, [1, 2])
+        self.assertIn("is running", caught.exception.__notes__[0])
+
+    def test_invalid_settings(self):
+        self.assertIn("did you mean limits", str(self.assertRaises(errors.ConfigError, RelayServer, {"limts": {}})))
+        server = RelayServer({"limits": {"conections_max": 1}})
+        self.assertIn("did you mean connections_max", str(self.assertRaises(StartupError, server.start)))
+        self.assertFalse(server.directory.exists())
+
+    def test_test_process_is_killed(self):
+        """Even a node that does not respond is removed, with its files."""
+        program = (
+            "from relay.testing import RelayServer\n"
+            "with RelayServer() as server: print(server.pid, server.directory, flush=True); input()"
+        )
+        with subprocess.Popen([sys.executable, "-c", program], stdin=-1, stdout=-1, text=True) as test:
+            pid, directory = test.stdout.readline().split()
+            os.kill(int(pid), signal.SIGSTOP)
+            test.kill()
+        deadline = time.monotonic() + WAIT_S
+        while is_running(pid) or os.path.exists(directory):
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.02)
+
+
+def is_running(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+class PluginTests(ServerCase):
+    """The fixture, found by pytest through the entry point."""
+
+    def test_fixture(self):
+        (self.directory / "test_app.py").write_text(TESTS)
+        (self.directory / "pytest.ini").write_text("[pytest]\nrelay_config = relay.yaml\n")
+        output = subprocess.run(
+            [sys.executable, "-m", "pytest", "-p", "relay"], cwd=self.directory, capture_output=True, text=True,
+            timeout=WAIT_S, env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        ).stdout  # fmt: skip
+        for words in ("1 failed, 1 passed", "AssertionError: settings applied", "/live", "- relay log -", "is running"):
+            self.assertIn(words, output)
+        self.assertFalse(is_running(output.partition("\npid ")[2].split()[0]))

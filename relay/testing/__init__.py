@@ -1,0 +1,19 @@
+"""Runs a real node for an application's tests.
+
+::
+
+    from relay.testing import RelayServer
+
+    with RelayServer() as server:
+        client = await connect(server.url, token=server.token("ann"))
+
+With pytest, use the ``relay_server`` fixture. ``docs/guides/testing.md`` is the guide.
+
+    server      starts and stops the node
+    settings    adapts an application's configuration to a test
+    watchdog    cleans up if the test process is killed
+"""
+
+from relay.testing.server import RelayServer, StartupError
+
+__all__ = ["RelayServer", "StartupError"]

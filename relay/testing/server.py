@@ -1,0 +1,189 @@
+"""``RelayServer``, which runs a node in a child process for the duration of a test."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any, Final, Self
+
+from relay.backend import Backend
+from relay.bench.ports import free_port
+from relay.config.loader.parsers import read_file
+from relay.testing import watchdog
+from relay.testing.settings import environment, for_test
+
+STOP_TIMEOUT_S: Final = 10.0
+LOG_TAIL_BYTES: Final = 16_384
+"""How much of the log a failure shows."""
+
+
+class StartupError(RuntimeError):
+    """The node exited or did not become ready. The message includes its log."""
+
+
+class RelayServer:
+    """A node on free loopback ports, with a temporary data directory.
+
+    Use it as a context manager, or call ``start`` and ``close``. An exception that leaves the ``with`` block gets the
+    end of the node's log as a note. The node ends with the test process, even if that is killed.
+
+    Args:
+        settings: Settings in the structure of the configuration file. They are merged over ``config``.
+        config: The application's configuration file. Its listeners, data directory and log file are replaced, and so is
+            the key of its first ``auth.jwt`` entry, unless that is a literal secret.
+        env: Extra environment variables for the node, such as secrets that the file refers to.
+        start_timeout_s: How long to wait until the node is ready.
+
+    Attributes:
+        url: The WebSocket URL, for clients.
+        tcp_url: The URL of the TCP listener.
+        http_url: The base URL of the HTTP API and the browser client, without a final slash.
+        api_key: An API key with the ``admin`` role.
+        secret: The HS256 secret with which the node verifies tokens.
+        backend: A ``Backend`` that has this node's URL, API key and secret.
+        directory: The temporary directory, which holds the log and the data. ``close`` deletes it.
+    """
+
+    def __init__(
+        self,
+        settings: Mapping[str, Any] | None = None,
+        *,
+        config: str | os.PathLike[str] | None = None,
+        env: Mapping[str, str] | None = None,
+        start_timeout_s: float = 60.0,
+    ) -> None:
+        self._config = os.path.abspath(config) if config else ""
+        file = read_file(self._config)[0] if config else {}
+        self._port, tcp_port = free_port(), free_port()
+        self.directory = Path(tempfile.gettempdir(), f"relay-test-{secrets.token_hex(8)}")
+        self.api_key = f"relay_{secrets.token_urlsafe(32)}"
+        tree = for_test(file, settings or {}, self.directory / "data", (self._port, tcp_port), self.api_key)
+        issuer = tree["auth"]["jwt"][0]
+        self.secret: str = issuer["secret"]
+        self.url = f"ws://127.0.0.1:{self._port}{tree['listeners'][0]['websocket'].get('path', '/ws')}"
+        self.tcp_url = f"tcp://127.0.0.1:{tcp_port}"
+        self.http_url = f"http://127.0.0.1:{self._port}"
+        self.backend = Backend(
+            self.http_url, api_key=self.api_key, secret=self.secret, audience=issuer.get("audience", ""),
+            issuer=issuer.get("issuer", ""), timeout_s=30.0,
+        )  # fmt: skip
+        self._user_claim: str = issuer.get("user_claim", "sub")
+        # The node can import whatever the test can, such as a plugin in the application's source tree.
+        self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
+        self._start_timeout_s = start_timeout_s
+        self._owner = os.getpid()
+        self._watchdog: subprocess.Popen[bytes] | None = None
+        self._node: subprocess.Popen[bytes] | None = None
+        self._final_log = ""
+
+    def token(self, user: str, **options: Any) -> str:
+        """Sign a connection token for ``user``. The options are those of ``Backend.token``."""
+        claims = {} if self._user_claim == "sub" else {self._user_claim: user}
+        return self.backend.token(user, **claims | options)
+
+    @property
+    def log(self) -> str:
+        """Everything that the node has printed. It remains available after ``close``."""
+        if self._watchdog is None:
+            return self._final_log
+        return (self.directory / "log").read_text("utf-8", "replace")
+
+    @property
+    def log_tail(self) -> str:
+        """The end of ``log``, for failure reports."""
+        return self.log[-LOG_TAIL_BYTES:]
+
+    @property
+    def pid(self) -> int | None:
+        """The node's process ID, or None if it is not running."""
+        return self._node.pid if self._node is not None and self._node.poll() is None else None
+
+    def start(self) -> Self:
+        """Start the node, and wait until it is ready. After ``stop``, it has the same ports and data as before.
+
+        Raises:
+            StartupError: If the node exits or is not ready in time.
+        """
+        if self.pid is not None:
+            raise RuntimeError("the node is already running")
+        try:
+            self._spawn()
+            self._wait_until_ready()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def stop(self) -> None:
+        """Stop the node gracefully but keep its data, for example to test how an application handles an outage."""
+        self.backend.close()
+        if self._node is not None:
+            self._node.terminate()
+            try:
+                self._node.wait(STOP_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                self._node.kill()
+                self._node.wait()
+
+    def close(self) -> None:
+        """Stop the node and all processes that it started, and delete its files."""
+        if self._watchdog is None or os.getpid() != self._owner:  # A forked child must not stop its parent's node.
+            return
+        try:
+            self.stop()
+            self._final_log = self.log
+        finally:
+            os.killpg(self._watchdog.pid, signal.SIGKILL)
+            self._watchdog.wait()
+            self._watchdog = None
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.close()
+        if error is not None and not isinstance(error, StartupError):
+            error.add_note(f"relay's log:\n{self.log_tail}")
+
+    def _spawn(self) -> None:
+        if self._watchdog is None:
+            self.directory.mkdir(mode=0o700)
+            self._owner = os.getpid()
+            self._watchdog = subprocess.Popen(
+                [sys.executable, "-I", "-S", watchdog.__file__, str(self._owner), self.directory],
+                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0,
+            )  # fmt: skip
+        with (self.directory / "log").open("ab") as log:
+            self._node = subprocess.Popen(
+                [sys.executable, "-P", "-m", "relay", "run", "--no-banner", "--config", self._config],
+                env=self._environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                process_group=self._watchdog.pid,
+            )  # fmt: skip
+
+    def _wait_until_ready(self) -> None:
+        assert self._node is not None
+        deadline = time.monotonic() + self._start_timeout_s
+        while not self._is_ready():
+            if self._node.poll() is not None:
+                raise StartupError(f"relay exited with status {self._node.returncode}:\n{self.log_tail}")
+            if time.monotonic() > deadline:
+                raise StartupError(f"relay was not ready within {self._start_timeout_s:g} s:\n{self.log_tail}")
+            time.sleep(0.02)
+
+    def _is_ready(self) -> bool:
+        # Unlike urllib, http.client ignores the proxy variables that CI systems often set.
+        with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", self._port, 2)) as connection:
+            connection.request("GET", "/readyz")
+            return connection.getresponse().status == 200
+        return False

@@ -1,0 +1,103 @@
+"""Adapts an application's configuration to a test, and passes the result to the node as ``RELAY_*`` variables.
+
+The node still reads the application's own file, so relative paths and plugins in it resolve as they do in production.
+"""
+
+from __future__ import annotations
+
+import difflib
+import hashlib
+import json
+import os
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from relay.config import Config
+from relay.config.loader.env import LEVEL, PREFIX
+from relay.errors import ConfigError
+
+Settings = dict[str, Any]
+
+SECTIONS: Final = Config.__struct_fields__
+_KEY_SOURCES: Final = ("secret", "public_key_file", "jwks_url")
+
+
+def merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Settings:
+    """Merge two trees of settings. Sections are merged recursively; other values, including lists, are replaced."""
+    result = dict(base)
+    for name, value in changes.items():
+        old = result.get(name)
+        result[name] = merge(old, value) if isinstance(old, Mapping) and isinstance(value, Mapping) else value
+    return result
+
+
+def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[int, int], api_key: str) -> Settings:
+    """Return the settings of a test's node.
+
+    Args:
+        file: The contents of the application's configuration file.
+        extra: The test's own settings, which take precedence.
+        ports: The ports of the ``web`` and ``stream`` listeners.
+    """
+    for name in extra:
+        if name not in SECTIONS:
+            close = difflib.get_close_matches(name, SECTIONS, 1)
+            hint = f"; did you mean {close[0]}?" if close else ""
+            raise ConfigError(f"settings: there is no setting {name}{hint}")
+    isolated = {"data": str(data), "log": {"file": ""}, "timing": {"drain_s": 0.2, "unready_s": 0}}
+    settings = merge(merge(file, isolated), extra)
+    settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
+
+    api, auth = settings.get("api") or {}, settings.get("auth") or {}
+    key = {"name": "relay.testing", "role": "admin", "hash": f"sha256${hashlib.sha256(api_key.encode()).hexdigest()}"}
+    settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
+    first, *others = auth.get("jwt") or [{}]
+    settings["auth"] = {**auth, "jwt": [_with_known_secret(first), *others]}
+    if not auth:
+        settings["auth"]["order"] = ["jwt"]
+    return settings
+
+
+def _listeners(configured: list[Settings], extra: list[Settings], ports: tuple[int, int]) -> list[Settings]:
+    """Return listeners on the test's ports. An ``extra`` one is merged into the listener of its name, or else added."""
+    listeners: dict[str, Settings] = {
+        each.name: {"name": each.name, "address": f"tcp:{port}:interface=127.0.0.1", "protocols": each.protocols}
+        for each, port in zip(Config().listeners, ports, strict=True)
+    }
+    listeners["web"]["websocket"] = next((each["websocket"] for each in configured if each.get("websocket")), {})
+    added = []
+    for each in extra:
+        if each.get("name") in listeners:
+            listeners[each["name"]] = merge(listeners[each["name"]], each)
+        else:
+            added.append(each)
+    return [*listeners.values(), *added]
+
+
+def _with_known_secret(issuer: Settings) -> Settings:
+    """Return an ``auth.jwt`` entry that tests can sign for. Its key is replaced unless it is a literal secret."""
+    secret = issuer.get("secret")
+    if not isinstance(secret, str) or secret.startswith("$"):
+        secret = secrets.token_urlsafe(32)
+    kept = {name: value for name, value in issuer.items() if name not in _KEY_SOURCES}
+    return {**kept, "algorithms": ["HS256"], "secret": secret}
+
+
+def environment(file: Settings, settings: Settings) -> dict[str, str]:
+    """Return this process's environment, with a variable for each section of ``settings`` that differs from ``file``.
+
+    Inherited variables that override settings are dropped, because they are meant for a developer's own node.
+    """
+    variables = {name: value for name, value in os.environ.items() if not _overrides_setting(name)}
+    for name, value in settings.items():
+        if name not in file or value != file[name]:
+            text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=os.fspath)
+            variables[PREFIX + name.upper()] = text
+    return variables
+
+
+def _overrides_setting(variable: str) -> bool:
+    name = variable.removeprefix(PREFIX)
+    return variable.startswith(PREFIX) and (LEVEL in name or name.lower() in SECTIONS)
