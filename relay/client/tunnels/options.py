@@ -11,7 +11,6 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
 from relay.wire.tunnels.messages import TunnelRequest
 
@@ -39,7 +38,7 @@ def target_of(text: str | int) -> Target:
     if text.startswith(UNIX) and text != UNIX:
         return Target(text.removeprefix(UNIX), 0)
     host, _, port = text.rpartition(":")
-    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= PORT_MAX):
+    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65_535):
         raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {text!r}")
     return Target(host.removeprefix("[").removesuffix("]") or LOOPBACK, int(port))
 

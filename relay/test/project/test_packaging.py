@@ -5,31 +5,42 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 import urllib.request
+import venv
 import zipfile
+from importlib import metadata as installed_metadata
 from pathlib import Path
 
+from packaging.requirements import Requirement
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.site import STATIC
+from relay.test.project.test_architecture import imports, modules
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import find
 from relay.test.support.servers.node_process import NodeProcess
+from relay.testing import RelayServer
+from relay.util import extras
 
-DIRECTORIES = (".ci", "bench", "bin", "docs", "relay", "twisted")
+DIRECTORIES = (".ci", "bench", "bin", "clients", "docs", "relay", "twisted")
 FILES = (
     "CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "README.md", "SECURITY.md", "mkdocs.yml", "pyproject.toml", "setup.py",
 )  # fmt: skip
 GENERATED = shutil.ignore_patterns(
-    "__pycache__", "*.so", ".build", "dropin.cache", "node_modules", "relay-data", "twistd.log", "twistd.pid"
-)
+    "__pycache__", "*.so", ".build", "dropin.cache", "node_modules", "relay-data", "twistd.log", "twistd.pid",
+    "build", "dist", "*.egg-info",
+)  # fmt: skip
 LEFTOVERS = (
     "bench/.build/load",
+    "clients/python/build/lib/relay_messaging_client.pth",
     "docs/examples/wamp/node_modules/autobahn/index.js",
     "docs/examples/wamp/relay-data/relay.db",
     "relay/__pycache__/tap.cpython-311.pyc",
@@ -151,3 +162,136 @@ class WheelTests(SynchronousTestCase):
             with urllib.request.urlopen(node.page + path, timeout=10) as answer:
                 self.assertEqual(answer.headers["content-type"], content_type)
                 self.assertEqual(answer.read(), (ROOT / "relay" / file).read_bytes(), path)
+
+
+@functools.cache
+def build_client_wheel() -> Path:
+    """Build the client's source distribution inside the main one, and a wheel from that without a compiler."""
+    directory = scratch_directory()
+    with tarfile.open(build_sdist()[0]) as archive:
+        wanted = re.compile(r"[^/]+/(LICENSE|clients/python/|relay/(?!test/))")
+        for member in archive:
+            if member.isfile() and wanted.match(member.name):
+                (directory / member.name).parent.mkdir(parents=True, exist_ok=True)
+                (directory / member.name).write_bytes(archive.extractfile(member).read())
+    (project,) = directory.glob("*/clients/python")
+    run("-c", "from setuptools import build_meta; build_meta.build_sdist('dist')", cwd=project)
+    (sdist,) = project.glob("dist/*.tar.gz")
+    options = ["--no-deps", "--no-build-isolation", "--no-cache-dir", f"--wheel-dir={directory}"]
+    run("-m", "pip", "wheel", *options, str(sdist), CC="false")
+    (wheel,) = directory.glob("*.whl")
+    return wheel
+
+
+def project(directory: Path) -> dict:
+    return tomllib.loads((directory / "pyproject.toml").read_text())["project"]
+
+
+def link_dependencies(requirements: list[str], target: Path, extras: frozenset[str] = frozenset()) -> None:
+    """Link installed distributions and their dependencies into ``target``, so that no package index is needed."""
+    for requirement in map(Requirement, requirements):
+        if requirement.marker is None or any(requirement.marker.evaluate({"extra": each}) for each in ("", *extras)):
+            distribution = installed_metadata.distribution(requirement.name)
+            for name in {file.parts[0] for file in distribution.files} - {"..", "__pycache__"}:
+                if not (target / name).exists():
+                    (target / name).symlink_to(distribution.locate_file(name))
+            link_dependencies(distribution.requires or [], target, frozenset(requirement.extras))
+
+
+CLIENT_PROGRAM = """
+import asyncio, importlib.metadata, importlib.util, pkgutil, sys
+import relay
+from relay.backend import Backend
+from relay.client import connect
+
+assert not list(importlib.metadata.distributions(name="twisted")) and not importlib.util.find_spec("relay.node")
+for module in pkgutil.walk_packages(relay.__path__, "relay."):
+    try:
+        importlib.import_module(module.name)
+    except ModuleNotFoundError as error:
+        assert error.name in ("aioquic", "aiortc", "opentelemetry"), (module.name, error)
+
+async def main(http_url, api_key, secret, *urls):
+    backend = Backend(http_url, api_key=api_key, secret=secret)
+    for url in urls:
+        async with await connect(url, token=backend.token("ann")) as client:
+            news = await client.subscribe("news")
+            backend.publish("news", {"over": url[:2]})
+            print((await anext(news)).value)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+class ClientDistributionTests(SynchronousTestCase):
+    """``relay-messaging-client``, alone and next to the full distribution."""
+
+    def environment(self) -> Path:
+        """Create a virtual environment with the client and its dependencies, and return its interpreter."""
+        directory = scratch_directory()
+        venv.create(directory, symlinks=True)
+        (site,) = directory.glob("lib/*/site-packages")
+        link_dependencies(project(ROOT / "clients/python")["dependencies"], site)
+        python = directory / "bin/python"
+        self.pip(python, "install", "--no-deps", "--no-compile", str(build_client_wheel()))
+        return python
+
+    def pip(self, python: Path, *arguments: str) -> None:
+        run("-m", "pip", "--python", str(python), "--disable-pip-version-check", *arguments, PYTHONPATH="")
+
+    def output(self, python: Path, *arguments: str) -> str:
+        done = subprocess.run([python, "-I", "-c", *arguments], capture_output=True, text=True, timeout=60)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
+
+    def test_alone_and_with_the_server(self) -> None:
+        """It works without Twisted. The full distribution takes precedence, and removing it leaves the client."""
+        python = self.environment()
+        where = "import relay.client.aio as aio; print(aio.__file__.partition('site-packages/')[2])"
+        self.pip(python, "install", "--no-deps", "--no-compile", str(build_wheel(CC="false")))
+        self.assertEqual(self.output(python, where), "relay/client/aio.py\n")
+        self.pip(python, "uninstall", "--yes", "relay-messaging")
+        with RelayServer() as server:
+            arguments = (server.http_url, server.api_key, server.secret, server.url, server.tcp_url)
+            self.assertEqual(self.output(python, CLIENT_PROGRAM, *arguments), "{'over': 'ws'}\n{'over': 'tc'}\n")
+
+    def test_shares_no_file_with_the_server(self) -> None:
+        """Neither installing nor uninstalling one distribution can touch the other."""
+        with zipfile.ZipFile(build_client_wheel()) as client, zipfile.ZipFile(build_wheel(CC="false")) as server:
+            self.assertEqual(set(client.namelist()) & set(server.namelist()), set())
+        self.assertTrue(build_client_wheel().name.endswith("-py3-none-any.whl"))
+
+    def test_has_every_module_that_it_imports(self) -> None:
+        """This includes imports inside functions, which no other test may reach."""
+        with zipfile.ZipFile(build_client_wheel()) as wheel:
+            files = [name.partition("/")[2] for name in wheel.namelist() if name.endswith(".py")]
+        shipped = {name.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for name in files}
+        used = {each for name in shipped for each in imports(modules()[name]) if each in modules()}
+        self.assertEqual(used - shipped, set())
+
+    def test_metadata_matches_the_server(self) -> None:
+        client, server = project(ROOT / "clients/python"), project(ROOT)
+        for field in ("version", "requires-python", "license"):
+            self.assertEqual(client[field], server[field])
+        self.assertLessEqual(set(client["dependencies"]), set(server["dependencies"]))
+        self.assertLessEqual(client["optional-dependencies"].items(), server["optional-dependencies"].items())
+
+
+class InstallHintTests(SynchronousTestCase):
+    """relay is not on a package index, so nothing may suggest installing it by name."""
+
+    def test_hint_names_the_libraries(self) -> None:
+        for extra, libraries in project(ROOT)["optional-dependencies"].items():
+            if extra != "test":
+                command = shlex.split(extras.install_hint(extra).partition(": ")[2])
+                self.assertEqual(command[:2], ["pip", "install"])
+                self.assertEqual([*map(Requirement, command[2:])], [*map(Requirement, libraries)])
+
+    def test_hint_without_metadata(self) -> None:
+        self.patch(extras, "DISTRIBUTIONS", ("relay-is-not-installed",))
+        self.assertIn("pip install '.[quic]' in relay's source directory", extras.install_hint("quic"))
+
+    def test_no_installation_by_name(self) -> None:
+        by_name = re.compile(r"""(?<!un)(install|add) ['"]?relay-messaging(?![^'"\n]* @ )""")
+        files = [ROOT / "README.md", *(ROOT / "docs").glob("*/*.md"), *(each.path for each in modules().values())]
+        self.assertEqual([str(file) for file in files if by_name.search(file.read_text())], [])
