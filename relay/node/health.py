@@ -130,7 +130,8 @@ class HealthCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metric families. Every kind of problem has a series at all times."""
-        yield GaugeMetricFamily("relay_ready", "1 while /readyz answers with 200.", value=self._health.ready())
+        ready = float(self._health.ready())  # Workers exchange samples as floats, and reject a bool.
+        yield GaugeMetricFamily("relay_ready", "1 while /readyz answers with 200.", value=ready)
         kinds = [each.kind for each in self._health.current()]
         family = GaugeMetricFamily("relay_problems", "Current problems of the node, by kind.", labels=["kind"])
         for kind in PROBLEM_KINDS:
