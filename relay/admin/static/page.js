@@ -176,8 +176,7 @@ function present(talk, member, here) {
 async function join(name) {
   const talk = talkOf("channel", name);
   const onMessage = (event) => {
-    const at = event.message.accepted_at;
-    add(talk, event.from.user || event.from.session || "server", textOf(event.value), isOwn(event) ? "own" : "", at ? new Date(at) : new Date());
+    add(talk, event.from.user || event.from.session || "server", textOf(event.value), isOwn(event) ? "own" : "", new Date(event.time ?? Date.now()));
   };
   const watching = {
     last: HISTORY,
@@ -324,6 +323,10 @@ function follow(client) {
   });
   on("gap", ({ frames: count }) => note(`${count} messages were dropped: newer ones replaced them, or this page was too slow`, true));
   on("trouble", ({ error }) => note(error.message, true));
+  on("push", ({ name, value, from }) => {
+    const text = value === undefined ? "" : `: ${typeof value === "string" ? value : JSON.stringify(value)}`;
+    note(`push “${name}” from ${from.user || (from.session ? "a guest" : "the server")}${text}`);
+  });
   client.onPush("dm", (event) => {
     const own = isOwn(event);
     const talk = talkOf("user", (own && event.value?.to) || event.from.user || event.from.session);
@@ -439,6 +442,12 @@ async function call(event) {
   }
 }
 
+/** Show the links to the console, unless this listener does not serve it. */
+async function linkConsole() {
+  const { ok } = await fetch("console");
+  for (const link of document.querySelectorAll(".console")) link.hidden = !ok;
+}
+
 const nameNeeded = () => ($("name").required = !$("token").value.trim());
 
 $("sign-in").addEventListener("submit", signIn);
@@ -458,3 +467,4 @@ $("sign-out").addEventListener("click", () => {
 });
 $("name").value = sessionStorage.getItem("relay-name") ?? "";
 nameNeeded();
+linkConsole();

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from typing import Any
 
 from click.testing import CliRunner
@@ -132,6 +134,18 @@ class PageTests(SynchronousTestCase):
         self.picture("phone-lists")
         self.assertTrue(tab.one("#lists").is_displayed())
         self.assertLessEqual(tab.driver.execute_script("return document.documentElement.scrollWidth"), 390)
+
+    def test_pushes_and_console_link_are_shown(self) -> None:
+        """A push of any name appears, and the page links to the console."""
+        node, tab = self.node({}), self.tab
+        tab.sign_in(node.page, "ann")
+        command = ["push", "--url", node.tcp, "--user", "bob", "--to", "ann", "note", "see you"]
+        done = subprocess.run([sys.executable, "-m", "relay", *command], capture_output=True, text=True, check=False)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        tab.wait(lambda: "push “note” from bob: see you" in tab.texts("#messages .note .text"))
+        tab.wait(tab.one("header .console").is_displayed)
+        self.picture("push")
+        self.assertEqual(tab.one("header .console").get_attribute("href"), f"{node.page.rstrip('/')}/console")
 
     def test_two_tabs_of_one_user(self) -> None:
         """Own messages are own in both; who left is not here; texts keep their direction; contrast is WCAG's AA."""
