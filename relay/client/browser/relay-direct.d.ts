@@ -9,12 +9,19 @@ export interface Ring {
   info?: Value;
 }
 
-/**
- * A peer-to-peer conversation with another client. Messages arrive exactly once and in order on either path.
- *
- * Events: `path` (the path changed), `push` (a push with no handler), `track` (a media track) and `closed`
- * (`{reason}`).
- */
+/** The events of a `Direct`, by name. */
+export interface DirectEvents {
+  /** The path has changed. */
+  path: CustomEvent<{ path: "node" | "direct" }>;
+  /** A push arrived that has no handler. */
+  push: CustomEvent<Incoming>;
+  /** The other client has added a media track. */
+  track: Event & { track: MediaStreamTrack; streams: readonly MediaStream[] };
+  /** The conversation has ended. */
+  closed: CustomEvent<{ reason: string }>;
+}
+
+/** A peer-to-peer conversation with another client. Messages arrive exactly once and in order on either path. */
 export class Direct extends EventTarget {
   readonly client: Client;
   /** The conversation's ID. To call a procedure of the other client, use `pull`. */
@@ -30,15 +37,23 @@ export class Direct extends EventTarget {
   /** The WebRTC connection, for example to read statistics. It is replaced if the direct path is lost. */
   readonly connection: RTCPeerConnection | null;
   /** Sends a one-way message. Resolves when the other client has received it. */
-  push(name: string, value?: Value, fields?: Fields): Promise<void>;
+  push<T = Value>(name: string, value?: T, fields?: Fields): Promise<void>;
   /** Calls a procedure that the other client has registered. Rejects with its error, or after `timeoutMs`. */
-  pull(name: string, value?: Value, options?: Fields & { timeoutMs?: number }): Promise<Value>;
+  pull<Result = Value, T = Value>(name: string, value?: T, options?: Fields & { timeoutMs?: number }): Promise<Result>;
   /** Sets the handler for pushes named `name`. */
-  onPush(name: string, handler: (event: Incoming) => void | Promise<void>): void;
+  onPush<T = Value>(name: string, handler: (event: Incoming<T>) => void | Promise<void>): void;
   /** Sets the handler for calls to `name`. Its result is the reply. */
-  register(name: string, handler: (value: Value, call: Incoming) => Value | Promise<Value>): void;
+  register<T = Value, Result = Value>(name: string, handler: (value: T, call: Incoming<T>) => Result | Promise<Result>):
+    void;
   /** Sends an audio or video track, which the other client gets as a `track` event. This needs the direct path. */
   addTrack(track: MediaStreamTrack, ...streams: MediaStream[]): void;
   /** Ends the conversation for both clients. */
   close(): void;
+  /** Adds a listener for one of the events in `DirectEvents`. */
+  addEventListener<K extends keyof DirectEvents>(type: K, listener: (event: DirectEvents[K]) => void,
+    options?: boolean | AddEventListenerOptions): void;
+  addEventListener(...args: Parameters<EventTarget["addEventListener"]>): void;
+  removeEventListener<K extends keyof DirectEvents>(type: K, listener: (event: DirectEvents[K]) => void,
+    options?: boolean | EventListenerOptions): void;
+  removeEventListener(...args: Parameters<EventTarget["removeEventListener"]>): void;
 }

@@ -8,7 +8,7 @@
 // No message is lost, duplicated or reordered when the path changes. See relay-direct.d.ts and docs/guides/peer-to-peer.md.
 
 import { Counted } from "./relay-counted.js";
-import { RelayError, bodyOf, decodeMessage, encodeMessage, errorOf, incoming, valueOf } from "./relay-form.js";
+import { RelayError, bodyOf, decodeMessage, encodeMessage, errorOf, fieldsOf, incoming, valueOf } from "./relay-form.js";
 
 const BEAT_MS = 1000; // The interval between keepalive probes on the direct path.
 const SILENCE_MS = 4000; // The direct path is considered broken after this long without a response.
@@ -57,7 +57,7 @@ export class Direct extends EventTarget {
 
   /** Sends a one-way message, and resolves when the other client has received it. */
   push(name, value, fields = {}) {
-    return this._send({ kind: "push", name, ...fields, ...bodyOf(value) });
+    return this._send({ kind: "push", name, ...fieldsOf(fields), ...bodyOf(value) });
   }
 
   /** Calls a procedure that the other client has registered, and resolves with the result. */
@@ -68,7 +68,7 @@ export class Direct extends EventTarget {
       this._requests.set(seq, { resolve, reject, timer: setTimeout(late, Math.min(timeoutMs, 0x7fffffff)) });
     });
     answered.catch(() => {}); // The rejection is handled by the await below.
-    await this._send({ kind: "pull", name, seq, ...fields, ...bodyOf(value) }).catch((error) => {
+    await this._send({ kind: "pull", name, seq, ...fieldsOf(fields), ...bodyOf(value) }).catch((error) => {
       this._settle(seq, ({ reject }) => reject(error));
     });
     return valueOf(await answered);

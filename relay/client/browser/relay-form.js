@@ -263,14 +263,28 @@ export function incoming(message) {
     value: valueOf(message),
     from: { user: message.from_user ?? "", session: message.from_session ?? "", device: message.from_device ?? "" },
     metadata: message.metadata ?? {},
+    offset: message.offset,
+    epoch: message.epoch,
+    time: message.accepted_at ?? Date.now(), // The server omits it from live messages.
     message,
   };
 }
 
-/** Returns `fields` with `deliver_at` as Unix time in ms, converted from a Date or computed from `delayMs`. */
-export function dueOf(fields, delayMs) {
-  if (delayMs) return { ...fields, deliver_at: Date.now() + delayMs };
-  return fields.deliver_at instanceof Date ? { ...fields, deliver_at: fields.deliver_at.getTime() } : fields;
+const FIELD_NAMES = new Map(Object.entries({
+  ttlMs: "ttl_ms", idempotencyKey: "idempotency_key", orderingKey: "ordering_key", conflationKey: "conflation_key",
+  deliverAt: "deliver_at",
+}));
+
+/**
+ * Converts options to message fields. Camel-cased names become the protocol's, and `deliver_at` becomes Unix time in
+ * ms, converted from a Date or computed from `delayMs`.
+ */
+export function fieldsOf(options, delayMs) {
+  const fields = {};
+  for (const key in options) if (options[key] !== undefined) fields[FIELD_NAMES.get(key) ?? key] = options[key];
+  if (delayMs) fields.deliver_at = Date.now() + delayMs;
+  else if (fields.deliver_at instanceof Date) fields.deliver_at = fields.deliver_at.getTime();
+  return fields;
 }
 
 /**

@@ -19,6 +19,9 @@ const SESSIONS_MAX = 16;
 
 const unborn = (track) => track.offset === 0 && track.epoch.startsWith("-");
 
+/** Returns whether a subscription with these options skips some of its channel's events. */
+export const isPartial = (options) => Boolean(options.tags || options.max_rate || options.skip_own);
+
 export class Positions {
   constructor(client) {
     this.client = client;
@@ -179,10 +182,11 @@ export class Positions {
       this._stop(track);
       if (track.away) this._tell(track, body.recovered === true);
       Object.assign(track, { epoch, offset, heardAt: performance.now() });
-    } else if (track.partial && track.epoch === epoch && !track.filling) {
-      track.offset = Math.max(track.offset, offset); // Earlier events were filtered out deliberately.
+    } else if (track.partial && (track.epoch === epoch || unborn(track)) && !track.filling) {
+      // Earlier events were filtered out deliberately.
+      Object.assign(track, { epoch, offset: Math.max(track.offset, offset) });
     }
-    this.tracks.get(name).partial = Boolean(sent.tags || sent.max_rate);
+    this.tracks.get(name).partial = isPartial(sent);
   }
 
   /** Stops tracking the channels that match `pattern` and have no listeners left. */

@@ -1,7 +1,7 @@
 import type { Client, Fields, Incoming, Value } from "./relay.js";
 
 /** A message from a queue. Settle it once, with `ack` or `nack`. */
-export interface Delivery extends Incoming {
+export interface Delivery<T = Value> extends Incoming<T> {
   readonly queue: string;
   readonly offset: number;
   /** How many times the message has been delivered, including this time. */
@@ -25,7 +25,7 @@ export interface ConsumeOptions {
   credits?: number;
   /** The ack timeout, after which another consumer gets the message. The default is the queue's. */
   leaseMs?: number;
-  /** If true, the handler must call `ack` or `nack` itself. */
+  /** If true, the handler must call `ack` or `nack` itself, even if it throws. */
   explicit?: boolean;
 }
 
@@ -33,10 +33,12 @@ export interface EnqueueOptions extends Fields {
   /** The message name that the consumer sees. The default is the queue's name. */
   name?: string;
   /** Do not deliver before this time. A number is Unix time in ms. */
+  deliverAt?: number | Date;
   deliver_at?: number | Date;
   /** Do not deliver for this many milliseconds. */
   delayMs?: number;
   /** Messages with the same key are stored only once within the queue's deduplication window. */
+  idempotencyKey?: string;
   idempotency_key?: string;
 }
 
@@ -46,14 +48,14 @@ export type Op = "info" | "peek" | "dead" | "requeue" | "remove" | "purge" | "pa
 export class Queues {
   constructor(client: Client);
   /** Adds a message to a queue. Resolves once it is stored; `repeated` is true for a duplicate idempotency key. */
-  enqueue(queue: string, value?: Value, options?: EnqueueOptions):
+  enqueue<T = Value>(queue: string, value?: T, options?: EnqueueOptions):
     Promise<{ offset: number; readonly repeated: boolean }>;
   /**
    * Consumes a queue, or the user's own `$inbox`. A message is acknowledged when the handler resolves, and redelivered
    * later if it throws. Rejects if this client is already consuming the queue.
    */
-  consume(queue: string, handler: (delivery: Delivery) => void | Promise<void>, options?: ConsumeOptions):
-    Promise<{ stop(): Promise<void> }>;
+  consume<T = Value>(queue: string, handler: (delivery: Delivery<T>) => void | Promise<void>,
+    options?: ConsumeOptions): Promise<{ stop(): Promise<void> }>;
   /** Inspects or manages a queue. The operation `dead` lists its dead letters. */
   command(queue: string, op: Op, keys?: { after?: number; limit?: number; offsets?: number[] }):
     Promise<Record<string, Value>>;

@@ -10,7 +10,7 @@
 // restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/reference/protocol.md
 // section 9 for the protocol.
 
-import { RelayError, bodyOf, dueOf, incoming, resultOf } from "./relay-form.js";
+import { RelayError, bodyOf, fieldsOf, incoming, resultOf } from "./relay-form.js";
 
 const CREDITS = 8;
 const AGAIN_MS = 1000;
@@ -155,8 +155,12 @@ class Consumer {
       await this.ask();
     } catch (error) {
       if (this.stopped || generation !== this.generation || this.client.state === "closed") return;
-      if (error.temporary) setTimeout(() => generation === this.generation && !this.stopped && this.renew(), AGAIN_MS);
-      else this.client._complain({ kind: "consume", name: this.queue }, error);
+      if (error.temporary) {
+        setTimeout(() => generation === this.generation && !this.stopped && this.renew(), AGAIN_MS);
+      } else {
+        this.client.consumerEnded(this.queue);
+        this.client._complain({ kind: "consume", name: this.queue }, error);
+      }
     }
   }
 
@@ -171,7 +175,7 @@ class Consumer {
     } catch (error) {
       this.client._complain({ kind: "push", name: message.name }, error);
       const body = { reason: String(error?.message ?? error).slice(0, REASON_MAX) };
-      if (!delivery.settled) await delivery._settle({ kind: "nack", body }, false);
+      if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "nack", body }, false);
     } finally {
       delivery._busy = false;
     }
@@ -200,9 +204,10 @@ export class Queues {
   }
 
   /** Adds a message to a queue, and resolves with `{offset}` once it is stored. */
-  async enqueue(queue, value, { name = queue, delayMs, ...fields } = {}) {
+  async enqueue(queue, value, { name = queue, delayMs, ...options } = {}) {
+    const fields = fieldsOf(options, delayMs);
     const level = fields.idempotency_key ? 2 : undefined;
-    const reply = await this.client._request({ kind: "push", name, queue, level, ...dueOf(fields, delayMs), ...bodyOf(value) });
+    const reply = await this.client._request({ kind: "push", name, queue, level, ...fields, ...bodyOf(value) });
     return resultOf(reply, { offset: reply.offset });
   }
 

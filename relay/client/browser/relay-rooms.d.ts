@@ -3,18 +3,18 @@ import type { Client, Value } from "./relay.js";
 export type Properties = Record<string, string | number | boolean | null>;
 export type Reason = "left" | "kicked" | "expired" | "closed" | "replaced" | "lost";
 
-export interface JoinOptions {
+export interface JoinOptions<State = Value> {
   /** Properties that an existing room must have, or that a new room is given. */
   properties?: Properties;
   /** A JSON value for the room's `admit` method. */
   info?: Value;
-  onState?(state: Value): void;
+  onState?(state: State): void;
   onEvent?(name: string, value: Value): void;
   onLeft?(reason: Reason): void;
 }
 
 /** The client's membership of a game room. */
-export interface Joined {
+export interface Joined<State = Value> {
   readonly name: string;
   /** This client's member ID in the room. */
   readonly member: string;
@@ -27,7 +27,7 @@ export interface Joined {
   readonly rate: number;
   readonly properties: Properties;
   /** The newest state. Do not modify it. */
-  readonly state: Value;
+  readonly state: State;
   readonly tick: number;
   /** The sequence number of the last input that `state` reflects. */
   readonly taken: number;
@@ -36,11 +36,11 @@ export interface Joined {
   /** Estimates the room time, in seconds, of a state that would arrive now. */
   now(): number;
   /** Returns the states before and after `now() - delayS`, and the interpolation factor between them, from 0 to 1. */
-  around(delayS: number): { before: Value; after: Value; part: number };
+  around(delayS: number): { before: State; after: State; part: number };
   /** Sets the player's current input and returns its sequence number. The room receives it or a newer one. */
   input(value: Value): number;
   /** Calls the room's `asked` method and resolves with its result. */
-  ask(name: string, value?: Value): Promise<Value>;
+  ask<Result = Value>(name: string, value?: Value): Promise<Result>;
   /** Leaves the room and frees the seat. */
   leave(): Promise<void>;
 }
@@ -58,11 +58,13 @@ export interface Listed {
 export class Rooms {
   constructor(client: Client);
   /** Joins the fullest room that matches the name or pattern and has a free seat, or else creates one. */
-  joinOrCreate(room: string, options?: JoinOptions): Promise<Joined>;
+  joinOrCreate<State = Value>(room: string, options?: JoinOptions<State>): Promise<Joined<State>>;
   /** Joins an existing room. `code` opens a private room, and `key` claims a reserved seat. */
-  join(room: string, options?: JoinOptions & { code?: string; spectator?: boolean; key?: string }): Promise<Joined>;
+  join<State = Value>(room: string, options?: JoinOptions<State> & { code?: string; spectator?: boolean; key?: string }):
+    Promise<Joined<State>>;
   /** Creates a room and joins it. Others can join a private room only with its name and code. */
-  create(room: string, options?: JoinOptions & { private?: boolean }): Promise<Joined>;
+  create<State = Value>(room: string, options?: JoinOptions<State> & { private?: boolean }):
+    Promise<Joined<State>>;
   /** Lists the public rooms that match, fullest first. */
   list(pattern: string, options?: { properties?: Properties }): Promise<Listed[]>;
 }

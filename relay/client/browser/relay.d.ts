@@ -1,4 +1,4 @@
-/** The relay client for browsers, which uses the protocol's JSON encoding over WebSocket. See docs/guides/clients.md. */
+/** The relay client for browsers and Node.js. See docs/guides/clients.md. */
 
 import type { Direct, Ring } from "./relay-direct.js";
 
@@ -8,6 +8,10 @@ export type Value = any;
 
 /** The client's identity, timeouts and limits. */
 export interface Options {
+  /** The node's WebSocket URL, or several for failover. It may be omitted only if a node served this module. */
+  url?: string | string[];
+  /** The WebSocket class to use instead of the global one. Node.js 20 needs that of the `ws` package. */
+  WebSocket?: new (url: string, protocols: string[]) => unknown;
   user?: string;
   device?: string;
   realm?: string;
@@ -73,27 +77,39 @@ export interface Welcome {
 }
 
 /** A received event, push or call. */
-export interface Incoming {
+export interface Incoming<T = Value> {
   name: string;
-  value: Value;
+  value: T;
   from: { user: string; session: string; device: string };
   metadata: Record<string, string>;
+  /** The event's number in its channel's history, if the channel keeps one. */
+  offset?: number;
+  /** The epoch of that history. It changes if the history is lost, and offsets then start again. */
+  epoch?: string;
+  /** Unix time in ms: when the server accepted a stored message, or when this client received a live one. */
+  time: number;
   message: Message;
 }
 
+/** An event of a channel that keeps history. */
+export interface StoredEvent<T = Value> extends Incoming<T> {
+  offset: number;
+  epoch: string;
+}
+
 /** An incoming call. `signal` is aborted if the caller cancels it. */
-export interface Call extends Incoming {
+export interface Call<T = Value> extends Incoming<T> {
   signal: AbortSignal;
   /** Sends an intermediate reply, which the caller receives in `onProgress`. */
   progress(value: Value): void;
 }
 
-export interface Member {
+export interface Member<Info = Value> {
   session: string;
   user?: string;
   device?: string;
   role?: string;
-  info?: Value;
+  info?: Info;
   since?: number;
   /** Identifies the member in presence events and lists. It is absent if it equals `session`. */
   id?: string;
@@ -163,8 +179,8 @@ export interface HistoryOptions {
   tags?: Record<string, string>;
 }
 
-export interface History {
-  events: Incoming[];
+export interface History<T = Value> {
+  events: StoredEvent<T>[];
   epoch: string;
   first: number;
   last: number;
@@ -172,13 +188,21 @@ export interface History {
   next: number;
 }
 
-/** Optional message fields, named as in the protocol. */
+/** Optional message fields. The protocol's snake-cased names are aliases of the camel-cased ones. */
 export interface Fields {
+  /** Discard the message if it has not been delivered within this time. */
+  ttlMs?: number;
+  /** Messages with the same key are accepted only once within the deduplication window. */
+  idempotencyKey?: string;
+  /** Messages with the same key stay in order. */
+  orderingKey?: string;
+  /** A newer message with the same key may replace this one for a slow subscriber. */
+  conflationKey?: string;
   ttl_ms?: number;
   idempotency_key?: string;
   ordering_key?: string;
-  label?: string;
   conflation_key?: string;
+  label?: string;
   priority?: number;
   metadata?: Record<string, string>;
   traceparent?: string;
@@ -225,23 +249,45 @@ export class RelayError extends Error {
 
 export type Flag = "unordered" | "unreliable" | "latest" | "independent" | "no_echo" | "retained";
 
-/**
- * A session with a relay server. It reconnects and resumes when the connection is lost.
- *
- * Events:
- * - `open`: the first session has started.
- * - `away`: the connection is lost, and the client is reconnecting.
- * - `resumed`: the session continues on a new connection.
- * - `reset`: a new session has replaced the old one.
- * - `recovered` (`{channel, recovered}`): whether a channel's missed events are being delivered.
- * - `push`, `unclaimed`: a push or an event arrived that has no handler.
- * - `gap` (`{frames}`): the server dropped messages because this client was too slow.
- * - `refresh`: the server requests a new token.
- * - `trouble` (`{message, error}`): an operation failed that no caller is waiting for.
- * - `goodbye`: the server is closing the connection.
- * - `closed`: the client has closed permanently.
- */
+/** The reason for which a connection or session is closed. */
+export interface Goodbye {
+  reason: number;
+  name?: string;
+  text?: string;
+  reconnect?: boolean;
+}
+
+/** The events of a `Client`, each with the type of its `detail`. */
+export interface ClientEvents {
+  /** The first session has started. */
+  open: Welcome;
+  /** The connection is lost, and the client is reconnecting. */
+  away: { code?: number; attempts: number };
+  /** The session continues on a new connection. */
+  resumed: Welcome;
+  /** A new session has replaced the old one. */
+  reset: Welcome;
+  /** Reports whether a channel's missed events are being delivered. */
+  recovered: { channel: string; recovered: boolean };
+  /** A push arrived that has no handler. */
+  push: Incoming;
+  /** An event arrived that matches no subscription of this client. */
+  unclaimed: Incoming;
+  /** The server dropped messages because this client was too slow. */
+  gap: { frames: number };
+  /** The server requests a new token. */
+  refresh: { expires_in_ms?: number };
+  /** An operation failed that no caller is waiting for. */
+  trouble: { message: Message; error: Error };
+  /** The server is closing the connection. */
+  goodbye: Goodbye;
+  /** The client has closed permanently. */
+  closed: Goodbye;
+}
+
+/** A session with a relay server. It reconnects and resumes when the connection is lost, and emits `ClientEvents`. */
 export class Client extends EventTarget {
+  constructor(options?: Options);
   constructor(url: string | string[], options?: Options);
   /** The connection state. `away` means disconnected and waiting to reconnect. */
   readonly state: "new" | "connecting" | "open" | "away" | "closed";
@@ -256,23 +302,24 @@ export class Client extends EventTarget {
   connect(): Promise<Welcome>;
   /**
    * Publishes to all subscribers of a channel. Resolves with the number of sessions reached, and with the offset if the
-   * channel keeps history. With an `idempotency_key`, the message is resent if the session is lost first.
+   * channel keeps history. With an `idempotencyKey`, the message is resent if the session is lost first.
    */
-  publish(channel: string, value?: Value,
+  publish<T = Value>(channel: string, value?: T,
     options?: Fields & { noEcho?: boolean; retained?: boolean; flags?: Flag[]; ack?: true }):
     Promise<{ reached: number; unsure: number; offset?: number; epoch?: string; readonly repeated: boolean }>;
   /** Publishes without waiting for an acknowledgement. A rejection is reported as a `trouble` event. */
-  publish(channel: string, value: Value,
+  publish<T = Value>(channel: string, value: T,
     options: Fields & { noEcho?: boolean; retained?: boolean; flags?: Flag[]; ack: false }): Promise<void>;
   /**
    * Subscribes to a channel or pattern, and resolves when the server confirms. Rejects if it is not permitted, or if a
    * replay is requested for a pattern that this client already subscribes to.
    */
-  subscribe(pattern: string, callback?: (event: Incoming) => void, options?: SubscribeOptions): Promise<Subscription>;
+  subscribe<T = Value>(pattern: string, callback?: ((event: Incoming<T>) => void) | null, options?: SubscribeOptions):
+    Promise<Subscription>;
   /** Fetches up to `limit` (by default 100) stored events with offsets between `after` and `before`. */
-  history(channel: string, options?: HistoryOptions): Promise<History>;
+  history<T = Value>(channel: string, options?: HistoryOptions): Promise<History<T>>;
   /** Fetches the last value (retained message) of each matching channel, sorted by name and starting after `after`. */
-  lastValues(pattern: string, options?: { after?: string; limit?: number }): Promise<Incoming[]>;
+  lastValues<T = Value>(pattern: string, options?: { after?: string; limit?: number }): Promise<Incoming<T>[]>;
   /**
    * Sets the last will, which the server publishes if this client disconnects without calling `close`. It is published
    * `delayMs` after the connection is lost, or by default when the session ends. An empty `channel` removes it.
@@ -282,29 +329,29 @@ export class Client extends EventTarget {
   position(channel: string): Position | undefined;
   /**
    * Sends a one-way message to `target`, and resolves with the number of sessions addressed and reached. With `level` 1
-   * or 2 it is stored in the user's inbox, where `deliver_at` or `delayMs` can postpone it.
+   * or 2 it is stored in the user's inbox, where `deliverAt` or `delayMs` can postpone it.
    */
-  push(target: Target, name: string, value?: Value,
+  push<T = Value>(target: Target, name: string, value?: T,
     options?: Fields & {
-      noEcho?: boolean; flags?: Flag[]; ack?: true; level?: 0 | 1 | 2; idempotency_key?: string;
-      deliver_at?: number | Date; delayMs?: number;
+      noEcho?: boolean; flags?: Flag[]; ack?: true; level?: 0 | 1 | 2;
+      deliver_at?: number | Date; deliverAt?: number | Date; delayMs?: number;
     }):
     Promise<{ addressed: number; reached: number; unsure: number; offset?: number; readonly repeated: boolean }>;
   /** Sends a one-way message without waiting for an acknowledgement. */
-  push(target: Target, name: string, value: Value,
+  push<T = Value>(target: Target, name: string, value: T,
     options: Fields & { noEcho?: boolean; flags?: Flag[]; ack: false }): Promise<void>;
   /**
    * Calls a remote procedure (request/reply) and resolves with its result. Rejects with the handler's error, if there
    * is no provider, or after `timeoutMs`.
    */
-  call(name: string, value?: Value, options?: CallOptions): Promise<Value>;
+  call<Result = Value, T = Value>(name: string, value?: T, options?: CallOptions): Promise<Result>;
   /** An alias of `call`, after the protocol's name for it. */
-  pull(name: string, value?: Value, options?: CallOptions): Promise<Value>;
+  pull<Result = Value, T = Value>(name: string, value?: T, options?: CallOptions): Promise<Result>;
   /** Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. */
-  register(name: string, handler: (value: Value, call: Call) => Value | Promise<Value>,
+  register<T = Value, Result = Value>(name: string, handler: (value: T, call: Call<T>) => Result | Promise<Result>,
     options?: { policy?: Policy; weight?: number; labels?: string[] }): Promise<{ unregister(): Promise<void> }>;
   /** Sets the handler for pushes named `name`. Pushes without a handler are dispatched as `push` events. */
-  onPush(name: string, handler: (event: Incoming) => void | Promise<void>): void;
+  onPush<T = Value>(name: string, handler: (event: Incoming<T>) => void | Promise<void>): void;
   /** Resolves with the members of a channel, or only their count. */
   presence(channel: string, options?: { countOnly?: boolean }): Promise<{ count: number; members: Member[] }>;
   /** Resolves with whether a user is online. */
@@ -315,15 +362,25 @@ export class Client extends EventTarget {
   /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. */
   onDirect(handler: (direct: Direct) => void | Promise<void>, options?: { accept?(ring: Ring): boolean | Promise<boolean> }):
     Promise<void>;
-  /** Changes the session's user by token, by name (with the `bind` permission), or to anonymous with `{}`. */
+  /**
+   * Changes the session's user by token, by name (with the `bind` permission), or to anonymous with `{}`. The change is
+   * repeated in each new session.
+   */
   bind(to: { token: string } | { user: string } | Record<string, never>): Promise<{ user: string }>;
   /** Sends the server a new token before the old one expires. */
   refresh(token: string): Promise<{ expires_in_ms: number | null }>;
   /** Ends the session. Pending requests are rejected. */
   close(): void;
+  /** Adds a listener for one of the events in `ClientEvents`. */
+  addEventListener<K extends keyof ClientEvents>(type: K, listener: (event: CustomEvent<ClientEvents[K]>) => void,
+    options?: boolean | AddEventListenerOptions): void;
+  addEventListener(...args: Parameters<EventTarget["addEventListener"]>): void;
+  removeEventListener<K extends keyof ClientEvents>(type: K, listener: (event: CustomEvent<ClientEvents[K]>) => void,
+    options?: boolean | EventListenerOptions): void;
+  removeEventListener(...args: Parameters<EventTarget["removeEventListener"]>): void;
 }
 
-/** Connects and resolves with a client. Without a URL, it connects to the node that served this module. */
+/** Connects and resolves with a client. Without a URL, it connects to the node that served this module, if any. */
 export function connect(options?: Options): Promise<Client>;
 export function connect(url: string | string[], options?: Options): Promise<Client>;
 /** Parses a frame in the JSON encoding. Throws a `RelayError` if it is invalid. */

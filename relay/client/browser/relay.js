@@ -1,8 +1,8 @@
-// The relay client for browsers and Node.js. It uses the protocol's JSON encoding over WebSocket, and needs only
-// relay-form.js (encoding) and relay-positions.js (recovery) in the same directory.
+// The relay client for browsers and Node.js. It uses the protocol's JSON encoding over WebSocket. This directory is
+// an npm package, and a node also serves its files as plain modules, so they must run without a build step.
 //
 //   import { connect } from "/relay.js";
-//   const relay = await connect({ user: "ann" });            // or connect("wss://host/ws", {token})
+//   const relay = await connect({ user: "ann" });            // or connect({ url: "wss://host/ws", token })
 //   await relay.subscribe("room.*", (event) => console.log(event.name, event.value, event.from.user));
 //   await relay.publish("room.1", { text: "hello" });
 //   await relay.register("add", ([a, b]) => a + b);
@@ -14,10 +14,10 @@
 // documented in relay.d.ts, and the protocol in docs/reference/protocol.md.
 
 import {
-  ANSWERS, KINDS, RelayError, SESSION_KIND_MIN, bodyOf, bytesOf, decodeMessage, dueOf, encodeMessage, errorOf, incoming,
-  isObject, isTold, matches, resultOf, staleOf, valueOf,
+  ANSWERS, KINDS, RelayError, SESSION_KIND_MIN, bodyOf, bytesOf, decodeMessage, encodeMessage, errorOf, fieldsOf,
+  incoming, isObject, isTold, matches, resultOf, staleOf, valueOf,
 } from "./relay-form.js";
-import { Positions } from "./relay-positions.js";
+import { Positions, isPartial } from "./relay-positions.js";
 
 export { RelayError, decodeMessage, encodeMessage, matches };
 
@@ -89,12 +89,30 @@ const keyOf = (member) => member.id ?? member.session;
 
 const hasTags = (message, tags) => Object.entries(tags).every(([key, value]) => message.tags?.[key] === value);
 
+/** Compares two patterns, most specific first: by their number of literal segments, and then `*` before `**`. */
+function bySpecificity(one, other) {
+  const literals = (pattern) => pattern.split(".").filter((each) => each !== "*" && each !== "**").length;
+  return literals(other) - literals(one) || one.endsWith("**") - other.endsWith("**");
+}
+
+/** Returns the WebSocket URL of the node that served this module. */
+function defaultUrl() {
+  if (!/^https?:/.test(import.meta.url)) {
+    const text = 'no URL was given; pass the address of a node, as in connect({ url: "ws://127.0.0.1:8080/ws" })';
+    throw new RelayError(text, 14, false, "not_done");
+  }
+  return new URL(WEBSOCKET, import.meta.url).href.replace(/^http/, "ws");
+}
+
 /** A session with a relay server. See relay.d.ts for its events and the details of each method. */
 export class Client extends EventTarget {
   constructor(url, options = {}) {
     super();
-    this.urls = Array.isArray(url) ? url : [url];
-    this.options = { ...DEFAULTS, ...options };
+    if (isObject(url) && !(url instanceof URL)) [url, options] = [undefined, url];
+    this.urls = [url ?? options.url ?? defaultUrl()].flat();
+    this.options = { ...options };
+    for (const [name, value] of Object.entries(DEFAULTS)) this.options[name] ??= value;
+    this.handshakeError = null; // Why a WebSocket last failed to open. It is "" in browsers, which hide the reason.
     this.state = "new"; // connecting, open, away, closed
     this.welcome = null;
     this.onframe = null; // (direction, text) => void, for debugging.
@@ -111,6 +129,7 @@ export class Client extends EventTarget {
     this.procedures = new Map(); // name -> {handler, options}
     this.pushes = new Map(); // route -> handler
     this.own = new Map(); // name -> handler, for calls that need no registration.
+    this.bound = null; // The body of the last successful bind, which is repeated in a new session.
     this.will = null; // The last will, which is restored in a new session.
     this.deliveries = null; // (message) => void, set by relay-queues.js.
     this.consumerEnded = null; // (queue) => void, set by relay-queues.js.
@@ -124,9 +143,14 @@ export class Client extends EventTarget {
   /** Connects and resolves with the welcome. Rejects if the server refuses, or after `connectTimeoutMs`. */
   connect() {
     if (this.state !== "new") return Promise.reject(new RelayError("already connected", 36, false, "not_done"));
+    if (!(this.options.WebSocket ?? globalThis.WebSocket)) {
+      const text = "this runtime has no WebSocket; use Node.js 22 or later, or pass the class from the ws package as "
+        + "the option `WebSocket`";
+      return Promise.reject(new RelayError(text, 12, false, "not_done"));
+    }
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
-        this._end({ reason: 17, name: "unavailable", text: `no connection in time: ${this.urls.join(", ")}` });
+        this._end({ reason: 17, name: "unavailable", text: this._whyUnavailable() });
       }, Math.min(this.options.connectTimeoutMs, TIMER_MS_MAX));
       const settle = (action) => (event) => {
         clearTimeout(timer);
@@ -152,7 +176,7 @@ export class Client extends EventTarget {
   async publish(channel, value, { noEcho = false, retained = false, flags = [], ack = true, ...fields } = {}) {
     const own = [...(noEcho ? ["no_echo"] : []), ...(retained ? ["retained"] : [])];
     const all = own.length ? [...flags, ...own] : flags;
-    const message = { ...fields, kind: "publish", seq: 0, name: channel, flags: all, ...bodyOf(value) };
+    const message = { ...fieldsOf(fields), kind: "publish", seq: 0, name: channel, flags: all, ...bodyOf(value) };
     if (!ack) return this._tell(message);
     const reply = await this._request(message);
     const { reached = 0, unsure = 0, offset, epoch } = reply;
@@ -172,8 +196,7 @@ export class Client extends EventTarget {
     if (entry && recovers) {
       throw new RelayError(`already subscribed to ${pattern}; use history() to read its history`, 36, false, "not_done");
     }
-    const fresh = !entry;
-    if (fresh) this.subscriptions.set(pattern, (entry = { callbacks: new Set(), options: {}, session: 0 }));
+    if (!entry) this.subscriptions.set(pattern, (entry = { callbacks: new Set(), options: {}, session: 0 }));
     const own = { callback, onJoined, onLeft, onOccupied, onVacated, onEnd, wishes };
     entry.callbacks.add(own);
     entry.options = { ...merged([...entry.callbacks].map((each) => each.wishes)), since, last, retained };
@@ -188,20 +211,37 @@ export class Client extends EventTarget {
         recovered: body.recovered,
         since: body.offset === undefined ? undefined : { offset: body.offset, epoch: body.epoch },
         unsubscribe: async () => {
-          entry.callbacks.delete(own);
-          if (entry.callbacks.size === 0 && this.subscriptions.get(pattern) === entry) {
-            this.subscriptions.delete(pattern);
-            clearTimeout(entry.renewal);
-            this.positions.released(pattern);
-            await this._request({ kind: "unsubscribe", name: pattern });
-          }
+          if (!this._removeListener(pattern, entry, own)) return;
+          if (entry.callbacks.size) await this._subscribe(pattern, entry);
+          else await this._request({ kind: "unsubscribe", name: pattern });
         },
       };
     } catch (error) {
-      entry.callbacks.delete(own);
-      if (fresh) this.subscriptions.delete(pattern);
+      // The server may still hold the subscription for a listener that left while this one was pending.
+      if (this._removeListener(pattern, entry, own) && !entry.callbacks.size && entry.session && this.state !== "closed") {
+        this._request({ kind: "unsubscribe", name: pattern }).catch((failure) => {
+          this._complain({ kind: "unsubscribe", name: pattern }, failure);
+        });
+      }
       throw error;
     }
+  }
+
+  /** Removes one listener of a subscription, and returns whether that changes what the server should send. */
+  _removeListener(pattern, entry, listener) {
+    const wanted = () => merged([...entry.callbacks].map(({ wishes }) => wishes));
+    if (!entry.callbacks.has(listener) || this.subscriptions.get(pattern) !== entry) return false;
+    const before = JSON.stringify(wanted());
+    entry.callbacks.delete(listener);
+    if (entry.callbacks.size) {
+      const { token } = entry.options; // The remaining listeners may have relied on this one's token.
+      entry.options = { token, ...wanted() };
+      return JSON.stringify(wanted()) !== before;
+    }
+    this.subscriptions.delete(pattern);
+    clearTimeout(entry.renewal);
+    this.positions.released(pattern);
+    return true;
   }
 
   /** Fetches stored events from a channel's history, requesting as many pages as necessary. */
@@ -222,7 +262,7 @@ export class Client extends EventTarget {
   /** Sets the last will, replacing any previous one. `setWill("")` removes it. */
   async setWill(channel, value, { delayMs, retained = false, ...fields } = {}) {
     const flags = retained ? ["retained"] : [];
-    const will = { ...fields, kind: "will", name: channel, flags, delay_ms: delayMs, ...bodyOf(value) };
+    const will = { ...fieldsOf(fields), kind: "will", name: channel, flags, delay_ms: delayMs, ...bodyOf(value) };
     await this._request(will);
     this.will = channel ? will : null;
   }
@@ -245,12 +285,12 @@ export class Client extends EventTarget {
 
   /**
    * Sends a one-way message. With `ack: false`, it resolves immediately, which suits frequent messages such as a
-   * player's input. Messages that are past their `ttl_ms`, or flagged `latest` and superseded, are not resent after a
+   * player's input. Messages that are past their `ttlMs`, or flagged `latest` and superseded, are not resent after a
    * reconnect.
    */
   async push(target, name, value, { noEcho = false, flags = [], ack = true, delayMs, ...fields } = {}) {
     const all = noEcho ? [...flags, "no_echo"] : flags;
-    const message = { ...dueOf(fields, delayMs), ...target, kind: "push", seq: 0, name, flags: all, ...bodyOf(value) };
+    const message = { ...fieldsOf(fields, delayMs), ...target, kind: "push", seq: 0, name, flags: all, ...bodyOf(value) };
     if (!ack) return this._tell(message);
     const reply = await this._request(message);
     const { addressed = 0, reached = 0, unsure = 0, offset } = reply;
@@ -261,7 +301,7 @@ export class Client extends EventTarget {
   async call(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
     if (!(timeoutMs >= 0)) throw new RelayError(`timeoutMs must be a number of at least 0`, 14, false, "not_done");
     const deadline = timeoutMs === Infinity ? undefined : Math.ceil(timeoutMs);
-    const message = { kind: "pull", name, deadline_ms: deadline, ...target, ...bodyOf(value) };
+    const message = { kind: "pull", name, deadline_ms: deadline, ...fieldsOf(target), ...bodyOf(value) };
     return valueOf(await this._request(message, { onProgress, timeoutMs, signal }));
   }
 
@@ -323,7 +363,11 @@ export class Client extends EventTarget {
 
   /** Changes the session's user: `{token}`, `{user}` (with the `bind` permission), or `{}` for anonymous. */
   async bind(body) {
-    return (await this._request({ kind: "bind", body })).body;
+    const onReply = (reply) => {
+      this.bound = body;
+      this.welcome.user = reply.body?.user;
+    };
+    return (await this._request({ kind: "bind", body }, { onReply })).body;
   }
 
   /** Sends the server a new token for the same user. */
@@ -340,6 +384,15 @@ export class Client extends EventTarget {
   }
 
   // --- connecting ----------------------------------------------------------------------------------------------------
+
+  /** Explains why `connect` timed out. A browser reports a rejected origin just as it does a closed port. */
+  _whyUnavailable() {
+    const text = `no connection in time: ${this.urls.join(", ")}`;
+    if (this.handshakeError === null) return text;
+    const cause = this.handshakeError && ` (${this.handshakeError})`;
+    const origin = globalThis.location?.origin ?? "the origin of a web page that connects";
+    return `${text}${cause}; check that a node is running there, and that its listener's websocket.origins allows ${origin}`;
+  }
 
   _dial() {
     if (this.state === "closed") return;
@@ -376,7 +429,7 @@ export class Client extends EventTarget {
       if (this.socket === socket) this._write(encodeMessage({ kind: "hello", body }));
     };
     const open = () => {
-      const socket = new WebSocket(url, ["relay.v1.json"]);
+      const socket = new (this.options.WebSocket ?? WebSocket)(url, ["relay.v1.json"]);
       round.add(socket);
       this.socket ??= socket;
       socket.onopen = () => {
@@ -384,6 +437,9 @@ export class Client extends EventTarget {
         this.socket = socket;
         this._leave(round);
         return greet(socket);
+      };
+      socket.onerror = (event) => {
+        if (round.has(socket)) this.handshakeError = event.message ?? "";
       };
       socket.onmessage = (event) => this.socket === socket && this._frame(event.data);
       socket.onclose = (event) => this.socket === socket && this._lost(event);
@@ -498,6 +554,8 @@ export class Client extends EventTarget {
     this.serving.clear();
     const seqs = new Set(fresh.map(({ seq }) => seq));
     for (const [seq, request] of [...this.requests]) if (!seqs.has(seq)) this._settle(seq, () => request.reject(lost));
+    // The user comes first, because the requests below need that user's permissions.
+    if (this.bound) this.bind(this.bound).catch((error) => this._complain({ kind: "bind" }, error));
     const again = (kind, name, body) => {
       if (fresh.some((message) => message.kind === kind && message.name === name)) return;
       this._request({ kind, name, body }).catch((error) => this._complain({ kind, name }, error));
@@ -739,7 +797,7 @@ export class Client extends EventTarget {
   }
 
   _ended(message, entry, error) {
-    if (this.subscriptions.get(message.name) !== entry) return;
+    if (this.subscriptions.get(message.name) !== entry || this.state === "closed") return;
     this.subscriptions.delete(message.name);
     clearTimeout(entry.renewal);
     this.positions.released(message.name);
@@ -764,7 +822,7 @@ export class Client extends EventTarget {
       claimed = true;
       for (const { callback, wishes } of entry.callbacks) {
         if (wishes.tags && !hasTags(message, wishes.tags)) continue;
-        if (wishes.skipOwn && message.from_session === this.session) continue;
+        if (wishes.skipOwn && this.positions.sessions.includes(message.from_session)) continue;
         try {
           const result = callback?.(event);
           if (typeof result?.then === "function") rest.push(Promise.resolve(result).catch(failed));
@@ -780,7 +838,7 @@ export class Client extends EventTarget {
   /** Returns whether any subscription receives the channel's events or, if `whole` is true, all of them. */
   _listens(name, whole = false) {
     for (const [pattern, { options }] of this.subscriptions) {
-      if (matches(pattern, name) && !(whole && (options.tags || options.max_rate || options.skip_own))) return true;
+      if (matches(pattern, name) && !(whole && isPartial(options))) return true;
     }
     return false;
   }
@@ -796,14 +854,17 @@ export class Client extends EventTarget {
   }
 
   /** Stores the presence list from a subscribe response. In a new session, it reports the differences as events. */
-  _listed(pattern, entry, body) {
+  _listed(pattern, entry, body, presence) {
     const { members: before, user, whole } = entry;
     if (pattern.startsWith("$user.")) {
       entry.user = body;
       if (user && user.online !== body.online) this._occupy(body.online ? "onOccupied" : "onVacated", { name: pattern });
       return;
     }
-    if (!entry.options.presence) return;
+    if (!presence) {
+      entry.members = undefined;
+      return;
+    }
     const list = body.presence ?? [];
     entry.members = new Map(list.map((member) => [keyOf(member), member]));
     entry.whole = (body.count ?? 0) === list.length; // False if the list is truncated.
@@ -856,7 +917,7 @@ export class Client extends EventTarget {
   async _on_pull(message) {
     const { seq, name } = message;
     let procedure = this.own.has(name) ? { handler: this.own.get(name) } : this.procedures.get(name);
-    for (const [pattern, each] of this.procedures) if (!procedure && matches(pattern, name)) procedure = each;
+    procedure ??= this.procedures.get([...this.procedures.keys()].filter((each) => matches(each, name)).sort(bySpecificity)[0]);
     if (!procedure) {
       this._answer(seq, new RelayError(`no provider is registered for procedure ${name}`, 31, true, "not_done"));
       return;
@@ -927,6 +988,7 @@ export class Client extends EventTarget {
     if (session !== this.positions.session || this.subscriptions.get(name) !== entry || this.state === "closed") return;
     this._subscribe(name, entry).catch((error) => {
       if (error.code === 43 && error.temporary) setTimeout(() => this._subscribeAgain(name, entry, session), RENEW_MS);
+      else if (error instanceof RelayError && !error.temporary) this._ended({ kind: "subscribe", name }, entry, error);
       else this._complain({ kind: "subscribe", name }, error);
       // An error without a code comes from the token callback, which may succeed next time.
       if (!(error instanceof RelayError)) this._renewToken(name, entry, TOKEN_RETRY_MS);
@@ -938,7 +1000,10 @@ export class Client extends EventTarget {
     let { options } = entry;
     const renews = typeof options.token === "function";
     if (renews) {
-      options = { ...options, token: await options.token() };
+      const { since, last, since_time, retained } = options;
+      const token = await options.token();
+      // Another listener may have joined in the meantime, and this request must not undo its options.
+      options = { ...entry.options, since, last, since_time, retained, token };
       if (this.subscriptions.get(pattern) !== entry) return {}; // It was unsubscribed in the meantime.
     }
     const session = this.positions.session;
@@ -946,7 +1011,7 @@ export class Client extends EventTarget {
     const onReply = (reply) => {
       entry.session = session;
       this.positions.confirmed(pattern, body, reply.body);
-      this._listed(pattern, entry, reply.body ?? {});
+      this._listed(pattern, entry, reply.body ?? {}, body.presence);
       const left = reply.body?.expires_in_ms;
       if (renews && left !== undefined) this._renewToken(pattern, entry, Math.max(left - TOKEN_EARLY_MS, left / 2));
     };
@@ -1018,8 +1083,7 @@ export class Client extends EventTarget {
  * module.
  */
 export async function connect(url, options) {
-  if (isObject(url)) [url, options] = [undefined, url];
-  const client = new Client(url ?? new URL(WEBSOCKET, import.meta.url).href.replace(/^http/, "ws"), options);
+  const client = new Client(url, options);
   await client.connect();
   return client;
 }

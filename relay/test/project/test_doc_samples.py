@@ -22,7 +22,6 @@ from typing import ClassVar, Final
 from selenium.common.exceptions import TimeoutException
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.interop.admin.test_console import TYPESCRIPT
 from relay.test.support.doc_samples import DOCS, Sample, Setup, node_for, pages, samples, with_ports
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import require
@@ -108,10 +107,11 @@ class WordTests(SampleCase):
     def test_browser_samples_type_check(self) -> None:
         """The browser samples pass ``tsc --strict`` with relay's type declarations."""
         require("npm")
-        compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
+        compiler = npm.packages(npm.TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
             for types in BROWSER.glob("*.d.ts"):
-                (Path(folder) / types.name).write_text(types.read_text("utf-8"))
+                if types.name != "relay-react.d.ts":  # needs React's types; test_npm_package compiles it
+                    (Path(folder) / types.name).write_text(types.read_text("utf-8"))
             for sample in self.of("js"):
                 code = re.sub(r'from "(https?://[^/"]+)?/relay', 'from "./relay', sample.code)
                 if re.search(r'from "(?!\./relay)', code):

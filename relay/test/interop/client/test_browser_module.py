@@ -11,7 +11,8 @@ from twisted.internet import reactor
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
-from relay.config import ChannelRule, Timing
+from relay.admin.site import BROWSER_CLIENT, STATIC
+from relay.config import ChannelHistory, ChannelRule, Timing
 from relay.test.support.paths import JS, PACKAGE
 from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
@@ -22,9 +23,9 @@ class Places(SynchronousTestCase):
     """Where the modules are found."""
 
     def test_where_programs_copy_them_from(self) -> None:
-        """They are in ``admin/static``, too, as in the first release: each file has a link there."""
+        """They are in ``admin/static``, too, as in the first release: each served file has a link there."""
         static = PACKAGE / "admin" / "static"
-        for path in BROWSER_MODULE.parent.iterdir():
+        for path in [PACKAGE / name for name, _ in STATIC.values() if name.startswith(BROWSER_CLIENT)]:
             self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
 
 
@@ -50,11 +51,15 @@ class BrowserModule(TestCase):
             out, err, status = await getProcessOutputAndValue(self.program, arguments, env=os.environ)
         finally:
             await node.stop()
-        self.assertEqual((out.strip(), status), (b"ok", 0), err.decode())
+        self.assertEqual((out.strip(), status), (b"ok", 0), (out + err).decode())
 
     async def test_queues_work_across_reconnects(self) -> None:
         """Handlers, keys, the inbox, a lost connection and a lost session."""
         await self.check("queues.mjs", timing=Timing(resume_window_s=1.5))
+
+    async def test_listeners_share_subscriptions_and_sessions_are_restored(self) -> None:
+        """The client behaves as the Python client does for ``skipOwn``, explicit acks and shared channels."""
+        await self.check("sessions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
 
     async def test_heartbeats_ignore_clock_changes(self) -> None:
         """The machine's clock is set: a connection that lives stays, one that is dead is given up."""

@@ -1,34 +1,70 @@
-"""Installs pinned npm packages for the tests into ``bench/.build/npm``, once."""
+"""Installs pinned npm packages for the tests into ``bench/.build/npm``, once, and sets up projects that use them."""
 
 from __future__ import annotations
 
 import fcntl
 import json
 import subprocess
+import tempfile
 from pathlib import Path
 from typing import Final
 
 from relay.test.interop.run import BENCH
+from relay.test.support.paths import PACKAGE
 from relay.test.support.requirements import require
 
 AUTOBAHN: Final = {"autobahn": "22.11.1", "autobahn-browser": "22.11.1"}
 CENTRIFUGE: Final = {"centrifuge": "5.8.0", "eventsource": "4.0.0"}
 CENT: Final = {"cent.js": "6.1.0"}
 MQTT: Final = {"mqtt": "5.14.1"}
+REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.4", "@types/react-dom": "19.3.0"}
+TYPESCRIPT: Final = {"typescript": "5.9.3"}
+VITE: Final = {"vite": "8.4.6"}
 WAMPY: Final = {"wampy": "8.0.2"}
+
+CLIENT: Final = PACKAGE / "client" / "browser"
+"""The source directory of relay's own npm package."""
 
 
 def packages(wanted: dict[str, str]) -> Path:
     """Install the packages (name to version) if needed, and return ``node_modules``. Safe across processes."""
     require("npm")
-    folder = BENCH / ".build" / "npm" / "-".join(f"{name}-{version}" for name, version in sorted(wanted.items()))
+    label = "-".join(f"{name}-{version}" for name, version in sorted(wanted.items()))
+    folder = BENCH / ".build" / "npm" / label.replace("/", "-")
     folder.mkdir(parents=True, exist_ok=True)
     done = folder / "done"
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not done.exists():
             (folder / "package.json").write_text(json.dumps({"private": True, "dependencies": wanted}))
-            command = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error"]
-            subprocess.run(command, cwd=folder, check=True, capture_output=True)
+            _npm(folder, "install")
             done.touch()
     return folder / "node_modules"
+
+
+def install(project: Path, wanted: dict[str, str]) -> None:
+    """Create ``node_modules`` in ``project``, with relay's packed client and links to the ``wanted`` packages.
+
+    The project's own ``package.json`` is not read, and no lock file is written. Programs such as ``tsc`` and ``vite``
+    are in ``node_modules/.bin``, so ``npm run`` finds them.
+    """
+    shared = packages(wanted)
+    modules = project / "node_modules"
+    modules.mkdir()
+    with tempfile.TemporaryDirectory(dir=project) as name:
+        scratch = Path(name)
+        (scratch / "package.json").write_text("{}")
+        archive = _npm(scratch, "pack", str(CLIENT)).strip()
+        _npm(scratch, "install", "--offline", f"./{archive}")
+        (scratch / "node_modules" / "relay-messaging").rename(modules / "relay-messaging")
+    for each in shared.iterdir():
+        (modules / each.name).symlink_to(each)
+
+
+def _npm(folder: Path, *arguments: str) -> str:
+    """Run npm in ``folder`` and return its output."""
+    quiet = ["--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts", "--loglevel=error"]
+    done = subprocess.run(["npm", *arguments, *quiet], cwd=folder, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise RuntimeError(f"npm {' '.join(arguments)} failed:\n{done.stderr}")
+    return done.stdout

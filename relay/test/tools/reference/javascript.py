@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from importlib.resources import files
 from typing import Final
 
+from relay.admin.site import STATIC
 from relay.test.tools.reference.markdown import fenced, join, table
 
 INTRODUCTION: Final = """\
 # JavaScript client
 
-The exports of the browser modules, which a node serves at `/relay.js` and the other paths below.
+The exports of the npm package `relay-messaging`. A node also serves its modules, except the React hooks.
 [Clients](../guides/clients.md) shows how to connect, and the [error reference](errors.md) lists the error codes.
 """
 COMMENT: Final = r"(?:/\*\*(?P<about>(?:(?!\*/).)*)\*/\n)?"
@@ -37,7 +38,9 @@ def page() -> str:
         exports = list(EXPORT.finditer(source))
         if len(exports) != len(re.findall(r"^export ", source, re.MULTILINE)):
             raise ValueError(f"{module}.d.ts has an export that {__name__} cannot parse")
-        blocks.append(f"## `/{module}.js`")
+        blocks.append(f"## `relay-messaging{module.removeprefix('relay').replace('-', '/')}`")
+        if f"{module}.js" in STATIC:
+            blocks.append(f"A node serves this module as `/{module}.js`.")
         exports.sort(key=lambda each: (each["name"] != "connect", each["name"] != "Client", each["kind"] != "class"))
         for name, overloads in itertools.groupby(exports, lambda each: each["name"]):
             blocks.append(f"### `{name}`")

@@ -1,0 +1,234 @@
+// React hooks for the relay client. See relay-react.d.ts for the API and docs/guides/react.md for an example.
+//
+// Each hook adds its own listener, and the client merges the listeners of a channel into one subscription. Effects
+// start their work in a microtask, so the extra mount and unmount of StrictMode never reaches the network.
+
+import { createContext, createElement, useCallback, useContext, useEffect, useMemo, useRef, useState } from "react";
+import { Client, RelayError } from "./relay.js";
+
+const RETRY_MS = 2000;
+const PAGE_SIZE = 50;
+const EVENTS_MAX = 1000;
+
+const Context = createContext(null);
+
+/** Returns a ref to the newest `value`, so that an effect can use a callback without restarting when it changes. */
+function useLatest(value) {
+  const ref = useRef(value);
+  useEffect(() => {
+    ref.current = value;
+  });
+  return ref;
+}
+
+/** Returns a string that changes when an option does. All functions count as equal. */
+const keyOf = (options) => JSON.stringify(options, (_, value) => (typeof value === "function" ? true : value));
+
+// --- the connection --------------------------------------------------------------------------------------------------
+
+export function RelayProvider({ children, ...options }) {
+  const latest = useLatest(options);
+  const [connection, setConnection] = useState(null);
+  const [attempt, setAttempt] = useState(0);
+  const reconnect = useCallback(() => setAttempt((count) => count + 1), []);
+
+  useEffect(() => {
+    const { token } = latest.current;
+    const renewed = typeof token === "function" ? () => latest.current.token() : token;
+    const client = new Client({ ...latest.current, token: renewed });
+    let active = true;
+    const report = (status, error) => active && setConnection({ client, status, error });
+    for (const name of ["open", "resumed", "reset"]) client.addEventListener(name, () => report("connected"));
+    client.addEventListener("away", () => client.welcome && report("reconnecting"));
+    client.addEventListener("closed", ({ detail }) => {
+      report("closed", detail.name === "normal" ? undefined : client._farewell(detail));
+    });
+    report("connecting");
+    queueMicrotask(() => active && client.connect().catch((error) => report("closed", error)));
+    return () => {
+      active = false;
+      client.close();
+    };
+  }, [keyOf(options), attempt]);
+
+  const value = useMemo(() => connection && { ...connection, reconnect }, [connection]);
+  return value && createElement(Context.Provider, { value }, children);
+}
+
+export function useConnection() {
+  const connection = useContext(Context);
+  if (!connection) throw new Error("relay's hooks must be used in a component inside <RelayProvider>");
+  return connection;
+}
+
+export function useRelay() {
+  return useConnection().client;
+}
+
+// --- channels --------------------------------------------------------------------------------------------------------
+
+/**
+ * Subscribes while the component is mounted, retrying after temporary failures, and returns the hook's state.
+ *
+ * `start(client, update)` is called once for each combination of client, channel and options. It returns the callbacks
+ * `onEvent`, `onSubscribed`, `onPresence` and `onGap`, all optional. `update(changes)` merges changes into the state.
+ */
+function useChannel(channel, options, initial, start) {
+  const client = useRelay();
+  const latest = useLatest(options);
+  // The state is tagged with this object, so that no render shows one channel's data under another's name.
+  const owner = useMemo(() => ({}), [client, channel, keyOf(options)]);
+  const [stored, setStored] = useState(null);
+
+  useEffect(() => {
+    if (!channel) return undefined;
+    let active = true;
+    let state = initial;
+    let subscription, timer;
+    const update = (changes) => active && setStored({ owner, state: (state = { ...state, ...changes }) });
+    const { onEvent, onSubscribed, onPresence, onGap } = start(client, update);
+    const onMember = () => subscription && onPresence?.(subscription);
+    const onRecovered = ({ detail }) => subscription && detail.channel === channel && !detail.recovered && onGap?.();
+    const { token } = latest.current;
+    const settings = {
+      ...latest.current,
+      token: typeof token === "function" ? () => (active ? latest.current.token : token)(channel) : token,
+      onJoined: onMember,
+      onLeft: onMember,
+      onEnd: (error) => update({ subscribed: false, error }),
+    };
+    const leave = () => subscription?.unsubscribe().catch((error) => {
+      if (client.state !== "closed") client._complain({ kind: "unsubscribe", name: channel }, error);
+    });
+    const join = async () => {
+      if (!active) return;
+      try {
+        subscription = await client.subscribe(channel, (event) => active && onEvent?.(event), settings);
+      } catch (error) {
+        update({ error });
+        // Any other kind of error comes from the token callback, which may succeed next time.
+        const temporary = error.temporary || !(error instanceof RelayError);
+        if (active && temporary && client.state !== "closed") timer = setTimeout(join, RETRY_MS);
+        return;
+      }
+      if (!active) {
+        leave();
+        return;
+      }
+      update({ subscribed: true, error: undefined });
+      onSubscribed?.(subscription);
+    };
+    update({});
+    client.addEventListener("recovered", onRecovered);
+    queueMicrotask(join);
+    return () => {
+      active = false;
+      clearTimeout(timer);
+      client.removeEventListener("recovered", onRecovered);
+      leave();
+    };
+  }, [owner]);
+
+  return stored?.owner === owner ? stored.state : initial;
+}
+
+const UNSUBSCRIBED = { subscribed: false, error: undefined };
+const NO_MEMBERS = { ...UNSUBSCRIBED, members: [] };
+const NO_EVENTS = { ...UNSUBSCRIBED, events: [], fetching: false, hasMore: false, loadMore: async () => {} };
+
+export function useSubscription(channel, onEvent, options = {}) {
+  const handler = useLatest(onEvent);
+  return useChannel(channel, options, UNSUBSCRIBED, () => ({ onEvent: (event) => handler.current(event) }));
+}
+
+export function usePresence(channel, options = {}) {
+  return useChannel(channel, { ...options, presence: true }, NO_MEMBERS, (client, update) => {
+    const list = ({ members }) => update({ members });
+    return { onSubscribed: list, onPresence: list };
+  });
+}
+
+export function useHistory(channel, { pageSize = PAGE_SIZE, eventsMax = EVENTS_MAX, token } = {}) {
+  const sizes = useLatest({ pageSize, eventsMax });
+  const { fetching, ...state } = useChannel(channel, { token }, NO_EVENTS, (client, update) => {
+    const timeline = new Timeline(client, channel, sizes, update);
+    return {
+      onEvent: (event) => timeline.append(event),
+      onGap: () => timeline.reload(),
+      onSubscribed: ({ since }) => {
+        const text = `channel ${channel} keeps no history; add \`history\` to its channel rule, or use useSubscription`;
+        if (since) timeline.reload();
+        else update({ error: new RelayError(text, 12, false, "not_done") });
+      },
+    };
+  });
+  return { ...state, loading: fetching || Boolean(channel && !state.subscribed && !state.error) };
+}
+
+/** A gapless run of a channel's newest events, which grows forwards with live events and backwards by pages. */
+class Timeline {
+  constructor(client, channel, sizes, update) {
+    this.client = client;
+    this.channel = channel;
+    this.sizes = sizes;
+    this.update = update;
+    this.events = []; // Sorted by offset.
+    this.before = 0; // The upper bound of the next page, or 0 for the newest page.
+    this.hasMore = false;
+    this.paged = 0; // The length after the last page, which live events never reduce.
+    this.request = null; // The page in flight.
+    this.loadMore = () => this.request ?? (this.hasMore ? this._fetch() : Promise.resolve());
+  }
+
+  /** Starts again from the newest page. This follows the subscription, so no event can fall between the two. */
+  reload() {
+    Object.assign(this, { events: [], before: 0, paged: 0 });
+    this._fetch();
+  }
+
+  append(event) {
+    if (event.offset === undefined) return;
+    this._merge([event]);
+    const excess = this.events.length - Math.max(this.sizes.current.eventsMax, this.paged);
+    // Trimming while a page is in flight would leave a gap between that page and the rest.
+    if (excess > 0 && !this.request) {
+      this.events = this.events.slice(excess);
+      this.before = this.events[0]?.offset ?? 0;
+      this.hasMore = true;
+    }
+    this._show();
+  }
+
+  _fetch() {
+    const options = { before: this.before, limit: this.sizes.current.pageSize, backwards: true };
+    const finish = (handle) => (result) => {
+      if (this.request !== request) return; // A reload has replaced it.
+      this.request = null;
+      handle(result);
+    };
+    const request = this.client.history(this.channel, options).then(
+      finish(({ events, first, next }) => {
+        this._merge(events);
+        Object.assign(this, { before: next, hasMore: next > first, paged: this.events.length });
+        this._show({ error: undefined });
+      }),
+      finish((error) => {
+        this.hasMore = true; // Let loadMore try again.
+        this._show({ error });
+      }),
+    );
+    this.request = request;
+    this._show();
+    return request;
+  }
+
+  _merge(events) {
+    const byOffset = new Map([...events, ...this.events].map((event) => [event.offset, event]));
+    this.events = [...byOffset.values()].sort((one, other) => one.offset - other.offset);
+  }
+
+  _show(changes) {
+    const { events, hasMore, loadMore } = this;
+    this.update({ events, hasMore, loadMore, fetching: this.request !== null, ...changes });
+  }
+}

@@ -1,0 +1,61 @@
+"""Tests for the JavaScript client as an npm package: packed, installed into a project, compiled and run."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import tempfile
+import tomllib
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.doc_samples import DOCS, SECRET, samples
+from relay.test.support.paths import JS, ROOT
+from relay.test.support.requirements import require
+from relay.test.support.servers import npm
+from relay.test.support.servers.node_process import running
+
+PACKAGES = npm.REACT | npm.TYPESCRIPT | {"jsdom": "26.1.0", "ws": "8.23.4", "@types/ws": "8.18.1"}
+
+
+class PackageTests(SynchronousTestCase):
+    def project(self):
+        """Create a project that has the packed client installed."""
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-npm-"))
+        self.addCleanup(shutil.rmtree, self.folder)
+        (self.folder / "package.json").write_text('{"type": "module"}')
+        npm.install(self.folder, PACKAGES)
+
+    def node(self, *arguments):
+        done = subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=100)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        return done.stdout
+
+    def test_version_is_that_of_the_server(self):
+        require("docs")
+        project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+        self.assertEqual(json.loads((npm.CLIENT / "package.json").read_text())["version"], project["version"])
+
+    def test_types_and_the_react_guide_compile_strictly(self):
+        require("docs")
+        self.project()
+        shutil.copy(JS / "package_types.ts", self.folder)
+        [guide] = [each for each in samples(DOCS / "guides" / "react.md") if each.language == "tsx"]
+        (self.folder / "guide.tsx").write_text(guide.code)
+        options = ["--strict", "--noEmit", "--skipDefaultLibCheck", "--target", "es2022", "--module", "nodenext"]
+        self.node("node_modules/typescript/bin/tsc", *options, "--jsx", "react-jsx", "package_types.ts", "guide.tsx")
+
+    def test_hooks_work_under_strict_mode_in_node(self):
+        """Private channels, shared subscriptions, paging, presence, ``bind`` and lost sessions, over ``ws``."""
+        self.project()
+        for name in ("react_hooks.mjs", "module_tools.mjs"):
+            shutil.copy(JS / name, self.folder)
+        config = {
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "channels": [{"pattern": "chat.**", "history": {}}],
+            "timing": {"resume_window_s": 0.2},
+        }
+        with running(config) as node:
+            self.assertEqual(self.node("react_hooks.mjs", node.websocket, SECRET), "ok\n")

@@ -1,0 +1,45 @@
+// Compiled with `tsc --strict` against the packed client. Each expected error shows that a type is not `any`.
+
+import NodeSocket from "ws";
+import { connect, type ClientEvents } from "relay-messaging";
+import type { Direct } from "relay-messaging/direct";
+import { sendFile } from "relay-messaging/files";
+import { Queues } from "relay-messaging/queues";
+import { useHistory } from "relay-messaging/react";
+import { Rooms } from "relay-messaging/rooms";
+
+interface Line { text: string }
+
+const relay = await connect({ url: "ws://127.0.0.1:8080/ws", WebSocket: NodeSocket });
+await connect(["ws://one/ws", "ws://two/ws"], { WebSocket });
+
+const onGap = (event: CustomEvent<ClientEvents["gap"]>) => event.detail.frames.toFixed();
+relay.addEventListener("gap", onGap);
+relay.removeEventListener("gap", onGap);
+relay.addEventListener("recovered", ({ detail }) => detail.channel.length);
+// @ts-expect-error
+relay.addEventListener("recovered", ({ detail }) => detail.frames);
+
+await relay.subscribe<Line>("chat", ({ value, offset, epoch, time }) => [value.text, offset, epoch, time]);
+// @ts-expect-error
+await relay.subscribe<Line>("chat", ({ value }) => value.missing);
+await relay.publish<Line>("chat", { text: "" }, { ttlMs: 1, idempotencyKey: "a", ordering_key: "b" });
+// @ts-expect-error
+await relay.publish<Line>("chat", { text: 1 });
+// @ts-expect-error
+(await relay.call<number>("add", [1, 2])).length;
+new Date((await relay.history<Line>("chat")).events[0].time);
+// @ts-expect-error
+useHistory<Line>("chat").events[0].value.missing;
+
+const queues = new Queues(relay);
+await queues.enqueue("jobs", 1, { deliverAt: new Date() });
+// @ts-expect-error
+await queues.consume<Line>("jobs", ({ value }) => value.missing);
+// @ts-expect-error
+(await new Rooms(relay).join<Line>("arena")).state.missing;
+await sendFile(relay, new File([], "empty"), "bob");
+
+const direct: Direct = await relay.direct("bob");
+direct.addEventListener("track", ({ track, streams }) => [track.kind, streams.length]);
+direct.addEventListener("closed", ({ detail }) => detail.reason.length);

@@ -1,0 +1,103 @@
+// node sessions.mjs MODULES WS_URL: listeners that share a subscription, message options, and what a new session
+// restores. Prints "ok", or the checks that fail.
+
+import assert from "node:assert/strict";
+import { once, until } from "./module_tools.mjs";
+
+const [modules, url] = process.argv.slice(2);
+const { connect } = await import(`${modules}/relay.js`);
+const { Queues } = await import(`${modules}/relay-queues.js`);
+
+/** Replaces the client's session with a new one. */
+async function reset(client) {
+  client.welcome.secret = undefined;
+  client.socket.close();
+  await once(client, "reset");
+}
+
+/** Returns a list that collects the frames that the client sends. */
+function sentBy(client) {
+  const frames = [];
+  client.onframe = (direction, text) => direction === "out" && frames.push(JSON.parse(text));
+  return frames;
+}
+
+const checks = {
+  async "events skipped by skipOwn are not recovered for a later listener"(ann, bob) {
+    const values = [];
+    await ann.subscribe("kept.own", null, { skipOwn: true });
+    await ann.publish("kept.own", "own");
+    await ann.subscribe("kept.own", ({ value }) => values.push(value));
+    await bob.publish("kept.own", "later");
+    await until("the later event arrives", () => values.includes("later"));
+    assert.deepEqual(values, ["later"]);
+  },
+
+  async "skipOwn covers earlier sessions"(ann, bob) {
+    const values = [];
+    await ann.subscribe("kept.earlier", ({ value }) => values.push(value), { skipOwn: true });
+    await ann.publish("kept.earlier", "own");
+    await reset(ann);
+    await bob.publish("kept.earlier", "later");
+    await until("the later event arrives", () => values.includes("later"));
+    assert.deepEqual(values, ["later"]);
+  },
+
+  async "an explicit consumer keeps a message when its handler throws"(ann) {
+    const [queues, frames] = [new Queues(ann), sentBy(ann)];
+    let delivery;
+    await queues.consume("explicit", (each) => {
+      delivery = each;
+      throw new Error("no");
+    }, { explicit: true });
+    await Promise.all([once(ann, "trouble"), queues.enqueue("explicit", 1)]);
+    await delivery.ack();
+    assert.ok(!frames.some(({ kind }) => kind === "nack"));
+  },
+
+  async "a listener that fails or leaves does not affect the others"(ann, bob) {
+    const values = [];
+    const failing = ann.subscribe("shared", null, { token: () => Promise.reject(new Error("no token")) });
+    const staying = ann.subscribe("shared", ({ value }) => values.push(value), { token: async () => undefined });
+    await assert.rejects(failing, /no token/);
+    await staying;
+    const watching = await ann.subscribe("shared", null, { presence: true });
+    const frames = sentBy(ann);
+    await watching.unsubscribe();
+    assert.deepEqual(frames.map(({ kind, body }) => [kind, body.presence]), [["subscribe", false]]);
+    await bob.publish("shared", 1);
+    await until("the event arrives", () => values.length === 1);
+  },
+
+  async "a subscription that a new session refuses is ended"(ann) {
+    let failure;
+    await ann.subscribe("closed", null, { onEnd: (error) => (failure = error) });
+    ann.options.user = "limited";
+    await reset(ann);
+    await until("it ends", () => failure);
+    assert.deepEqual([failure.code, ann.subscriptions.size], [21, 0]);
+  },
+
+  async "the most specific procedure handles a call"(ann, bob) {
+    for (const pattern of ["math.**", "math.*.*", "math.int.*"]) await ann.register(pattern, () => pattern);
+    assert.deepEqual([await bob.call("math.int.add"), await bob.call("math.real.add")], ["math.int.*", "math.*.*"]);
+  },
+
+  async "camel-cased options become the protocol's fields"(ann) {
+    const frames = sentBy(ann);
+    await ann.publish("kept.camel", 1, { ttlMs: 5000, idempotencyKey: "a", orderingKey: "b", conflationKey: "c" });
+    const due = Date.now() + 60_000;
+    await new Queues(ann).enqueue("camel", 1, { idempotencyKey: "d", deliverAt: new Date(due) });
+    const [{ ttl_ms, idempotency_key, ordering_key, conflation_key }, { level, deliver_at }] = frames;
+    assert.deepEqual([ttl_ms, idempotency_key, ordering_key, conflation_key], [5000, "a", "b", "c"]);
+    assert.deepEqual([level, deliver_at], [2, due]);
+  },
+};
+
+const failures = [];
+for (const [name, check] of Object.entries(checks)) {
+  const clients = [await connect(url, { user: "ann", backoffMinMs: 1 }), await connect(url, { user: "bob" })];
+  await check(...clients).catch((error) => failures.push(`${name}: ${error.stack}`));
+  for (const client of clients) client.close();
+}
+console.log(failures.join("\n") || "ok");
