@@ -67,6 +67,8 @@ class StorageService(NodeService):
         elif total and free < FREE_BYTES_MIN:
             # A node that load balancers avoid receives no writes, so failed writes alone would not keep it unready.
             yield disk_problem(f"the disk of the data directory has only {free} bytes free")
+        if self.stores.damage:
+            yield Problem("damage", self.stores.damage)
 
     def startService(self) -> None:
         """Open the stores. May raise ``ConfigError``."""

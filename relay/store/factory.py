@@ -130,6 +130,11 @@ class StoreFactory:
     def _now_ms(self) -> int:
         return int(self._now_s() * 1000)
 
+    @property
+    def damage(self) -> str:
+        """A message that names the store's file if a damaged message has been found in it, otherwise ""."""
+        return "" if self._sqlite is None else self._sqlite.damage
+
     def figures(self) -> dict[str, int]:
         """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""
         figures: dict[str, int] = {}

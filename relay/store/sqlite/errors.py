@@ -22,6 +22,7 @@ import sqlite3
 from typing import Final
 
 from relay.store.rollback_markers import NO_ROOM
+from relay.store.sqlite.checksums import ChecksumMismatch
 
 PROBE_SUFFIX: Final = ".room"
 PROBE_BYTES: Final = 65_536
@@ -50,6 +51,13 @@ def is_full(error: BaseException, path: str) -> bool:
 def is_busy(error: BaseException) -> bool:
     """Return whether ``error`` means that another program holds the file's lock."""
     return isinstance(error, sqlite3.Error) and primary_code(error) in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+
+
+def is_corrupt(error: BaseException) -> bool:
+    """Return whether ``error`` means that the file's contents are damaged."""
+    if isinstance(error, ChecksumMismatch):
+        return True
+    return isinstance(error, sqlite3.Error) and primary_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 def is_interrupted(error: BaseException) -> bool:

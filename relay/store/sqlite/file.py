@@ -12,7 +12,7 @@ from relay.errors import ConfigError
 from relay.store.filesystem import File, OsFileSystem
 from relay.store.rollback_markers import FileGeneration, RollbackMarkers
 from relay.store.sqlite.connection import connect
-from relay.store.sqlite.errors import is_busy, is_full, primary_code
+from relay.store.sqlite.errors import is_busy, is_corrupt, is_full
 from relay.store.sqlite.rollback_markers import next_moment, place_of, refuse_foreign_log
 from relay.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, SCHEMA, TABLES, VERSION
 
@@ -160,7 +160,7 @@ class StoreFile:
             return ConfigError(f"{self.path}: the disk is full")
         if is_busy(error):
             return ConfigError(f"{self.path} is in use by another program")
-        if primary_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+        if is_corrupt(error):
             return ConfigError(damaged(self.path, str(error)))
         return ConfigError(f"{self.path}: {error}")
 

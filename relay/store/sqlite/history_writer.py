@@ -6,6 +6,8 @@ import sqlite3
 from collections.abc import Iterable
 from typing import Any, Final
 
+from crc32c import crc32c
+
 from relay.config.store import Store
 from relay.errors import Full, RelayError
 from relay.interfaces.records import HistoryAppend
@@ -13,15 +15,16 @@ from relay.store.age_clock import AgeClock
 from relay.store.idempotency import is_known
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
+from relay.store.sqlite.checksums import MODULUS, checksum
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 
 _WRITE: Final = BulkStatement(
-    f"{INSERT} publications (realm, channel, offset, at_ms, expires_ms, frame) VALUES {{rows}}", 6
+    f"{INSERT} publications (realm, channel, offset, at_ms, expires_ms, frame, checksum) VALUES {{rows}}", 7
 )
-_RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 6)
+_RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
 
 
 class ChannelWriter:
@@ -89,7 +92,9 @@ class ChannelWriter:
             budget.add(each.realm, size)
             number = channel.number
             realm_number = channel.realm.number
-            rows.append((realm_number, number, offset, each.at_ms, each.expires_ms, frame))
+            at_ms, expires_ms = each.at_ms, each.expires_ms
+            summed = (crc32c(frame) + number + offset + at_ms + expires_ms) % MODULUS  # ``checksum``, inlined
+            rows.append((realm_number, number, offset, at_ms, expires_ms, frame, summed))
             retention = each.retention
             if retention is not channel.retention:
                 channel.retention = retention
@@ -197,6 +202,6 @@ class ChannelWriter:
         self._names.budget.add(channel.realm.name, size - channel.retained_bytes)
         self._room.bytes -= size
         channel.retained_bytes = size
-        self._retained[channel.number] = (
-            channel.realm.number, channel.number, append.offset, append.at_ms, append.expires_ms, append.frame
-        )  # fmt: skip
+        numbers = channel.number, append.offset, append.at_ms, append.expires_ms
+        summed = checksum(append.frame, sum(numbers))
+        self._retained[channel.number] = (channel.realm.number, *numbers, append.frame, summed)

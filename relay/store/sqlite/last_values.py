@@ -20,6 +20,7 @@ from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import BulkStatement
+from relay.store.sqlite.checksums import ChecksumMismatch, checksum, is_intact
 from relay.store.sqlite.ops import CallOp
 from relay.store.sqlite.reader import ReadOp
 
@@ -27,15 +28,17 @@ if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
     from relay.store.sqlite.writer import SqliteWriter
 
-_KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 5)
+_KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 6)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
 _EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
 """Deletes expired last values. The expiry time must match too, which protects a newer value that has arrived through
 the Raft log.
 """
 _ALL: Final = (
-    "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '' FROM last_values l JOIN realms r ON r.id = l.realm"
-    " UNION ALL SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch FROM retained t"
+    "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '', l.checksum, 0, l.channel"
+    " FROM last_values l JOIN realms r ON r.id = l.realm UNION ALL"
+    " SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch, t.checksum, t.channel, ''"
+    " FROM retained t"
     " JOIN realms r ON r.id = t.realm JOIN channels c ON c.realm = t.realm AND c.channel = t.channel"
     " JOIN channel_names n ON n.realm = t.realm AND n.channel = t.channel"
 )
@@ -51,7 +54,7 @@ class SqliteLastValues:
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load all last values. Raises ``sqlite3.Error``."""
-        self._found = [LastValue(*row) for row in connection.execute(_ALL)]
+        self._found = read_all(connection)
 
     def take(self) -> Sequence[LastValue]:
         """Return the values loaded by ``open``, and drop the reference to them."""
@@ -82,9 +85,20 @@ class ReplicaLastValues(SqliteLastValues):
         """
 
         def settled(_: object) -> None:
-            self._store.ask(ReadOp(lambda reader: reader.last_values(_ALL), done, lambda error: ()))
+            self._store.ask(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: ()))
 
         self._store.submit(CallOp(lambda writer: None, settled))
+
+
+def read_all(connection: sqlite3.Connection) -> list[LastValue]:
+    """Return the last values of all channels. Raises ``sqlite3.Error``."""
+    found = []
+    for *columns, stored, number, text in connection.execute(_ALL):
+        value = LastValue(*columns)
+        if not is_intact(stored, value.frame, number + value.offset + value.at_ms + value.expires_ms, text):
+            raise ChecksumMismatch("a last value")
+        found.append(value)
+    return found
 
 
 def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None:
@@ -99,7 +113,8 @@ def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None
         if realm is None:
             continue
         if each.frame:
-            rows.append((realm.number, each.channel, each.at_ms, each.expires_ms, each.frame))
+            summed = checksum(each.frame, each.at_ms + each.expires_ms, each.channel)
+            rows.append((realm.number, each.channel, each.at_ms, each.expires_ms, each.frame, summed))
             size += len(each.frame) + OVERHEAD_BYTES
         elif each.expires_ms:
             expired.append((realm.number, each.channel, each.expires_ms))

@@ -12,14 +12,15 @@ from relay.interfaces.records import ACKED, DEAD, REMOVED, RETRY, REVIVED, Queue
 from relay.store.idempotency import is_known
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
+from relay.store.sqlite.checksums import adjusted, checksum
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.row_cache import QueueRow, RowCache
 from relay.store.sqlite.schema import DEAD_MESSAGES, MESSAGES
 
 _KEY: Final = "realm, queue, generation, number"
-_COLUMNS: Final = f"{_KEY}, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame"
-_WRITE: Final = BulkStatement(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}", 11)
+_COLUMNS: Final = f"{_KEY}, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, checksum"
+_WRITE: Final = BulkStatement(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}", 12)
 
 
 def _find(table: str) -> BulkStatement:
@@ -40,19 +41,24 @@ _FIND: Final = {MESSAGES: _find(MESSAGES), DEAD_MESSAGES: _find(DEAD_MESSAGES)}
 _REMOVE: Final = {MESSAGES: _removal(MESSAGES), DEAD_MESSAGES: _removal(DEAD_MESSAGES)}
 _POSTPONE: Final = BulkStatement(
     "WITH w (id, deliveries, due_ms) AS (VALUES {rows}) UPDATE messages"
-    " SET deliveries = w.deliveries, due_ms = w.due_ms FROM w WHERE messages.id = w.id",
+    " SET deliveries = w.deliveries, due_ms = w.due_ms, checksum = "
+    + adjusted("checksum", ("messages.deliveries", "messages.due_ms"), ("w.deliveries", "w.due_ms"))
+    + " FROM w WHERE messages.id = w.id",
     3,
 )
 _DEAD_LETTER: Final = BulkStatement(
     f"WITH w (id, deliveries, generation, reason) AS (VALUES {{rows}}) INSERT INTO dead ({_COLUMNS}, reason)"
     " SELECT m.realm, m.queue, w.generation, m.number, m.at_ms, m.due_ms, m.expires_ms, m.priority,"
-    " w.deliveries, m.ordering_key, m.frame, w.reason FROM w CROSS JOIN messages m ON m.id = w.id",
+    f" w.deliveries, m.ordering_key, m.frame, {adjusted('m.checksum', ('m.deliveries',), ('w.deliveries',))},"
+    " w.reason FROM w CROSS JOIN messages m ON m.id = w.id",
     4,
 )
 _REVIVE: Final = BulkStatement(
     f"WITH w (id, due_ms, generation) AS (VALUES {{rows}}) INSERT INTO messages ({_COLUMNS})"
     " SELECT d.realm, d.queue, w.generation, d.number, d.at_ms, w.due_ms, 0, d.priority,"
-    " 0, d.ordering_key, d.frame FROM w CROSS JOIN dead d ON d.id = w.id",
+    " 0, d.ordering_key, d.frame, "
+    + adjusted("d.checksum", ("d.due_ms", "d.expires_ms", "d.deliveries"), ("w.due_ms",))
+    + " FROM w CROSS JOIN dead d ON d.id = w.id",
     3,
 )
 
@@ -122,9 +128,10 @@ class QueueWriter:
             room.bytes -= size
             budget.add(each.realm, size)
             realm_number = queue.realm.number
+            numbers = queue.number + number + each.at_ms + each.due_ms + each.expires_ms + each.priority
             rows.append((
                 realm_number, queue.number, queue.generation, number, each.at_ms, each.due_ms, each.expires_ms,
-                each.priority, 0, each.ordering_key, frame,
+                each.priority, 0, each.ordering_key, frame, checksum(frame, numbers, each.ordering_key),
             ))  # fmt: skip
             if each.key:
                 self._keys.add(realm_number, queue.number, each.key, number, each.key_until_ms, each.digest)

@@ -2,7 +2,7 @@
 
 A query returns all of its frames in a single row: one concatenated blob, and a string with their lengths. This avoids
 releasing and reacquiring the GIL for every frame (see ``relay.store.sqlite.bulk_statements``). It relies on
-``group_concat`` preserving blobs and the order of its subquery. The lengths are checked against the data.
+``group_concat`` preserving blobs and the order of its subquery. Every frame is verified against its checksum.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import Any, Final
 import msgspec
 
 from relay.errors import NotFound, RelayError, Unavailable
-from relay.interfaces.records import HistoryQuery, HistoryResult, LastValue, Publication, QueueItem, QueueState
+from relay.interfaces.records import HistoryQuery, HistoryResult, Publication, QueueItem, QueueState
 from relay.store.purge_counters import slot
 from relay.store.quota import READ_BYTES_MAX
+from relay.store.sqlite.checksums import ChecksumMismatch, is_intact
 from relay.store.sqlite.errors import is_busy
 from relay.store.sqlite.schema import FORGOTTEN
 
@@ -26,13 +27,13 @@ _CHANNEL: Final = (
 )
 _LIVE: Final = "realm = ?1 AND channel = ?2 AND (expires_ms = 0 OR expires_ms > ?3)"
 _FIRST: Final = f"SELECT offset FROM publications WHERE {_LIVE} ORDER BY offset LIMIT 1"
-_RETAINED: Final = f"SELECT offset, at_ms, expires_ms, frame FROM retained WHERE {_LIVE}"
+_RETAINED: Final = f"SELECT offset, at_ms, expires_ms, frame, checksum FROM retained WHERE {_LIVE}"
 _NEAREST: Final = (
     "SELECT offset, at_ms FROM publications WHERE realm = ? AND channel = ? AND offset >= ? ORDER BY offset LIMIT 1"
 )
 _PAGE: Final = (
-    "SELECT group_concat(offset || ',' || at_ms || ',' || expires_ms || ',' || length(frame)),"
-    " CAST(group_concat(frame, '') AS BLOB) FROM (SELECT p.offset, at_ms, expires_ms, frame FROM (SELECT *,"
+    "SELECT group_concat(offset || ',' || at_ms || ',' || expires_ms || ',' || length(frame) || ',' || checksum),"
+    " CAST(group_concat(frame, '') AS BLOB) FROM (SELECT p.offset, at_ms, expires_ms, frame, checksum FROM (SELECT *,"
     " sum(size) OVER (ORDER BY offset {order} ROWS UNBOUNDED PRECEDING) - size AS before"
     f" FROM (SELECT id, offset, length(frame) AS size FROM publications WHERE {_LIVE}"
     " AND offset > ?4 AND offset < ?5 ORDER BY offset {order} LIMIT ?6)) w CROSS JOIN publications p USING (id)"
@@ -46,8 +47,8 @@ _QUEUE: Final = (
 )
 _ITEMS: Final = (
     "SELECT json_group_array(json_array(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key,"
-    " length(frame), reason)), CAST(group_concat(frame, '') AS BLOB) FROM (SELECT m.*{reason} FROM (SELECT *,"
-    " sum(size) OVER (ORDER BY number ROWS UNBOUNDED PRECEDING) - size AS before"
+    " length(frame), reason, checksum)), CAST(group_concat(frame, '') AS BLOB) FROM (SELECT m.*{reason}"
+    " FROM (SELECT *, sum(size) OVER (ORDER BY number ROWS UNBOUNDED PRECEDING) - size AS before"
     " FROM (SELECT id, number, length(frame) AS size FROM {table} WHERE realm = ? AND queue = ? AND generation = ?"
     " AND number > ? AND (expires_ms = 0 OR expires_ms > ?) ORDER BY number LIMIT ?)) w CROSS JOIN {table} m USING (id)"
     " WHERE before < ? ORDER BY w.number)"
@@ -91,7 +92,7 @@ class SqliteReader:
             retained = None
             if retained_bytes:
                 value = execute(_RETAINED, live).fetchone()
-                retained = Publication(*value) if value is not None else None
+                retained = _retained(channel, *value) if value is not None else None
             publications: tuple[Publication, ...] = ()
             if wanted.limit > 0:
                 after = min(wanted.after, _OFFSET_MAX)
@@ -101,7 +102,7 @@ class SqliteReader:
                 before = min(wanted.before or _OFFSET_MAX, _OFFSET_MAX)
                 bytes_max = wanted.bytes_max or READ_BYTES_MAX
                 text, frames = execute(sql, (*live, after, before, wanted.limit, bytes_max)).fetchone()
-                publications = _publications(text, frames)
+                publications = _publications(channel, text, frames)
             forgotten = 0 if wanted.after else self._forgotten(wanted)
             return HistoryResult(epoch, first, last, publications, retained, None, forgotten)
         finally:
@@ -127,7 +128,7 @@ class SqliteReader:
                 sql, place = _DEAD, (number, queue_number, dead_generation, after, -1)  # dead letters do not expire
             else:
                 sql, place = _WAITING, (number, queue_number, generation, after, self._now_ms())
-            return _items(*execute(sql, (*place, limit, READ_BYTES_MAX)).fetchone())
+            return _items(queue_number, *execute(sql, (*place, limit, READ_BYTES_MAX)).fetchone())
         finally:
             execute("COMMIT")
 
@@ -142,10 +143,6 @@ class SqliteReader:
     def idle(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
         """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``."""
         return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
-
-    def last_values(self, query: str) -> Sequence[LastValue]:
-        """Run ``query`` and return each row as a ``LastValue`` (a retained message)."""
-        return [LastValue(*row) for row in self._connection.execute(query)]
 
     def in_snapshot(self, ask: Callable[[sqlite3.Connection], object]) -> object:
         """Call ``ask`` in a read transaction, so that all its queries see the same snapshot."""
@@ -209,27 +206,45 @@ class ReadOp:
         self._done(self._result)
 
 
-def _publications(text: str | None, frames: bytes | None) -> tuple[Publication, ...]:
+def _retained(channel: int, offset: int, at_ms: int, expires_ms: int, frame: bytes, stored: int) -> Publication:
+    if not is_intact(stored, frame, channel + offset + at_ms + expires_ms):
+        raise ChecksumMismatch(f"the last value of channel {channel}")
+    return Publication(offset, at_ms, expires_ms, frame)
+
+
+def _publications(channel: int, text: str | None, frames: bytes | None) -> tuple[Publication, ...]:
     if not text or frames is None:
         return ()
-    numbers = [int(each) for each in text.split(",")]
     found = []
     place = 0
-    for index in range(0, len(numbers), 4):
-        offset, at_ms, expires_ms, size = numbers[index : index + 4]
-        found.append(Publication(offset, at_ms, expires_ms, frames[place : place + size]))
-        place += size
-    assert place == len(frames)
+    try:
+        numbers = map(int, text.split(","))
+        for offset, at_ms, expires_ms, size, stored in zip(numbers, numbers, numbers, numbers, numbers, strict=True):
+            frame = frames[place : place + size]
+            if not is_intact(stored, frame, channel + offset + at_ms + expires_ms):
+                raise ChecksumMismatch(f"publication {offset} of channel {channel}")
+            found.append(Publication(offset, at_ms, expires_ms, frame))
+            place += size
+    except ValueError:  # a column has changed its type
+        raise ChecksumMismatch(f"a publication of channel {channel}") from None
+    if place != len(frames):
+        raise ChecksumMismatch(f"a publication of channel {channel}")
     return tuple(found)
 
 
-def _items(text: str, frames: bytes | None) -> list[QueueItem]:
+def _items(queue: int, text: str, frames: bytes | None) -> list[QueueItem]:
     found = []
     place = 0
-    rows: list[Any] = msgspec.json.decode(text)
-    for number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, size, reason in rows:
-        frame = (frames or b"")[place : place + size]
-        found.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, reason))
-        place += size
-    assert place == len(frames or b"")
+    try:
+        rows: list[Any] = msgspec.json.decode(text)
+        for number, at_ms, due_ms, expires_ms, priority, deliveries, key, size, reason, stored in rows:
+            frame = (frames or b"")[place : place + size]
+            if not is_intact(stored, frame, queue + number + at_ms + due_ms + expires_ms + priority + deliveries, key):
+                raise ChecksumMismatch(f"message {number} of queue {queue}")
+            found.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason))
+            place += size
+    except (TypeError, ValueError, AttributeError):  # a column has changed its type
+        raise ChecksumMismatch(f"a message of queue {queue}") from None
+    if place != len(frames or b""):
+        raise ChecksumMismatch(f"a message of queue {queue}")
     return found

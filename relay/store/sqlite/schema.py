@@ -22,6 +22,8 @@
     garbage           realm, kind, owner                    purged data awaiting incremental deletion
     counters          name                                  the next realm, channel or queue number, and others
 
+Every row with a frame or a session part also has a checksum (see ``checksums``).
+
 Lookup keys start with the realm. The time indexes do not, because they serve trimming, which spans realms. Frames are
 stored in arrival order, by ``id``, and found through an index. Version 1 clustered them by channel, so a commit to 100
 channels wrote a page for each: six times the data, in three times as long.
@@ -37,9 +39,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay.store.sqlite import checksums
+
 APPLICATION_ID: Final = 0x524C5953
 """"RLYS" in ASCII."""
-VERSION: Final = 4
+VERSION: Final = 5
 
 PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
@@ -149,7 +153,15 @@ CREATE TABLE IF NOT EXISTS session_frames (id INTEGER PRIMARY KEY, refs INTEGER 
 CREATE INDEX IF NOT EXISTS session_frames_unwanted ON session_frames (refs) WHERE refs <= 0;
 """
 _BEGIN_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1 + abs(random() % 4294967296));"
-SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _BEGIN_FORGOTTEN
+_CHECKSUMS: Final = "".join(
+    f"ALTER TABLE {each.name} ADD COLUMN checksum INTEGER NOT NULL DEFAULT {checksums.MISSING};"
+    for each in checksums.TABLES
+)
+_BACKFILL: Final = "".join(
+    f"REPLACE INTO counters SELECT '{checksums.BACKFILL}{each.name}', 0 FROM {each.name} LIMIT 1;"
+    for each in checksums.TABLES
+)
+SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _CHECKSUMS + _BEGIN_FORGOTTEN
 
 MIGRATIONS: Final = {
     # Version 1 clustered frames by channel and queue, had no per-channel totals or last values, and derived the highest
@@ -189,5 +201,12 @@ MIGRATIONS: Final = {
     2: "ALTER TABLE keys ADD COLUMN digest INTEGER NOT NULL DEFAULT 0;",
     # Version 3 had no sessions, and stored last values only for channels with history.
     3: _LAST_VALUES + _SESSIONS,
+    # Version 4 had no checksums. Adding a column rewrites no rows, so this takes the same time for any file.
+    4: _CHECKSUMS + _BACKFILL,
 }
 """Maps version N to the SQL that migrates it to version N + 1."""
+
+TO_VERSION_4: Final = (
+    "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES) + "PRAGMA user_version = 4;"
+)
+"""Reverses the last migration, for a copy that goes to a cluster node that has not been upgraded yet."""

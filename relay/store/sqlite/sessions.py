@@ -17,14 +17,15 @@ from relay.interfaces import ISessionStore
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import BulkStatement
+from relay.store.sqlite.checksums import ChecksumMismatch, checksum, is_intact
 from relay.store.sqlite.ops import CallOp
 
 if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
     from relay.store.sqlite.writer import SqliteWriter
 
-_PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 3)
-_FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 3)
+_PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 4)
+_FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 4)
 _MESSAGES: Final = BulkStatement("REPLACE INTO session_messages VALUES {rows}", 3)
 _LET_GO: Final = (
     "UPDATE session_frames SET refs = refs - 1 WHERE id IN"
@@ -47,9 +48,11 @@ class SqliteSessions:
     def open(self, connection: sqlite3.Connection) -> None:
         """Load all stored sessions. Raises ``sqlite3.Error``."""
         parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
-        for number, part, value in connection.execute("SELECT session, part, value FROM session_parts"):
-            parts[number][part] = value
-        frames = dict(connection.execute("SELECT id, frame FROM session_frames"))
+        query = "SELECT session, part, value, checksum FROM session_parts"
+        for number, part, value, stored in connection.execute(query):
+            parts[number][part] = verified(stored, value, number, part)
+        query = "SELECT id, frame, checksum FROM session_frames"
+        frames = {number: verified(stored, frame, number) for number, frame, stored in connection.execute(query)}
         messages: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
         rows = connection.execute("SELECT session, place, frame FROM session_messages ORDER BY session, place")
         for number, place, frame in rows:
@@ -80,6 +83,13 @@ class SqliteSessions:
         self._store.submit(op)
 
 
+def verified(stored: int, data: bytes, number: int, part: str = "") -> bytes:
+    """Return a session's part or frame if it matches its ``stored`` checksum. Raises ``ChecksumMismatch``."""
+    if not is_intact(stored, data, number, part):
+        raise ChecksumMismatch("a stored session")
+    return data
+
+
 def write(
     writer: SqliteWriter, batch: Sequence[SessionChange], frames: dict[int, tuple[int, bytes]]
 ) -> RelayError | None:
@@ -96,7 +106,7 @@ def write(
     if not refused:
         writer.room.bytes -= size
     refs: defaultdict[int, int] = defaultdict(int)
-    parts: list[tuple[int, str, bytes]] = []
+    parts: list[tuple[int, str, bytes, int]] = []
     messages: list[tuple[int, int, int]] = []
     for each in batch:
         number = each.number
@@ -118,7 +128,7 @@ def write(
             execute("UPDATE sessions SET ends_ms = ?2 WHERE id = ?1 AND ends_ms <> ?2", (number, each.ends_ms))
         for part, value in each.parts.items():
             if value:
-                parts.append((number, part, value))
+                parts.append((number, part, value, checksum(value, number, part)))
             else:
                 execute("DELETE FROM session_parts WHERE session = ? AND part = ?", (number, part))
         for place, frame in each.messages:
@@ -126,7 +136,8 @@ def write(
             refs[found] += 1
             messages.append((number, place, found))
     _PARTS.run(connection, parts)
-    _FRAMES.run(connection, [(number, refs[number], frame) for number, frame in frames.values() if refs[number]])
+    wanted = [(number, frame) for number, frame in frames.values() if refs[number]]
+    _FRAMES.run(connection, [(number, refs[number], frame, checksum(frame, number)) for number, frame in wanted])
     _MESSAGES.run(connection, messages)
     execute(_UNWANTED)
     return Full(refused) if refused else None

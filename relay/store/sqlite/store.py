@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.config.store import Store
-from relay.errors import Full, RelayError, Unavailable
+from relay.errors import Full, InternalError, RelayError, Unavailable
 from relay.interfaces import IHistory, IPresence, IQueueStore
 from relay.interfaces.records import (
     HistoryAppend,
@@ -36,7 +36,9 @@ from relay.interfaces.records import (
 )
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.checkpoint import log_bytes, loses_pages
-from relay.store.sqlite.file import StoreFile, end_process
+from relay.store.sqlite.checksums import ChecksumMismatch
+from relay.store.sqlite.errors import StoreFailed, is_corrupt
+from relay.store.sqlite.file import StoreFile, damaged, end_process
 from relay.store.sqlite.last_values import SqliteLastValues
 from relay.store.sqlite.ops import AppendOp, CallOp, Op, PutOp, SettleOp
 from relay.store.sqlite.reader import ReadOp, SqliteReader
@@ -83,6 +85,8 @@ class SqliteStore:
         self.waiting: deque[Op] = deque()
         self.questions: deque[ReadOp] = deque()
         self.failed: BaseException | None = None
+        self.damage = ""
+        """A message that names the file once damage has been found in it, otherwise ""."""
         self._now_ms = now_ms
         self._age_clock = past or AgeClock(now_ms, now_ms)
         self._random_bytes = random_bytes
@@ -188,11 +192,11 @@ class SqliteStore:
         """Run all pending operations in the calling thread. This is for tests and tools."""
         while self.has_work():
             ops = self.take()
-            self.writer.run(ops)
+            self.run_writes(ops)
             self.complete(ops)
         while self.questions:
             question = self.questions.popleft()
-            question.run(self.reader)
+            self.run_read(question)
             self.answered([question])
 
     # --- the loop's side ------------------------------------------------------------------------------------------
@@ -293,8 +297,29 @@ class SqliteStore:
             ops.append(waiting.popleft())
         return ops
 
+    def run_writes(self, ops: Sequence[Op]) -> None:
+        """Execute the operations that ``take`` returned. Raises ``StoreFailed``."""
+        self.writer.run(ops)
+
+    def run_read(self, question: ReadOp) -> None:
+        """Execute a read. One that meets a damaged message fails, and the others continue. Raises ``sqlite3.Error``."""
+        try:
+            question.run(self.reader)
+        except ChecksumMismatch as error:
+            if not self.damage:
+                self.damage = damaged(self.path, str(error))
+                log.error("{damage}", damage=self.damage)
+            question.fail(InternalError("a stored message is damaged; see the node's log", outcome="not_done"))
+
+    def run_checkpoint(self, connection: sqlite3.Connection) -> int:
+        """Checkpoint the WAL on ``connection`` while the writer continues, and return the WAL's size in bytes."""
+        return self.writer.copier.copy(connection, by_writer=False)
+
     def fail(self, error: BaseException) -> None:
         """Mark the file as unusable and call ``on_fatal``."""
+        cause = error.__cause__ or error
+        if is_corrupt(cause):
+            error = StoreFailed(damaged(self.path, str(cause)))
         if self.failed is None:
             self.failed = error
         self._on_fatal(error)

@@ -82,12 +82,11 @@ class SqliteThreads:
 
     def _run_writer(self) -> None:
         store = self._store
-        writer = store.writer
         ops: list[Op] = []
         try:
             while self._work():
                 ops = store.take()
-                writer.run(ops)
+                store.run_writes(ops)
                 if ops:
                     self._call_in_loop(store.complete, ops)
                     ops = []
@@ -147,7 +146,7 @@ class SqliteThreads:
                 answered: list[ReadOp] = []
                 while questions and len(answered) < READS_MAX:
                     each = questions.popleft()
-                    each.run(store.reader)
+                    store.run_read(each)
                     answered.append(each)
                 self._call_in_loop(store.answered, answered)
         except Exception as error:  # noqa: BLE001 - as above
@@ -159,7 +158,7 @@ class SqliteThreads:
                 self._copy.wait()
                 self._copy.clear()
                 self._uncopied = 0  # count again from the start of this checkpoint
-                size = self._store.writer.copier.copy(self._connection, by_writer=False)
+                size = self._store.run_checkpoint(self._connection)
                 if size >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
                     self._behind = True
         except StoreFailed as error:

@@ -26,6 +26,7 @@ from relay.store.quota import StorageQuota
 from relay.store.rollback_markers import RollbackMarkers
 from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR, Checkpointer
+from relay.store.sqlite.checksums import PAGE_BYTES, ChecksumBackfill
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full, left_in_log
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.history_writer import ChannelWriter
@@ -89,6 +90,7 @@ class SqliteWriter:
         self.channels = ChannelWriter(connection, self.names, self.keys, self.room, options, past)
         self.queues = QueueWriter(connection, self.names, self.keys, self.room, options)
         self.trimmer = Trimmer(connection, self.names, self.channels, self.keys, options, past)
+        self._backfill = ChecksumBackfill(connection)
         self.logged_bytes = 0
         """Estimated bytes written to the WAL. Reset when a checkpoint is requested."""
         self.full = ""
@@ -154,6 +156,8 @@ class SqliteWriter:
         ``relay.store.sqlite.rollback_markers`` uses to detect that the file was replaced by an older copy.
         """
         self.trimmer.tick()
+        if self.room.bytes > PAGE_BYTES and not self.room.refusing and self._backfill.step():
+            self.logged_bytes += PAGE_BYTES
         self._ticked = True
 
     def checkpoint(self) -> None:

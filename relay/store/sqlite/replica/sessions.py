@@ -19,7 +19,7 @@ from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions, UpdateSessions
 from relay.store.sqlite.ops import CallOp
 from relay.store.sqlite.reader import ReadOp
-from relay.store.sqlite.sessions import write
+from relay.store.sqlite.sessions import verified, write
 
 if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
@@ -47,8 +47,8 @@ _SESSION: Final = (
     " WHERE id = ? AND holder = ?"
 )
 _MESSAGES: Final = (
-    "SELECT place, f.frame FROM session_messages m JOIN session_frames f ON f.id = m.frame WHERE session = ?"
-    " ORDER BY place"
+    "SELECT place, f.checksum, f.frame, f.id FROM session_messages m JOIN session_frames f ON f.id = m.frame"
+    " WHERE session = ? ORDER BY place"
 )
 
 
@@ -130,6 +130,7 @@ def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredS
     if row is None:
         return []
     dialect, realm, user, device, ends_ms = row
-    parts = dict(file.execute("SELECT part, value FROM session_parts WHERE session = ?", (number,)))
-    messages = file.execute(_MESSAGES, (number,)).fetchall()
+    rows = file.execute("SELECT part, value, checksum FROM session_parts WHERE session = ?", (number,))
+    parts = {part: verified(stored, value, number, part) for part, value, stored in rows}
+    messages = [(place, verified(*frame)) for place, *frame in file.execute(_MESSAGES, (number,))]
     return [StoredSession(number, dialect, realm, user, device, ends_ms, parts, messages)]

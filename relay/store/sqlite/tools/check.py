@@ -1,4 +1,4 @@
-"""Checks a SQLite store for structural corruption and for counters that disagree with its rows.
+"""Checks a SQLite store for structural corruption, damaged messages, and counters that disagree with its rows.
 
 A commit changes rows and counters together, so a wrong counter means that another program wrote to the file or that
 relay has a bug. The checks are read-only.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os.path
 import sqlite3
+from itertools import islice
 from typing import Final
 
 import attrs
@@ -15,6 +16,7 @@ import attrs
 from relay.errors import ConfigError
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.checkpoint import log_bytes
+from relay.store.sqlite.checksums import mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.rollback_markers import missing_log
 from relay.store.sqlite.schema import APPLICATION_ID, VERSION
@@ -27,6 +29,9 @@ The WAL of a running node grows during a check, because SQLite cannot reset it w
 """
 STEPS_BETWEEN_LOOKS: Final = 1_000_000
 """SQLite virtual machine instructions between checks of the WAL size; a few milliseconds."""
+COUNTERS_VERSION: Final = 4
+"""The oldest schema version that the queries in ``MISTAKES`` can read."""
+CHECKSUMS_VERSION: Final = 5
 SHOWN_MAX: Final = 20
 """Maximum number of problems reported per check."""
 
@@ -159,8 +164,10 @@ def look(connection: sqlite3.Connection) -> CheckReport:
     execute = connection.execute
     version = execute("PRAGMA user_version").fetchone()[0]
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]
-    if not problems and version == VERSION:
+    if not problems and version >= COUNTERS_VERSION:
         problems = mistakes(connection)
+        if version >= CHECKSUMS_VERSION:
+            problems += damaged_messages(connection)
 
     def count(table: str) -> int:
         number: int = execute(f"SELECT count(*) FROM {table}").fetchone()[0]
@@ -181,6 +188,12 @@ def look(connection: sqlite3.Connection) -> CheckReport:
         free_bytes=execute("PRAGMA freelist_count").fetchone()[0] * page_bytes,
         problems=[" ".join(each.split()) for each in problems],
     )
+
+
+def damaged_messages(connection: sqlite3.Connection) -> list[str]:
+    """Return a description of the first few rows that fail their checksums."""
+    found = islice(mismatches(connection), SHOWN_MAX)
+    return [f"row {', '.join(map(str, key))} of table {table.name} fails its checksum" for table, key in found]
 
 
 def mistakes(connection: sqlite3.Connection) -> list[str]:

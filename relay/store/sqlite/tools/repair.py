@@ -3,8 +3,9 @@
 If the file is structurally intact, its counters are recomputed in place. Otherwise, all readable rows are copied to a
 new file that replaces it, and the old file is kept with the suffix ``.damaged`` (then ``.damaged-2``, and so on).
 
-Rows on corrupt pages are lost, and there is no way to tell which they were. After a copy, every channel therefore gets
-a new epoch, so that resuming clients learn that the history has changed and are never told that they missed nothing.
+Messages that fail their checksums are dropped. Rows on corrupt pages are lost too, and there is no way to tell which
+they were. After a copy, every channel therefore gets a new epoch, so that resuming clients learn that the history has
+changed and are never told that they missed nothing.
 Queue message numbers continue well above the highest one found. Lost names are replaced by ``recovered.N``.
 """
 
@@ -20,6 +21,7 @@ import attrs
 
 from relay.errors import ConfigError
 from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.checksums import mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare
@@ -215,6 +217,7 @@ def _copy(path: str, problem: str) -> RepairReport:
         version = old.execute("PRAGMA user_version").fetchone()[0]
         there = [table for table in _KEYS if version >= _NEW.get(table, 0)]
         unread = [table for table in there if not _copy_table(old, new, table)]
+        _drop_damaged(new)
         _recount(new)
         new.execute("BEGIN IMMEDIATE")
         reset_epochs(new)
@@ -229,6 +232,17 @@ def _copy(path: str, problem: str) -> RepairReport:
         old.close()
         new.close()
     return RepairReport(put_in_place(path, new_path, DAMAGED_SUFFIX), [problem], rows, unread)
+
+
+def _drop_damaged(connection: sqlite3.Connection) -> None:
+    """Delete the rows that fail their checksums. A session that has lost part of its state is deleted as a whole."""
+    connection.execute("BEGIN IMMEDIATE")
+    for table, key in mismatches(connection):
+        connection.execute(f"DELETE FROM {table.name} WHERE {' AND '.join(f'{each} = ?' for each in table.key)}", key)
+        if table.name == "session_parts":
+            connection.execute("DELETE FROM session_parts WHERE session = ?", key[:1])
+            connection.execute("DELETE FROM sessions WHERE id = ?", key[:1])
+    connection.execute("COMMIT")
 
 
 def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) -> bool:

@@ -1,0 +1,165 @@
+"""Checksums of stored messages. SQLite has none of its own, and returns whatever the disk holds.
+
+Every row with a message has a ``checksum`` column::
+
+    checksum = (CRC-32C of the message + its numeric columns + CRC-32C of its text column) mod (2^31 - 1)
+
+The numeric columns are added, not hashed. That keeps the write path cheap, and lets SQL adjust the checksum when it
+changes a column, without reading the message (see ``adjusted``). No power of two is a multiple of the modulus, so a
+flipped bit in any of them changes the sum.
+
+Rows that were written before schema version 5 have the checksum ``MISSING``, until ``ChecksumBackfill`` reaches them.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from crc32c import crc32c
+
+from relay.store.sqlite.bulk_statements import BulkStatement
+
+MODULUS: Final = (1 << 31) - 1
+MISSING: Final = -1
+PAGE_ROWS: Final = 2000
+PAGE_BYTES: Final = 4 << 20
+"""The limits on the rows that a scan reads at a time."""
+BACKFILL: Final = "unsummed."
+"""The prefix of the counters that name the tables in which checksums are still missing."""
+
+
+class ChecksumMismatch(sqlite3.DatabaseError):
+    """A stored message differs from what was written."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(f"{what} fails its checksum")
+
+
+class CheckedTable(NamedTuple):
+    """The columns of a table that its checksums cover. ``text`` is an SQL expression."""
+
+    name: str
+    key: tuple[str, ...]
+    numbers: str
+    text: str = "''"
+    message: str = "frame"
+
+
+_JOB: Final = "queue, number, at_ms, due_ms, expires_ms, priority, deliveries"
+TABLES: Final = (
+    CheckedTable("publications", ("id",), "channel, offset, at_ms, expires_ms"),
+    CheckedTable("retained", ("realm", "channel"), "channel, offset, at_ms, expires_ms"),
+    CheckedTable("messages", ("id",), _JOB, "ordering_key"),
+    CheckedTable("dead", ("id",), _JOB, "ordering_key"),
+    CheckedTable("last_values", ("realm", "channel"), "at_ms, expires_ms", "channel"),
+    CheckedTable("session_parts", ("session", "part"), "session", "part", "value"),
+    CheckedTable("session_frames", ("id",), "id"),
+)
+
+
+class ScannedRow(NamedTuple):
+    """A row's primary key, its stored checksum, and the checksum of its present contents."""
+
+    key: list[Any]
+    stored: int
+    actual: int
+
+
+def checksum(message: bytes, numbers: int, text: str = "") -> int:
+    """Return the checksum of a row. ``numbers`` is the sum of its numeric columns."""
+    if text:
+        numbers += crc32c(text.encode())
+    return (crc32c(message) + numbers) % MODULUS
+
+
+def is_intact(stored: object, message: object, numbers: int, text: str = "") -> bool:
+    """Return whether a row that was read matches its ``stored`` checksum, or has none yet."""
+    return stored == MISSING or (isinstance(message, bytes) and stored == checksum(message, numbers, text))
+
+
+def adjusted(stored: str, before: Sequence[str], after: Sequence[str]) -> str:
+    """Return SQL for the checksum ``stored`` once the columns ``before`` have been replaced by the values ``after``."""
+    terms = [*(f" - {each} % {MODULUS}" for each in before), *(f" + {each} % {MODULUS}" for each in after)]
+    total = f"(({stored}{''.join(terms)}) % {MODULUS} + {MODULUS}) % {MODULUS}"
+    return f"CASE {stored} WHEN {MISSING} THEN {MISSING} ELSE {total} END"
+
+
+def scan(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[Any]) -> list[ScannedRow]:
+    """Read the next rows after the key ``after``, which is empty at the start. Return [] at the end of the table.
+
+    The query returns a single row, so that it takes the GIL only once (see ``bulk_statements``).
+    """
+    key, message = ", ".join(table.key), table.message
+    where = f"WHERE ({key}) > ({', '.join('?' * len(after))})" if after else ""
+    text, messages = connection.execute(
+        f"SELECT json_group_array(json_array(json_array({key}), checksum, length(CAST({message} AS BLOB)),"
+        f" {table.text}, {table.numbers})), CAST(group_concat({message}, '') AS BLOB) FROM (SELECT t.* FROM (SELECT *,"
+        f" sum(size) OVER (ORDER BY {key} ROWS UNBOUNDED PRECEDING) - size AS before FROM (SELECT {key},"
+        f" length({message}) AS size FROM {table.name} {where} ORDER BY {key} LIMIT {PAGE_ROWS})) w"
+        f" CROSS JOIN {table.name} t USING ({key}) WHERE before < {PAGE_BYTES} ORDER BY {key})",
+        after,
+    ).fetchone()
+    rows = []
+    start = 0
+    try:
+        for found, stored, size, name, *numbers in msgspec.json.decode(text):
+            message_bytes = (messages or b"")[start : start + size]
+            rows.append(ScannedRow(found, stored, checksum(message_bytes, sum(numbers), name)))
+            start += size
+        if after and rows and rows[-1].key <= list(after):
+            raise ValueError("the keys are out of order")
+    except (TypeError, ValueError, AttributeError) as error:
+        raise sqlite3.DatabaseError(f"table {table.name} has a malformed row: {error}") from None
+    return rows
+
+
+def mismatches(connection: sqlite3.Connection) -> Iterator[tuple[CheckedTable, list[Any]]]:
+    """Yield the table and key of every row that fails its checksum. Raises ``sqlite3.Error``."""
+    for table in TABLES:
+        after: Sequence[Any] = ()
+        while rows := scan(connection, table, after):
+            yield from ((table, row.key) for row in rows if row.stored not in (row.actual, MISSING))
+            after = rows[-1].key
+
+
+class ChecksumBackfill:
+    """Adds the missing checksums after a migration, a page at a time, so that start-up need not wait for them."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._after: Sequence[Any] = ()  # the position in a table whose key does not fit in a counter
+        self._finished = False
+
+    def step(self) -> bool:
+        """Process the next page, in the caller's transaction. Return False if there was none."""
+        if self._finished:
+            return False
+        execute = self._connection.execute
+        for table in TABLES:
+            counter = (BACKFILL + table.name,)
+            position = execute("SELECT value FROM counters WHERE name = ?", counter).fetchone()
+            if position is None:
+                continue
+            numbered = table.key == ("id",)
+            rows = scan(self._connection, table, position if numbered else self._after)
+            if not rows:
+                self._after = ()
+                execute("DELETE FROM counters WHERE name = ?", counter)
+                continue
+            same = " AND ".join(f"{table.name}.{each} = w.{each}" for each in table.key)
+            update = BulkStatement(
+                f"WITH w ({', '.join(table.key)}, actual) AS (VALUES {{rows}})"
+                f" UPDATE {table.name} SET checksum = w.actual FROM w WHERE {same}",
+                len(table.key) + 1,
+            )
+            update.run(self._connection, [(*row.key, row.actual) for row in rows if row.stored == MISSING])
+            if numbered:
+                execute("UPDATE counters SET value = ? WHERE name = ?", (*rows[-1].key, *counter))
+            else:
+                self._after = rows[-1].key
+            return True
+        self._finished = True
+        return False
