@@ -21,6 +21,8 @@ from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from relay.admin.dispatcher import Caller
 from relay.config import Config
 from relay.config.listener import EXTERNAL
+from relay.core.fastpath.check import WITHOUT_EXTENSION
+from relay.core.fastpath.route_cache import COMPILED
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
 from relay.node.checks.warnings import advise
@@ -46,8 +48,12 @@ GIVE_UP_S: Final = 5.0
 """How long a node that failed to start waits for its services to stop."""
 CONSOLE_LINK_S: Final = 3600.0
 """The lifetime of the single-use console sign-in link that is printed at start-up."""
-GC_THRESHOLDS: Final = (50_000, 20, 100)
-"""Collect rarely: hot-path objects have no reference cycles, and each collection pauses the node."""
+GC_THRESHOLDS: Final = (10_000, 2, 500)
+"""Keep collections of young objects short, and full collections rare. Each one pauses the node.
+
+A young collection scans at most 40,000 objects. A full one scans every session, and is only a safeguard: messages and
+closed sessions leave no reference cycles.
+"""
 
 
 def freeze_startup_objects() -> None:
@@ -192,6 +198,8 @@ class Node(RelayService):
         assert self.parts is not None
         log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
         advise(self.config)
+        if not COMPILED:
+            log.info(WITHOUT_EXTENSION)
         for file in unreadable_certificates(self.config):
             log.warn("{file}", file=file)
         if self._terminal is not None:
