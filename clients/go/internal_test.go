@@ -1,0 +1,118 @@
+package relay
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"testing"
+	"time"
+
+	"relay.invalid/relay/internal/wire"
+)
+
+func TestMatches(t *testing.T) {
+	for _, example := range []struct {
+		pattern, name string
+		want          bool
+	}{
+		{"a.b", "a.b", true}, {"a.*", "a.b", true}, {"a.*", "a.", true}, {"a.*", "a", false}, {"a.*", "a.b.c", false},
+		{"a.**", "a.b.c", true}, {"a.**", "a", false}, {"**", "a", true}, {"a*", "ab", false},
+		{"**.b", "a.b", false}, {"**", "$user.ann", false},
+	} {
+		if got := matches(example.pattern, example.name); got != example.want {
+			t.Errorf("matches(%q, %q) = %v", example.pattern, example.name, got)
+		}
+	}
+}
+
+func TestAdvertisedURLsNeverWeakenSecurity(t *testing.T) {
+	pool, err := newServerPool("tls://a.invalid", true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for url, want := range map[string]int{
+		"tcp://b.invalid": -1, "ws://b.invalid": -1, "unix:/b": -1, "quic://b.invalid": -1, "": -1,
+		"tls://a.invalid:8443": 0, "wss://b.invalid": 1,
+	} {
+		if got := pool.learn(url); got != want {
+			t.Errorf("learn(%q) = %d, want %d", url, got, want)
+		}
+	}
+}
+
+// scriptedServer plays a server that does what a real node of this version never would.
+type scriptedServer struct {
+	*stream
+	t *testing.T
+}
+
+func (s scriptedServer) expect(kind wire.Kind) *wire.Frame {
+	s.t.Helper()
+	f, err := s.read()
+	if err != nil || f.Kind != kind {
+		s.t.Fatalf("got %+v, %v; want a frame of kind %d", f, err, kind)
+	}
+	return f
+}
+
+func TestUnknownAndInvalidFrames(t *testing.T) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	conns := make(chan net.Conn, 2)
+	dial := func(context.Context, string, string) (net.Conn, error) {
+		client, server := net.Pipe()
+		conns <- server
+		return client, nil
+	}
+	accept := func() (scriptedServer, hello) {
+		conn := <-conns
+		conn.SetDeadline(time.Now().Add(time.Minute))
+		reader := bufio.NewReader(conn)
+		io.CopyN(io.Discard, reader, int64(len(wire.Preface)))
+		s := scriptedServer{&stream{raw: conn, conn: conn, reader: reader, limit: 1 << 20}, t}
+		var h hello
+		if err := readBody(s.expect(wire.Hello), &h); err != nil {
+			t.Fatal(err)
+		}
+		return s, h
+	}
+	closed := make(chan error)
+	go func() {
+		c, err := Connect(ctx, "tcp://server.invalid", Dialer(dial), OnError(nil))
+		if err == nil {
+			<-c.Done()
+			err = c.Err()
+		}
+		closed <- err
+	}()
+
+	s, _ := accept()
+	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x", "novelty": "y"}))
+	for _, f := range []*wire.Frame{{Kind: 90, Seq: 1}, {Kind: wire.Pull, Seq: 2, Flags: 0x100}} {
+		s.write(&wire.Frame{Kind: 15}, &wire.Frame{Kind: 91}, f)
+		if got := s.expect(wire.Error); got.Seq != f.Seq || errorFromFrame(got).Code != ErrUnsupported {
+			t.Errorf("got %+v", got)
+		}
+	}
+	s.write(&wire.Frame{Kind: wire.Pong, Fields: []wire.Field{{ID: wire.FieldSkipped, Uint: 10}}})
+	s.write(&wire.Frame{Kind: wire.Ping, Seq: 7})
+	if got := s.expect(wire.Pong); got.Seq != 7 || got.Uint(wire.FieldReceived) != 14 {
+		t.Errorf("got %+v, want a count of 4 frames and 10 skipped ones", got)
+	}
+
+	s.write(&wire.Frame{Kind: wire.Pong, Fields: []wire.Field{{ID: wire.FieldReceived, Uint: 99}}})
+	s.expect(wire.Goodbye)
+	s.close()
+	s, h := accept()
+	defer s.close()
+	if h.Resume != nil {
+		t.Error("the client tried to resume after an impossible count")
+	}
+	s.write(jsonFrame(wire.Goodbye, "", goodbye{Reason: 99, Name: "novel"}))
+	var reason *CloseError
+	if err := <-closed; !errors.As(err, &reason) || reason.Reason != "novel" {
+		t.Errorf("closed with %v", err)
+	}
+}

@@ -1,0 +1,126 @@
+package relay
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"relay.invalid/relay/internal/wire"
+)
+
+// sendWindowBytes limits the frames that have been sent but not acknowledged. Further ones wait in the queue.
+const sendWindowBytes = 1 << 20
+
+// outgoing is a session frame on its way to the server, together with the callbacks for its responses.
+type outgoing struct {
+	frame    *wire.Frame // must not change once it is sent
+	size     int
+	number   uint64    // the order in which frames were first queued
+	deadline time.Time // for a call, when the caller gives up; for a NoAck message, when its TTL ends
+	noAck    bool
+	bound    bool // whether it is meaningful only in the current session
+	sent     bool
+
+	more func(*wire.Frame)        // receives the replies that precede the final one
+	done func(*wire.Frame, error) // receives the result; nil if no response is expected
+}
+
+// outbox holds the frames that the server has not acknowledged, so that they can be sent or resent.
+type outbox struct {
+	queue        []*outgoing // not sent yet
+	queueBytes   int
+	unacked      []*outgoing // sent in this session, but not acknowledged
+	unackedBytes int
+	written      int    // how many of unacked have been written to the current connection
+	acknowledged uint64 // the number of frames that the server has counted in this session
+	lastNumber   uint64
+	flushers     int // the number of goroutines in Flush
+	lost         int // the number of NoAck messages that may have been lost
+	lostFlushed  int // how many of those Flush has reported
+}
+
+func (b *outbox) sent() uint64 { return b.acknowledged + uint64(len(b.unacked)) }
+
+func (b *outbox) add(o *outgoing) {
+	if o.number == 0 {
+		b.lastNumber++
+		o.number = b.lastNumber
+	}
+	b.queue = append(b.queue, o)
+	b.queueBytes += o.size
+}
+
+// withdraw removes a frame that has not been sent.
+func (b *outbox) withdraw(o *outgoing) {
+	if i := slices.Index(b.queue, o); i >= 0 {
+		b.queue = slices.Delete(b.queue, i, i+1)
+		b.queueBytes -= o.size
+	}
+}
+
+// take appends the frames that must be resent, and then as many new ones as the window allows.
+func (b *outbox) take(batch []*wire.Frame) []*wire.Frame {
+	for len(b.queue) > 0 && (len(b.unacked) == 0 || b.unackedBytes+b.queue[0].size <= sendWindowBytes) {
+		o := shift(&b.queue)
+		b.queueBytes -= o.size
+		if !o.deadline.IsZero() {
+			remaining := time.Until(o.deadline)
+			if o.frame.Kind == wire.Pull {
+				o.frame.SetUint(wire.FieldDeadlineMS, millis(remaining))
+			} else if remaining <= 0 {
+				continue
+			}
+		}
+		o.sent = true
+		b.unacked = append(b.unacked, o)
+		b.unackedBytes += o.size
+	}
+	for _, o := range b.unacked[b.written:] {
+		batch = append(batch, o.frame)
+	}
+	b.written = len(b.unacked)
+	return batch
+}
+
+// needsAcknowledgement reports whether anything is waiting for the server's count. Call it after take.
+func (b *outbox) needsAcknowledgement() bool {
+	return len(b.unacked) > 0 && (len(b.queue) > 0 || b.flushers > 0)
+}
+
+// acknowledge discards the frames that the server has counted.
+func (b *outbox) acknowledge(count uint64) error {
+	if count < b.acknowledged || count > b.sent() {
+		return fmt.Errorf("the server counts %d frames, but only %d to %d are possible", count, b.acknowledged, b.sent())
+	}
+	for ; b.acknowledged < count; b.acknowledged++ {
+		b.unackedBytes -= shift(&b.unacked).size
+		b.written = max(0, b.written-1)
+	}
+	return nil
+}
+
+// rewind makes take resend the unacknowledged frames.
+func (b *outbox) rewind() { b.written = 0 }
+
+// holds reports whether any frame up to the given number is still unacknowledged.
+func (b *outbox) holds(number uint64) bool {
+	earlier := func(o *outgoing) bool { return o.number <= number }
+	return slices.ContainsFunc(b.unacked, earlier) || slices.ContainsFunc(b.queue, earlier)
+}
+
+// reset empties the outbox for a new session. It returns the frames that can be sent there, and the number of NoAck
+// messages that the old session may not have received.
+func (b *outbox) reset() (unsent []*outgoing, lost int) {
+	for _, o := range b.unacked {
+		if o.noAck {
+			lost++
+		}
+	}
+	unsent = slices.DeleteFunc(b.queue, func(o *outgoing) bool { return o.bound })
+	*b = outbox{lastNumber: b.lastNumber, flushers: b.flushers, lost: b.lost + lost, lostFlushed: b.lostFlushed}
+	return unsent, lost
+}
+
+func lostMessages(count int) error {
+	return interrupted(fmt.Errorf("%d NoAck messages may have been lost: %w", count, errSessionLost), true)
+}

@@ -1,0 +1,135 @@
+package relay
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"strings"
+	"time"
+
+	"relay.invalid/relay/internal/wire"
+)
+
+// Member is a session that has subscribed to a channel by name.
+type Member struct {
+	// ID identifies the member in lists and events. It can outlast the session.
+	ID                          string
+	Session, User, Device, Role string
+	Info                        json.RawMessage
+	Since                       time.Time
+}
+
+// memberBody is a member as the protocol encodes it.
+type memberBody struct {
+	ID      string          `json:"id"`
+	Session string          `json:"session"`
+	User    string          `json:"user"`
+	Device  string          `json:"device"`
+	Role    string          `json:"role"`
+	Info    json.RawMessage `json:"info"`
+	Since   int64           `json:"since"`
+}
+
+func newMembers(bodies ...memberBody) (members []Member) {
+	for _, b := range bodies {
+		id := cmp.Or(b.ID, b.Session)
+		members = append(members, Member{id, b.Session, b.User, b.Device, b.Role, b.Info, fromUnixMilli(b.Since)})
+	}
+	return members
+}
+
+// PresenceKind is the type of a [PresenceEvent].
+type PresenceKind string
+
+// The kinds of presence event.
+const (
+	// Listed has all members of a channel. It comes first, and again after a reconnect that starts a new session.
+	Listed PresenceKind = "listed"
+	// Joined and Left have one member. A client gets neither about itself.
+	Joined PresenceKind = "joined"
+	Left   PresenceKind = "left"
+	// Occupied and Vacated tell a pattern subscription that a channel has gained its first member or lost its last.
+	// They tell a subscription to "$user.NAME" that the user is online or offline, starting with the current state.
+	Occupied PresenceKind = "occupied"
+	Vacated  PresenceKind = "vacated"
+)
+
+var presenceKinds = map[wire.Kind]PresenceKind{
+	wire.Joined: Joined, wire.Left: Left, wire.Occupied: Occupied, wire.Vacated: Vacated,
+}
+
+// PresenceEvent is a change in a channel's members. See [OnPresence].
+type PresenceEvent struct {
+	Kind    PresenceKind
+	Channel string
+	Members []Member
+}
+
+// Presence lists the members of a channel.
+type Presence struct {
+	// Count is the number of members. The server truncates Members if there are very many.
+	Count   int
+	Members []Member
+}
+
+// UserPresence describes whether a user is online.
+type UserPresence struct {
+	Online   bool
+	Sessions int
+	// LastSeen is zero if the user is online or has never been seen.
+	LastSeen time.Time
+}
+
+// Presence returns the members of a channel.
+func (c *Client) Presence(ctx context.Context, channel string) (Presence, error) {
+	var body struct {
+		Count   int          `json:"count"`
+		Members []memberBody `json:"members"`
+	}
+	_, err := c.query(ctx, &wire.Frame{Kind: wire.Presence, Name: channel}, &body)
+	return Presence{body.Count, newMembers(body.Members...)}, err
+}
+
+// UserPresence returns whether a user is online.
+func (c *Client) UserPresence(ctx context.Context, user string) (UserPresence, error) {
+	var body struct {
+		Online   bool  `json:"online"`
+		Sessions int   `json:"sessions"`
+		LastSeen int64 `json:"last_seen"`
+	}
+	f := &wire.Frame{Kind: wire.Presence}
+	f.SetText(wire.FieldUser, user)
+	_, err := c.query(ctx, f, &body)
+	return UserPresence{body.Online, body.Sessions, fromUnixMilli(body.LastSeen)}, err
+}
+
+// initialPresence returns the event that describes the state in the reply to a subscribe request.
+func initialPresence(name string, reply *subscribed) *PresenceEvent {
+	switch {
+	case !strings.HasPrefix(name, "$user."):
+		return &PresenceEvent{Listed, name, newMembers(reply.Presence...)}
+	case reply.Online:
+		return &PresenceEvent{Occupied, name, nil}
+	default:
+		return &PresenceEvent{Vacated, name, nil}
+	}
+}
+
+func (c *Client) presenceLocked(f *wire.Frame) {
+	event := &PresenceEvent{Kind: presenceKinds[f.Kind], Channel: f.Name}
+	aboutMember := f.Kind == wire.Joined || f.Kind == wire.Left
+	if aboutMember {
+		var body memberBody
+		if err := readBody(f, &body); err != nil {
+			c.report(err)
+			return
+		}
+		event.Members = newMembers(body)
+	}
+	for _, s := range c.subscriptions.match(f.Name) {
+		watchesMembers := s.name == f.Name && !strings.HasPrefix(s.name, "$user.")
+		if s.active && s.opts.Presence && aboutMember == watchesMembers {
+			s.offerLocked(item{presence: event}, len(f.Body))
+		}
+	}
+}
