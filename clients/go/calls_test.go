@@ -32,6 +32,19 @@ func TestCallRouting(t *testing.T) {
 	equal(t, text(ok(provider.Call(ctx, "ping", "pong", toCaller))(t)), "pong")
 }
 
+func TestLabelsSelectProviders(t *testing.T) {
+	ctx, name := begin(t), unique("calc.")
+	for _, label := range []string{"old", "new"} {
+		answer := func(context.Context, *relay.Request) (any, error) { return label, nil }
+		ok(connect(t, shared.stream).Register(ctx, name, answer,
+			relay.Shared(relay.PolicyWeighted), relay.Weight(2), relay.MaxConcurrent(5), relay.Labels(label)))(t)
+	}
+	caller := connect(t, shared.stream, relay.MaxPending(1))
+	for _, label := range []string{"new", "new", "old", "old"} {
+		equal(t, text(ok(caller.Call(ctx, name, nil, relay.ToLabel(label)))(t)), label)
+	}
+}
+
 func TestCallErrors(t *testing.T) {
 	ctx, name := begin(t), unique("fail.")
 	c := connect(t, shared.stream)

@@ -83,7 +83,7 @@ func Connect(ctx context.Context, urls string, opts ...Option) (*Client, error) 
 		stopped:     make(chan struct{}),
 		callbacks:   newMailbox[func()](maxCallbacks, maxErrorCallbacks),
 		backfills:   make(chan struct{}, maxBackfills),
-		credentials: credentials{token: o.token},
+		credentials: credentials{token: o.token, refreshDue: make(chan struct{}, 1)},
 		requests:    map[uint32]*outgoing{},
 		interests:   map[interestKey]*interest{},
 		consumers:   map[string]*Consumer{},
@@ -99,6 +99,9 @@ func Connect(ctx context.Context, urls string, opts ...Option) (*Client, error) 
 		c.mu.Lock()
 		c.unhandled = c.listenLocked("unhandled messages", o.onUnhandled)
 		c.mu.Unlock()
+	}
+	if o.tokenSource != nil {
+		go c.refreshTokens()
 	}
 	go c.runCallbacks()
 	go c.run(conn)
@@ -276,7 +279,7 @@ func (c *Client) dispatchLocked(f *wire.Frame) {
 		}
 	case wire.Refresh:
 		c.confirmLocked(f)
-		c.refreshLocked()
+		c.refreshLocked(f)
 	default:
 		c.rejectLocked(f)
 	}

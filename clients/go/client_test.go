@@ -137,20 +137,22 @@ func TestTokenIsRefreshedWithoutReconnecting(t *testing.T) {
 	var tokens atomic.Int32
 	onConnect, sessions := collect[relay.Session]()
 	c := connect(t, shared.stream, relay.OnConnect(onConnect), relay.TokenFunc(func(context.Context) (string, error) {
-		if tokens.Add(1) == 1 {
-			return sign(4*time.Second, object{"sub": user}), nil
-		}
-		return sign(time.Hour, object{"sub": user}), nil
+		tokens.Add(1)
+		return sign(4*time.Second, object{"sub": user}), nil
 	}))
-	// This client's token expires later than the other's first one.
-	fixed := connect(t, shared.stream, relay.Token(sign(4*time.Second, object{"sub": user})))
+	began := time.Now()
+	// This client's token outlasts the other's first two.
+	fixed := connect(t, shared.stream, relay.Token(sign(7*time.Second, object{"sub": user})))
 	receive(t, fixed.Done())
 	fails(t, fixed.Err(), relay.ErrExpired)
 	var closed *relay.CloseError
 	equal(t, errors.As(fixed.Err(), &closed) && closed.Reason == "expired", true)
 
 	ok(c.Publish(ctx, "plain", nil))(t)
-	equal(t, tokens.Load(), 2)
+	// The server asks again after each refresh, because these tokens are so short-lived.
+	if n := tokens.Load(); n < 3 || float64(n) > 2+time.Since(began).Seconds() {
+		t.Errorf("the client used %d tokens", n)
+	}
 	equal(t, receive(t, sessions).User, user)
 	equal(t, len(sessions), 0)
 }

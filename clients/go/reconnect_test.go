@@ -124,6 +124,7 @@ func TestRestart(t *testing.T) {
 	memory := ok(c.SubscribeSync(ctx, "chat.a", relay.OnGap(onGap)))(t)
 	plain := ok(c.SubscribeSync(ctx, "plain"))(t)
 	ok(c.Register(ctx, "echo", echo))(t)
+	ok(c.Register(ctx, "contested", echo))(t)
 	release := make(chan struct{})
 	onDelivery, deliveries := collect[*relay.Delivery]()
 	ok(c.Consume(ctx, "jobs", func(_ context.Context, d *relay.Delivery) error {
@@ -149,6 +150,7 @@ func TestRestart(t *testing.T) {
 	n.config["timing"].(object)["resume_window_s"] = 0
 	startNodes(t, n)
 	other := connect(t, n.stream)
+	squatter := ok(other.Register(ctx, "contested", echo))(t)
 	publishRange(ctx, t, other, "durable.a", 3, 120)
 	publishRange(ctx, t, other, "durable.b", 1, 2)
 	publishRange(ctx, t, other, "durable.c.1", 3, 4)
@@ -167,6 +169,8 @@ func TestRestart(t *testing.T) {
 	expectRange(ctx, t, memory, 7, 9)
 	equal(t, receive(t, gaps), "chat.a")
 	equal(t, text(ok(other.Call(ctx, "echo", "back"))(t)), "back")
+	check(t, squatter.Unregister(ctx))
+	eventually(t, func() bool { return errOf(other.Call(ctx, "contested", nil)) == nil })
 
 	// The job that was in progress is delivered again, but its handler does not run twice.
 	eventually(t, func() bool { return ok(c.QueueInfo(ctx, "jobs"))(t).Leased == 1 })

@@ -67,6 +67,20 @@ func TestSharedSubscription(t *testing.T) {
 	equal(t, len(seen), 20)
 }
 
+func TestMaxRateDeliversTheLatest(t *testing.T) {
+	ctx, channel := begin(t), unique("chat.")
+	c := connect(t, shared.stream)
+	sub := ok(c.SubscribeSync(ctx, channel, relay.MaxRate(2, true)))(t)
+	for i := 1; i <= 500; i++ {
+		ok(c.Publish(ctx, channel, i, relay.Conflate("price"), relay.NoAck()))(t)
+	}
+	skipped := 499
+	for text(ok(sub.Next(ctx))(t)) != "500" {
+		skipped--
+	}
+	equal(t, skipped > 0, true)
+}
+
 func TestRetainedAndOwnMessages(t *testing.T) {
 	ctx, channel := begin(t), unique("chat.")
 	c, other := connect(t, shared.stream), connect(t, shared.stream)

@@ -22,13 +22,16 @@ type credentials struct {
 	token      string
 	expires    time.Time // zero if it is unknown or the token never expires
 	untried    bool      // whether the token is new, so that a rejection is final
-	refreshing bool
+	halfLife   time.Time // when half of the token's lifetime has passed
+	refreshBy  time.Time // when half of the time that the server allows for a refresh has passed
+	refreshDue chan struct{}
 }
 
 func (cr *credentials) accepted(e expiry) {
-	cr.untried, cr.expires = false, time.Time{}
+	cr.untried, cr.expires, cr.halfLife = false, time.Time{}, time.Time{}
 	if e.ExpiresInMS != nil {
-		cr.expires = time.Now().Add(fromMillis(*e.ExpiresInMS))
+		now, lifetime := time.Now(), fromMillis(*e.ExpiresInMS)
+		cr.expires, cr.halfLife = now.Add(lifetime), now.Add(lifetime/2)
 	}
 }
 
@@ -76,31 +79,54 @@ func (c *Client) discardTokenLocked() bool {
 	return true
 }
 
-// refreshLocked responds to the server's request for a new token. It keeps trying while the session lasts.
-func (c *Client) refreshLocked() {
-	if c.opts.tokenSource == nil || c.credentials.refreshing {
-		return
+// refreshLocked responds to the server's request for a new token.
+func (c *Client) refreshLocked(f *wire.Frame) {
+	var body expiry
+	if err := readBody(f, &body); err != nil {
+		c.report(err)
 	}
-	c.credentials.refreshing = true
-	generation := c.session.generation
-	go func() {
-		for again := true; again; {
+	cr := &c.credentials
+	cr.refreshBy = time.Now()
+	if body.ExpiresInMS != nil {
+		cr.refreshBy = cr.refreshBy.Add(fromMillis(*body.ExpiresInMS) / 2)
+	}
+	notify(cr.refreshDue)
+}
+
+// refreshTokens replaces the session's token each time the server asks for that, until the client closes.
+//
+// If tokens are short-lived, the server asks again as soon as it has accepted one. To avoid a busy loop, a token is
+// used for half of its life, unless the server wants it replaced sooner.
+func (c *Client) refreshTokens() {
+	cr := &c.credentials
+	var timer <-chan time.Time
+	for {
+		select {
+		case <-c.ctx.Done():
+			return
+		case <-cr.refreshDue:
+			c.mu.Lock()
+			timer = time.After(min(time.Until(cr.refreshBy), time.Until(cr.halfLife)))
+			c.mu.Unlock()
+		case <-timer:
+			if !c.Connected() {
+				timer = time.After(retryDelay)
+				continue
+			}
 			token, err := c.opts.tokenSource.fetch(c.ctx, c.opts.connectTimeout)
-			again = err != nil && !isRefusal(err)
+			retry := err != nil && !isRefusal(err)
 			if err == nil {
 				err = c.Refresh(c.ctx, token)
-				again = isTemporary(err)
+				retry = isTemporary(err)
 			}
 			if err != nil {
 				c.report(fmt.Errorf("cannot refresh the token: %w", err))
 			}
-			again = again && sleep(c.ctx, retryDelay)
-			c.mu.Lock()
-			again = again && c.session.generation == generation
-			c.credentials.refreshing = again
-			c.mu.Unlock()
+			if retry {
+				timer = time.After(retryDelay)
+			}
 		}
-	}()
+	}
 }
 
 // Refresh replaces the session's token without reconnecting. With [TokenFunc], the client does this by itself.

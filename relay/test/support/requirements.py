@@ -138,6 +138,9 @@ REQUIREMENTS = {
         "relay's C extensions", _has_extensions, hint="apt install gcc python3-dev, remove .venv and unset RELAY_PURE"
     ),
     "go": _program("go", "golang-go", label="Go"),
+    "go-1.23": Requirement(
+        "Go 1.23 or later", lambda: _version_at_least((1, 23), "go", "version"), hint="see go.dev/doc/install"
+    ),
     "java": _program("java", "default-jre-headless", label="Java"),
     # Version 20.10 is the first with a WebSocket client.
     "node": Requirement("Node.js 20.10 or later", lambda: _version_at_least((20, 10), "node", "--version"), "nodejs"),
