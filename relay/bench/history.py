@@ -82,6 +82,10 @@ class Sink:
     async def challenge(self, question: Any) -> Any:
         """Do nothing; the benchmark sends no challenges."""
 
+    def hung_up(self) -> bool:
+        """Return False, because this peer has no socket."""
+        return False
+
     def queued_bytes(self) -> int:
         """Return 0, because nothing is ever buffered."""
         return 0

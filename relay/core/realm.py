@@ -24,8 +24,20 @@ if TYPE_CHECKING:
 ALL: Final = ("",)
 
 
+Position = tuple[str, int]
+"""An epoch and an offset in a channel's history."""
+
+
 class RecoveryState(Protocol):
     """Replays missed events to a subscription. Implemented in ``relay.core.channels.recovery``."""
+
+    @property
+    def position(self) -> Position | None:
+        """The last publication that the client has been sent, or None before the subscribe reply."""
+
+    @property
+    def filling(self) -> bool:
+        """Whether the server started the recovery to fill a gap, so that no request is waiting for it."""
 
     def offer(self, event: Message, offset: int) -> None:
         """Handle a live event that arrived during recovery."""
@@ -55,11 +67,12 @@ class Subscription:
         since: When the subscription started, in Unix milliseconds.
         prefixes: For a pattern, the name prefixes that the client wants. The client does the filtering.
         recovery: The replay of missed events, while one is in progress.
-        behind: The offset up to which events have already been sent.
+        behind: The offset up to which events have already been sent, or 0 once live events have passed it.
+        epoch: The epoch of ``behind``.
         selector: The filter for live events, if any.
     """
 
-    __slots__ = ("behind", "channel", "id", "options", "prefixes", "recovery", "selector", "since")
+    __slots__ = ("behind", "channel", "epoch", "id", "options", "prefixes", "recovery", "selector", "since")
 
     def __init__(self, channel: Channel, options: SubscribeOptions, since: int, id_: str) -> None:
         self.channel = channel
@@ -69,6 +82,7 @@ class Subscription:
         self.prefixes: tuple[str, ...] = ALL
         self.recovery: RecoveryState | None = None
         self.behind = 0
+        self.epoch = ""
         self.selector: SubscriptionFilter | None = None
 
 
@@ -79,14 +93,16 @@ class Channel:
         watchers: The subscribers that receive join and leave events, or None if there are none.
         selective: The subscribers that do not receive every event, or None if there are none.
         asleep: The number of subscribers that have been disconnected for so long that presence no longer lists them.
+        position: The last publication of a shared history that this node has delivered, if known.
     """
 
-    __slots__ = ("asleep", "members", "name", "pattern", "selective", "watchers")
+    __slots__ = ("asleep", "members", "name", "pattern", "position", "selective", "watchers")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.pattern = names.is_pattern(name)
         self.asleep = 0
+        self.position: Position | None = None
         self.members: dict[Session, Subscription] = {}
         self.watchers: dict[Session, None] | None = None
         self.selective: dict[Session, Subscription] | None = None

@@ -139,6 +139,9 @@ class IRemoteNodes(Interface):
     def knows(what: str) -> bool:
         """Return whether all other nodes support the feature ``what``, which older versions of relay lack."""
 
+    def was_paused() -> bool:
+        """Return whether this process has just continued after a pause, so that what it reads may be old."""
+
     def crowded(node: int) -> bool:
         """Return whether the link to ``node`` is congested, so that non-urgent traffic should wait."""
 
@@ -204,8 +207,17 @@ class ILocalNode(Interface):
             A function that cancels the call or, for a multi-part call, accepts its next part.
         """
 
-    def devices() -> Iterator[tuple[str, str, str, str]]:
-        """Yield the realm, user, device name and session age of each device that has a session.
+    def linked(node: int) -> None:
+        """Report that messages can be sent to ``node``, a one-bit mask, for the first time or again."""
+
+    def reconcile() -> None:
+        """Resolve conflicts with the registrations of a node that has appeared or returned."""
+
+    def fenced() -> bool:
+        """Return whether some messages from other nodes are being dropped as late, which ``lane`` cannot do."""
+
+    def devices() -> Iterator[tuple[str, str, str, str, bool]]:
+        """Yield the realm, user, device name, session age and connectedness of each device that has a session.
 
         The age is a sortable string, as returned by ``relay.core.internode.outbound.age_of``.
         """

@@ -61,6 +61,9 @@ class IPeer(Interface):
     def unsent() -> int:
         """Return the number of session frames that never reached the transport. Always 0 while it is connected."""
 
+    def hung_up() -> bool:
+        """Return whether the client is known to have closed the connection, even if unread data precedes the close."""
+
     def watch(overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
         """Install the core's callbacks for the slow-consumer policy.
 

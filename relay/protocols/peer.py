@@ -22,6 +22,7 @@ from relay.dialects.base import DialectProtocol
 from relay.errors import Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
+from relay.protocols.hang_up import has_hung_up
 from relay.protocols.send_buffer import shrink_send_buffer
 from relay.wire import kinds
 
@@ -123,6 +124,10 @@ class Peer(BufferedPeer):
         adapters (dialects), which may write any number of frames for one session frame.
         """
         return self.outbox.unsent() if self.machine is None else 0
+
+    def hung_up(self) -> bool:
+        """Return whether the client is known to have closed the connection, even if unread data precedes the close."""
+        return has_hung_up(self._io)
 
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
         """Install the core's slow-consumer callbacks. They are never called after the transport is lost."""

@@ -29,9 +29,10 @@ FRAME_OF: Final = 16
 OFFER: Final = 17
 BEHIND: Final = 18
 ARRIVED: Final = 19
+OWNER: Final = 20
 DIRECT: Final = 24
 ROOM: Final = 40
-TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, DIRECT, ROOM))
+TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, OWNER, DIRECT, ROOM))
 """Target types whose destination nodes are given explicitly, as a bitmask."""
 
 
@@ -55,7 +56,7 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         GROUP       One member of the shared subscription ``name``.
         COMMANDS    The client of session ``name`` sent the body to another node. ``text`` is its credential.
         OLDER *     The device has a session on another node, whose start time and ID are in ``text``. Close the
-                    local session if it is older.
+                    local session if it is older, unless it is the only one that is connected.
         TAKE        A call to hand over the session named in the message (``relay.core.sessions.migration``).
         MARK *      Session ``name`` is migrating from the node with ID prefix ``text`` to the requesting node. Send
                     MARKED to both.
@@ -67,6 +68,8 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         DIRECT      A signaling step of a peer-to-peer call, for session ``text`` (``relay.nat.signaling``).
         BEHIND *    Reply once pending outgoing migrations have finished (``migration.barrier``).
         ARRIVED *   Reply once pending incoming migrations have finished.
+        OWNER *     Session ``name`` now sends from the requesting node (``migration.fences``). ``text`` numbers
+                    these announcements.
 
     The meaning of ``text`` depends on the type, so prefer the ``for_…`` constructors and the named properties. Room
     traffic and forwarded pushes use the field directly, because they are on the per-message path.
@@ -76,7 +79,7 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         node: A bitmask of destination nodes, used only by the sender.
         audience: A subscriber filter, for CHOSEN and KEPT.
         way: The ID under which all nodes trace the message, if it is traced.
-        move: Identifies one migration of the session.
+        move: Identifies one migration of the session. DEVICE and OLDER use it for a flag.
     """
 
     what: int
@@ -102,9 +105,14 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         return cls(DEVICE, user, device, text="refuse" if check_only else "")
 
     @classmethod
-    def for_older_session(cls, user: str, device: str | None, age: str) -> Target:
+    def for_repeated_claim(cls, user: str, device: str | None) -> Target:
+        """Build a DEVICE target that responds to a message from the receiving node, and so is known to be recent."""
+        return cls(DEVICE, user, device, move="repeated")
+
+    @classmethod
+    def for_older_session(cls, user: str, device: str | None, age: str, *, connected: bool) -> Target:
         """Build an OLDER target."""
-        return cls(OLDER, user, device, text=age)
+        return cls(OLDER, user, device, text=age, move="connected" if connected else "disconnected")
 
     @classmethod
     def for_commands(cls, session: str, credential: str) -> Target:
@@ -126,6 +134,16 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         """Build a MARKED target."""
         return cls(MARKED, session, text=linked_nodes, node=node, move=move)
 
+    @classmethod
+    def for_owner(cls, session: str, number: int, node: int) -> Target:
+        """Build an OWNER target."""
+        return cls(OWNER, session, text=str(number), node=node)
+
+    @property
+    def announcement(self) -> int:
+        """OWNER: the number of the announcement."""
+        return int(self.text)
+
     @property
     def request(self) -> str:
         """OPERATE: the encoded request."""
@@ -140,6 +158,16 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     def age(self) -> str:
         """OLDER: the start time and ID of the other session. Older sessions sort first."""
         return self.text
+
+    @property
+    def repeated(self) -> bool:
+        """DEVICE: whether this is a repeated claim."""
+        return bool(self.move)
+
+    @property
+    def connected(self) -> bool | None:
+        """OLDER: whether the other session is connected, or None if its node does not report that."""
+        return self.move == "connected" if self.move else None
 
     @property
     def credential(self) -> str:
@@ -179,6 +207,8 @@ LED: Final = "led"
 """Feature flag: in-memory histories are held by the leaders of Raft groups."""
 ORDER: Final = "order"
 """Feature flag: the node supports the targets ``BEHIND`` and ``ARRIVED``, and migration IDs."""
+FENCES: Final = "fences"
+"""Feature flag: the node supports the target ``OWNER``."""
 ROOMS: Final = "rooms"
 """Feature flag: the node supports the target ``ROOM``."""
 
@@ -222,14 +252,16 @@ class MessageOrigin:
 
     Attributes:
         node: A bitmask with only the sending node's bit set, or 0 if there is no such node.
+        sent_after: For a device claim, the earliest time at which it may have been sent.
         when_stored: Set if the current reactor iteration has changed persistent sessions. Pass it a function to run
             once those changes are durable.
     """
 
-    __slots__ = ("node", "when_stored")
+    __slots__ = ("node", "sent_after", "when_stored")
 
     def __init__(self) -> None:
         self.node = 0
+        self.sent_after = 0.0
         self.when_stored: Callable[[Callable[[], object]], None] | None = None
 
 

@@ -10,7 +10,6 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from twisted.internet.task import deferLater
 
 from relay import errors
@@ -30,7 +29,7 @@ from relay.admin.schema.sessions import (
     SessionShown,
     counted,
 )
-from relay.core.auth.revocations import TABLE, Revocation, Revocations
+from relay.core.auth.revocations import Revocation, Revocations, replicate
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -133,8 +132,7 @@ class SessionOperations:
             else:
                 await self._revocations.add(revocation, count_max)
             if self._hub.shared is not None and not caller.relayed:
-                name = f"{realm}\0{request.token}\0{request.user}"
-                await self._hub.shared.put(TABLE, name, msgspec.json.encode(revocation))
+                await replicate(self._hub.shared, revocation, self._hub.clock)
         finally:
             for session, name in subscriptions:
                 self._sessions.end_subscription(session, name, errors.Denied("the subscription token was revoked"))

@@ -30,6 +30,7 @@ KNOWS: Final = (
     internode.SESSIONS,
     internode.LED,
     internode.ORDER,
+    internode.FENCES,
     internode.ROOMS,
 )
 """The optional features that this node supports and earlier versions may not."""
@@ -97,7 +98,7 @@ class MessageExchange:
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
         lane = self.here.lane
-        self.peers.start(self.arrivals.take if lane is None else FastPathPushes(lane, self.arrivals).take)
+        self.peers.start(self.arrivals.take if lane is None else FastPathPushes(lane, self.arrivals, self.here).take)
 
     def stop(self) -> None:
         """Stop all timers."""
@@ -115,10 +116,10 @@ class MessageExchange:
     def _notify_watchers(self, realm: str, message: Message) -> None:
         self.here.tell(realm, WATCHERS, message)
 
-    def _resolve_devices(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str]]) -> None:
-        for number, (realm, user, device, age) in enumerate(devices):
+    def _resolve_devices(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
+        for number, (realm, user, device, age, connected) in enumerate(devices):
             if self.directory.users(realm, user) & peer.known.bit:
-                target = encode(Target.for_older_session(user, device, age))
+                target = encode(Target.for_older_session(user, device, age, connected=connected))
                 self.peers.post.send(peer, message_record(realm.encode(), NOTHING, target))
             if number >= STEP:
                 self._clock.callLater(0, self._resolve_devices, peer, devices)
@@ -131,6 +132,10 @@ class MessageExchange:
         procedures.
         """
         self.announcements.heard()
+
+    def usable(self, peer: PeerNode) -> None:
+        """Let the core send its own records to a node before any client's message."""
+        self.here.linked(peer.known.bit)
 
     def forgotten(self, peer: PeerNode) -> None:
         """Remove the presence of a node that has restarted or been absent for too long."""
@@ -148,12 +153,13 @@ class MessageExchange:
         """Resynchronize with a node that has appeared or returned.
 
         Local presence watchers are notified of the joins and leaves that they missed. If a device has a session on both
-        nodes, the newer session wins.
+        nodes, the connected or else the newer one wins. Of two ``single`` providers, one is removed.
         """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
             self.peers.post.send(peer, message_record(realm.encode(), NOTHING, claim))
         self._resolve_devices(peer, self.here.devices())
+        self.here.reconcile()
         for back in self._on_back:
             back(peer.node)
         for realm, name in list(self.mirror.of(peer.known.bit)):

@@ -18,6 +18,7 @@ from relay.cluster.routing import codec
 from relay.cluster.routing.inbound import InboundDispatcher
 from relay.cluster.routing.peers import PeerNode
 from relay.errors import RemoteProtocolError
+from relay.interfaces import ILocalNode
 from relay.wire.internode import USER, Target
 
 log = Logger(namespace="relay.cluster.messages.pushes")
@@ -50,7 +51,8 @@ class DecodeCache(dict[bytes, T | None]):
 class FastPathPushes:
     """Splits each incoming batch between the compiled function ``arrive`` and the ``InboundDispatcher``."""
 
-    def __init__(self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher) -> None:
+    def __init__(self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher, here: ILocalNode) -> None:
+        self._here = here
         self._arrive = arrive
         self._arrivals = arrivals
         self._origins = DecodeCache(codec.read_origin)
@@ -60,7 +62,10 @@ class FastPathPushes:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         at, size = 1, len(frame)
         while at < size:
-            begin, at = self._arrive(frame, at, self._origins, self._users, self._failed)
+            if self._here.fenced():  # the compiled code would deliver late pushes
+                begin, at = at, size
+            else:
+                begin, at = self._arrive(frame, at, self._origins, self._users, self._failed)
             if begin < at:
                 self._arrivals.take(peer, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
 

@@ -133,6 +133,7 @@ class InboundDispatcher:
             if not self._presence.changed(peer.known.bit, realm, message, target.migrated):
                 return
         elif target.what == internode.DEVICE:
+            self._source.sent_after = peer.heard_at if target.repeated else peer.sent_after
             if self._claims.meets((realm, target.name, target.device or ""), peer.node):
                 text = f"the device is connecting to node {self._node}"
                 self._refuse(peer, number, message, errors.Conflict(text))
@@ -294,7 +295,7 @@ class InboundDispatcher:
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:
     """Build a record that tells a peer again that a device is connecting to this node (see ``device_claims``)."""
-    return message_record(realm.encode(), message, encode(Target(internode.DEVICE, device.name, device.device)))
+    return message_record(realm.encode(), message, encode(Target.for_repeated_claim(device.name, device.device)))
 
 
 def _follow(message: Message, mark: str) -> None:

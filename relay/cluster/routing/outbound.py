@@ -60,6 +60,7 @@ class RemoteNodes:
     ) -> None:
         self.node = node
         self.members = mirror.members
+        self.was_paused = peers.was_paused
         self.when_told = announcements.when_told
         self.meeting = StartupSync(
             peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)

@@ -14,6 +14,7 @@ where to route the reply. Interest changes that are lost with a link are resent 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -42,6 +43,11 @@ from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 
 CHECK_INTERVAL_S: Final = 1.0
+PAUSE_S: Final = 1.5
+"""If a periodic check runs this much too late, the process is assumed to have been paused."""
+AFTER_PAUSE_S: Final = 1.0
+"""How long after a pause the node may still be reading what arrived during it."""
+SILENCE_S: Final = 0.1
 ALIVE: Final = bytes((BATCH,))
 """The heartbeat: a frame without records, sent once a second."""
 CACHED_SETS_MAX: Final = 1024
@@ -88,7 +94,7 @@ class PeerNode:
 
     __slots__ = (
         "about", "acked_version", "away", "busy", "counts", "dropped", "frame_bytes_max", "fresh", "heard_at", "known",
-        "latest", "link", "lost_at", "node", "owes", "records", "sent", "size", "telling", "up",
+        "latest", "link", "lost_at", "node", "owes", "records", "sent", "silence", "size", "telling", "up",
     )  # fmt: skip
 
     def __init__(self, node: int, bit: int) -> None:
@@ -100,6 +106,7 @@ class PeerNode:
         self.telling: InterestCursor | None = None  # Our interest as sent to it; None until it asks on this link.
         self.acked_version = 0  # The version of our interest that it has acknowledged.
         self.heard_at = 0.0  # When its last frame arrived.
+        self.silence = (0.0, 0.0)  # The start and end of the latest period of at least ``SILENCE_S`` without a frame.
         self.lost_at: float | None = None
         self.records: list[bytes] = []  # To be sent at the end of this reactor iteration.
         self.size = 0  # Bytes in ``records``.
@@ -119,6 +126,15 @@ class PeerNode:
         return not (self.up or self.lost_at is None or self.known.boot or self.known.bits or self.known.stale)
 
     @property
+    def sent_after(self) -> float:
+        """The earliest time at which the latest frame is likely to have been sent.
+
+        The frames that end a silence may be the backlog of a stalled link.
+        """
+        began, ended = self.silence
+        return began if self.heard_at - ended < SILENCE_S else self.heard_at
+
+    @property
     def known_so_far(self) -> InterestAck:
         """An acknowledgement of all the interest changes that this node has received from the peer."""
         return InterestAck(self.known.boot, self.known.version, 0 if self.about is None else self.about.link)
@@ -132,6 +148,9 @@ class PeerObserver(Protocol):
 
     def told(self) -> None:
         """Called when a peer may have acknowledged more of this node's interest changes."""
+
+    def usable(self, peer: PeerNode) -> None:
+        """Messages can be sent to a peer from now on."""
 
     def gone(self, peer: PeerNode) -> None:
         """A peer is no longer usable."""
@@ -177,6 +196,8 @@ class PeerNodes:
         self._sweep_scheduled = False
         self._checks = LoopingCall(self._check_peers)
         self._checks.clock = clock
+        self._checked_at = math.inf
+        self._woke_at = -math.inf
 
     def start(self, on_batch: OnBatch) -> None:
         """Start the heartbeats and liveness checks. ``on_batch(peer, frame)`` receives each incoming batch."""
@@ -207,6 +228,11 @@ class PeerNodes:
             if prefix and each.about is not None and each.about.prefix == prefix:
                 return each.known.bit & self.usable
         return 0
+
+    def was_paused(self) -> bool:
+        """Return whether this process has just continued after a pause, during which its peers may have moved on."""
+        now = self._clock.seconds()
+        return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
     def min_acked_version(self) -> int:
         """Return the version of this node's interest that every usable peer has acknowledged."""
@@ -245,7 +271,9 @@ class PeerNodes:
         if frame[0] != BATCH:
             raise RemoteProtocolError(f"a frame of kind {frame[0]} on a link for messages")
         peer = self._get(node)
-        peer.heard_at = self._clock.seconds()
+        before, peer.heard_at = peer.heard_at, self._clock.seconds()
+        if peer.heard_at - before >= SILENCE_S:
+            peer.silence = before, peer.heard_at
         if peer.lost_at is not None and peer.telling is not None:
             self._resume(peer)
         self._on_batch(peer, frame)
@@ -282,7 +310,7 @@ class PeerNodes:
             peer.telling = InterestCursor(self._interest, ack.boot, ack.version)
             peer.acked_version = peer.telling.told
             peer.lost_at = None
-            self.usable |= peer.known.bit
+            self._use(peer)
             self.post.flush_later()
             if not peer.known.boot and peer.about is not None:
                 self.info_received(peer, peer.about)  # It was forgotten meanwhile, so ask for all of its interest.
@@ -318,6 +346,9 @@ class PeerNodes:
     def _check_peers(self) -> None:
         """Send heartbeats, declare silent peers lost, and forget those that have been lost for too long."""
         now = self._clock.seconds()
+        if now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S:
+            self._woke_at = now
+        self._checked_at = now if self.all else math.inf
         options = self.options
         reports = self._about(0).reports
         if reports != self._reports:
@@ -339,10 +370,15 @@ class PeerNodes:
     def _resume(self, peer: PeerNode) -> None:
         """Resume using a peer that was only silent, while its links stayed up."""
         peer.lost_at = None
-        self.usable |= peer.known.bit
+        self._use(peer)
         peer.fresh = False
         if peer.about is not None:
             self.info_received(peer, peer.about)
+
+    def _use(self, peer: PeerNode) -> None:
+        if not self.usable & peer.known.bit:
+            self.usable |= peer.known.bit
+            self._observer.usable(peer)
 
     def _lose(self, peer: PeerNode) -> None:
         if peer.lost_at is None:

@@ -9,7 +9,7 @@ older than a live one, and the cache decides which to use.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
@@ -68,6 +68,25 @@ class SlotLastValues:
         early, self._early = self._early, None
         if early:
             self.keep(list(early.values()), _log_failure)
+
+    def reread(self, learn: OnValues, wanted: Callable[[], Collection[Key]]) -> None:
+        """Pass the committed values of some channels to ``learn``, with a deletion for each channel that has none.
+
+        A group is skipped if this node cannot catch up with it. ``wanted`` returns the channels. It is called again
+        after the read, so that it can omit those for which a newer value has been replicated meanwhile.
+        """
+
+        def found(slot: SlotGroup, values: Sequence[LastValue]) -> None:
+            keys = {key: LastValue(*key, b"", 0) for key in wanted() if self._slots.of(*key) is slot}
+            keys.update(((each.realm, each.channel), each) for each in values if (each.realm, each.channel) in keys)
+            learn(list(keys.values()))
+
+        def caught_up(slot: SlotGroup, error: RelayError | None) -> None:
+            if error is None:
+                slot.view.last_values.read(partial(found, slot))
+
+        for slot in dict.fromkeys(self._slots.of(*key) for key in wanted()):
+            slot.catch_up(partial(caught_up, slot))
 
     def take(self) -> Sequence[LastValue]:
         """Return nothing, because stored values are reported through ``begin``."""

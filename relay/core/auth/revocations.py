@@ -20,15 +20,21 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as DeferredTimeout
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from relay.core.identity import Identity
-from relay.errors import ConfigError, LimitExceeded, Unauthenticated, Unavailable
+from relay.errors import ConfigError, LimitExceeded, RelayError, Unauthenticated, Unavailable
+from relay.interfaces.cluster import ISharedTables
 from relay.util.atomic_write import atomic_write, sync_directory
 
 FILE: Final = "revoked.jsonl"
 TABLE: Final = "revoked"
 """The name of the cluster-wide table of revocations."""
+REPLICATE_S: Final = 2.0
+"""How long a request waits for a majority to store its revocation. This is shorter than the request's deadline."""
 
 log = Logger()
 
@@ -152,6 +158,30 @@ class Revocations:
             atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in entries))
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
+
+
+async def replicate(shared: ISharedTables, revocation: Revocation, clock: IReactorTime) -> None:
+    """Store a revocation that already applies on this node in the cluster-wide table.
+
+    Raises:
+        Unavailable: If no majority confirms it in time. It is then retried in the background until one does.
+    """
+    row = TABLE, f"{revocation.realm}\0{revocation.token}\0{revocation.user}", msgspec.json.encode(revocation)
+
+    async def put() -> None:
+        await shared.put(*row)
+
+    try:
+        await Deferred.fromCoroutine(put()).addTimeout(REPLICATE_S, clock)
+    except CancelledError:
+        shared.want(*row)
+        raise
+    except (RelayError, DeferredTimeout):
+        shared.want(*row)
+        raise Unavailable(
+            "revoked on this node, but no majority has confirmed it; the other nodes apply it when they can be reached",
+            outcome="unknown",
+        ) from None
 
 
 def _later(first: int, second: int) -> int:

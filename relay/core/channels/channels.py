@@ -25,7 +25,7 @@ from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
 from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
-from relay.core.realm import Channel, Subscription
+from relay.core.realm import Channel, Position, Subscription
 from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
 from relay.wire.handshake import SubscribeOptions, write
@@ -61,6 +61,13 @@ class Channels:
         self.answering: dict[Session, int] = {}
         """For each session, the number of subscribe requests that are waiting for other nodes."""
         self._count = 0
+        histories.continuity.on_gap.append(self._fill_gap)
+
+    def _fill_gap(self, session: Session, subscription: Subscription, position: Position) -> None:
+        """Send a subscription what its channel's history has after ``position``."""
+        plan = self._histories.plan(subscription.channel.name)
+        if plan is not None:
+            Recovery(self._histories, self._read_slots, self.part, plan, session, subscription, 0, dict).fill(position)
 
     def publish(self, session: Session, message: Message) -> None:
         """Publish a client's message to the subscribers of its channel and of all matching patterns."""
@@ -134,6 +141,8 @@ class Channels:
         reached = 0
         if local is not None:
             wanted = choose(local, event, skip, rule.slow) if local.selective else receivers(local, event.name)
+            if arrived and self._hub.migrations is not None:
+                wanted = self._hub.migrations.fences.allowed(wanted)
             deliver = self._hub.deliver if rule.history is None and not last else self._hub.deliver_accepted
             reached = deliver(event, wanted, skip, rule.slow)
         if self._hub.grouped and not arrived:

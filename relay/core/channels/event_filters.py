@@ -285,7 +285,7 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
                 postponed.append((session, subscription.recovery))
                 continue
             if subscription.behind and offset:
-                if offset <= subscription.behind:
+                if offset <= subscription.behind and event.get(kinds.EPOCH) == subscription.epoch:
                     postponed.append((session, None))
                     continue
                 subscription.behind = 0

@@ -23,6 +23,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
+from relay.core.channels.continuity import Continuity
 from relay.core.channels.event_filters import choose, receivers
 from relay.core.channels.last_values import LastValueCache
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
@@ -73,6 +74,11 @@ class HistoryPolicy:
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
+    @property
+    def tracked(self) -> bool:
+        """Whether ``Continuity`` tracks the positions of the channel's subscribers."""
+        return self.shared and self.options.kind != "redis"
+
 
 class PendingPublish:
     """A durable publication in flight, with everything needed to deliver and acknowledge it once it is stored."""
@@ -109,6 +115,7 @@ class HistoryManager:
     Attributes:
         last_values: The node's last values, including those of channels with history.
         groups: The node's shared subscriptions.
+        continuity: Detects late and missing publications of shared histories.
     """
 
     def __init__(
@@ -125,6 +132,7 @@ class HistoryManager:
         self._hub = hub
         self.last_values = LastValueCache(hub, behind)
         self.groups = SharedSubscriptions(hub)
+        self.continuity = Continuity()
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
         self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
         self._sequencer = behind
@@ -394,6 +402,10 @@ class HistoryManager:
         retained = publication.retained or rule.retained or (history is not None and history.retained)
         if not retained and (realm is None or not receivers(realm, channel)):
             return False
+        if history is not None and history.kind != "redis":  # the Redis store tracks its own positions
+            local = None if realm is None else realm.channels.get(channel)
+            if not self.continuity.advance(name, channel, local, epoch, publication.offset):
+                return True
         event = event_of(publication, epoch, int(self._hub.wall() * 1000))
         if retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}

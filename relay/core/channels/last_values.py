@@ -94,6 +94,11 @@ class LastValueCache:
         self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
+        self.unconfirmed: dict[tuple[str, str], float] | None = None
+        """For each value that was published but has not appeared in the cluster's log, when it was published.
+
+        It is None unless this process compares its values with the log.
+        """
         self.changes = 0
         """The number of changes so far."""
         self.count = 0
@@ -134,6 +139,8 @@ class LastValueCache:
             refused = self._set(realm, event, now_ms, expires_ms)
             if refused:
                 raise errors.Full(refused)
+        if self.unconfirmed is not None:
+            self.unconfirmed[realm, event.name] = self._hub.clock.seconds()
         if self.store is not None and not (arrived and self._shared_bytes_max):
             if event.get(kinds.AUDIENCE) is not None:
                 frame = b""

@@ -16,6 +16,9 @@ arrive during one read, however many were missed.
 The first read determines the reply's ``recovered`` flag. A later read may still fail to return the promised events,
 because the history was trimmed or the store failed. In that case, the session is closed with a reason that allows
 reconnecting. The client then retries from its current position and gets an accurate answer.
+
+The server also starts a recovery itself, to fill a gap in a live subscription (see ``continuity``). Such a recovery
+sends no reply, retries failed reads, and continues with the new epoch if the history was lost.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
+from relay.core.channels.continuity import continue_from, follows
 from relay.core.channels.event_filters import has_tags, is_from, reconsider
 from relay.core.channels.histories import event_of, is_own
 from relay.core.sessions.session import kept_bytes
@@ -42,7 +46,7 @@ if TYPE_CHECKING:
 
     from relay.core.channels.histories import HistoryManager, HistoryPolicy
     from relay.core.hub import Hub
-    from relay.core.realm import Subscription
+    from relay.core.realm import Position, Subscription
     from relay.core.sessions.session import Session
     from relay.interfaces import IHistory
 
@@ -52,6 +56,8 @@ PEER_WAIT_S_MAX: Final = 0.128
 """The longest poll interval while waiting for a peer to consume a page."""
 FIRST_BYTES: Final = 65_536
 """The first page is read even if this many bytes are still queued for the peer."""
+RETRY_S: Final = 0.5
+"""The delay before a failed read is repeated while a gap is being filled."""
 
 
 class RecoveryLimiter:
@@ -122,6 +128,7 @@ class Recovery:
         "_session",
         "_store",
         "_subscription",
+        "filling",
         "live_bytes",
     )  # fmt: skip
 
@@ -154,6 +161,26 @@ class Recovery:
         """The size of the buffered live events."""
         self._replied = False
         self._cancelled = False
+        self.filling = False
+
+    @property
+    def position(self) -> Position | None:
+        """The last publication that the client has been sent, or None before the subscribe reply."""
+        return (self._epoch, self._position) if self._replied else None
+
+    def fill(self, position: Position) -> None:
+        """Send a live subscription the publications after ``position``, and then return it to live delivery."""
+        self._epoch, self._position = position
+        self.filling = self._replied = True
+        subscription = self._subscription
+        if subscription.selector is not None:
+            subscription.selector.flush()
+        subscription.recovery, subscription.behind = self, 0
+        reconsider(self._session, subscription)
+        self._read_later(0)
+
+    def _read_later(self, delay_s: float) -> None:
+        self._hub.clock.callLater(delay_s, self._read_slots.take_for, self._session, self._next)
 
     def begin(self, after: Callable[[Callable[[], None]], object]) -> None:
         """Start intercepting live events.
@@ -215,6 +242,10 @@ class Recovery:
         def done(page: HistoryResult) -> None:
             if self._cancelled or self._session.ended:
                 self._read_slots.give()
+            elif page.error is not None and self.filling:
+                self._reset_live_buffer(None)
+                self._read_slots.give()
+                self._read_later(RETRY_S)
             elif page.error is not None:
                 self._fail(page.error)
             else:
@@ -302,9 +333,15 @@ class Recovery:
 
     def _page(self, page: HistoryResult) -> None:
         if page.epoch != self._epoch and (self._epoch or self._position):
-            self._fail(errors.Unavailable("the history was lost while it was read"))
+            if self.filling:  # the client learns of the loss from the epoch of the next event
+                self._epoch, self._position = "", 0
+                self._hub.clock.callLater(0, self._next)
+            else:
+                self._fail(errors.Unavailable("the history was lost while it was read"))
             return
-        if self._position < page.last and page.first > self._position + 1:
+        # Closing a stored session would also discard the messages that it still has.
+        skips = self.filling and self._session.stored is not None
+        if self._position < page.last and page.first > self._position + 1 and not skips:
             self._fail(errors.Unavailable("the history was trimmed while it was read"))
             return
         self._epoch = page.epoch
@@ -336,7 +373,8 @@ class Recovery:
 
     def _go_live(self) -> None:
         """Deliver the buffered live events and switch to live delivery, now that the history has been sent."""
-        if self._live is None:
+        reached = None if self._live is None else self._position_after(self._live)
+        if self._live is None or reached is None:
             self._hub.clock.callLater(0, self._next)
             return
         session, subscription = self._session, self._subscription
@@ -346,14 +384,28 @@ class Recovery:
         policy = self._plan.rule.slow
         subscription.recovery = None
         # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
-        if self._plan.shared or (self._plan.durable and self._histories.batches):
-            subscription.behind = max([self._position, *(offset for offset, _ in self._live)])
+        if self._plan.tracked:
+            continue_from(session, subscription, reached)
+        elif self._plan.shared or (self._plan.durable and self._histories.batches):
+            subscription.epoch, subscription.behind = reached
         self._reset_live_buffer(None)
         reconsider(session, subscription)
         for event in live:
             if selector is None or selector.takes(event, policy):
                 self._hub.deliver_accepted(event, (session,), None, policy)
         self._read_slots.give()
+
+    def _position_after(self, live: list[tuple[int, Message]]) -> Position | None:
+        """Return the position after the buffered events, or None if they do not continue the history that was read."""
+        position = self._epoch, self._position
+        for offset, event in live:
+            epoch = event.get(kinds.EPOCH, "")
+            if not offset or (epoch == position[0] and offset <= self._position):
+                continue
+            if self._plan.tracked and not follows(position, epoch, offset):
+                return None
+            position = epoch, offset
+        return position
 
     def _fail(self, error: errors.RelayError) -> None:
         """Abort the recovery: reject the subscription, or close the session if the reply was already sent."""

@@ -6,11 +6,13 @@
 Live events reach other nodes before they are written to the Raft log, so the log may be out of date for a channel that
 has just changed. Once the channel is quiet, the log is authoritative and identical on all nodes. Values from the log
 are not sent to subscribers, which already received them live.
+
+A value that never reaches the log, for example because it was published without a majority, is replaced by the log's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
 from relay.interfaces.records import LastValue
@@ -34,6 +36,8 @@ QUIET_MS: Final = 3000
 A published value is written to the log within ``last_values.WRITE_S``.
 """
 AGAIN_S: Final = 1.0
+CONFIRM_S: Final = 5.0
+"""How long a published value may be missing from the log before the log's value is read instead."""
 HANDED_S: Final = 60.0
 """The delay before values imported into the cluster are deleted from the local store."""
 
@@ -47,6 +51,25 @@ class ReplicatedLastValues:
         self._postponed: dict[tuple[str, str], LastValue] = {}
         self._deleted: dict[tuple[str, str], int] = {}
         self._due = False
+
+    def reconcile(self, reread: Callable[[Callable[[], Collection[tuple[str, str]]]], object]) -> None:
+        """Start replacing values that do not reach the log.
+
+        Args:
+            reread: Passes the log's current values to ``learn``. Its argument returns the wanted realms and channels.
+        """
+        unconfirmed = self._table.unconfirmed = {}
+        clock = self._hub.clock
+
+        def overdue() -> set[tuple[str, str]]:
+            before_s = clock.seconds() - CONFIRM_S
+            return {key for key, at_s in unconfirmed.items() if at_s <= before_s}
+
+        def poll() -> None:
+            self._hub.wheel.after(CONFIRM_S, poll)
+            reread(overdue)
+
+        self._hub.wheel.after(CONFIRM_S, poll)
 
     def found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
         """Merge values recently read from the store, at most one per channel, and then call ``done``."""
@@ -81,6 +104,12 @@ class ReplicatedLastValues:
 
     def learn(self, values: Sequence[LastValue]) -> None:
         """Apply values that were committed to the log, in order."""
+        if self._table.unconfirmed:
+            for each in values:
+                self._table.unconfirmed.pop((each.realm, each.channel), None)
+        self._apply(values)
+
+    def _apply(self, values: Sequence[LastValue]) -> None:
         now_ms = int(self._hub.wall() * 1000)
         for each in values:
             key = each.realm, each.channel
@@ -103,7 +132,7 @@ class ReplicatedLastValues:
 
     def _retry_postponed(self) -> None:
         self._due = False
-        self.learn(list(self._postponed.values()))
+        self._apply(list(self._postponed.values()))
 
 
 def _nothing(error: RelayError | None) -> None:

@@ -16,6 +16,7 @@ from relay.core.channels.user_presence import PREFIX as USER_PREFIX
 from relay.core.fastpath import extension
 from relay.core.fastpath.route_cache import lane_of
 from relay.core.internode.outbound import addressed, age_of, take_commands
+from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.interfaces import ILocalNode
 from relay.wire import internode, kinds
@@ -27,11 +28,16 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.router import Router
     from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
 
 ALONE: Final = frozenset(
     (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
 )
 """Kinds of target that only this node handles. Any messages that they cause count as originating here."""
+CLAIM_MARGIN_S: Final = 0.05
+"""A connection that opened this soon after another node's last frame is not considered newer than that node's claim."""
+PUSHES: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
+"""Kinds of target that address sessions directly."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
 """Maps a target's ``text`` to the ``text`` for the next hop. This counts how often a message has been forwarded.
 
@@ -55,6 +61,8 @@ class LocalNode:
         self.migrations = MigrationManager(hub, router, sessions, self.source, prefix)
         lane = lane_of(hub, router)
         self.lane = None if lane is None else partial(extension.arrive, lane)
+        self._fences = self.migrations.fences
+        self._rivals = RivalProviders(hub, router.procedures)
         self._hub = hub
         self._router = router
         self._sessions = sessions
@@ -64,15 +72,32 @@ class LocalNode:
         local = self._hub.realms.get(realm)
         if local is None:
             return 0
+        fences = self._fences
+        if fences.owners and fences.is_late(event):
+            return 0
         slow = self._hub.rule(event.name).slow
         wanted = choose(local, event, None, slow) if local.selective else receivers(local, event.name)
-        return self._hub.deliver(event, wanted, None, slow)
+        return self._hub.deliver(event, fences.allowed(wanted) if fences.receivers else wanted, None, slow)
+
+    def linked(self, node: int) -> None:
+        """Send the fence announcements and requests that ``node`` has missed."""
+        self._fences.linked(node)
+
+    def reconcile(self) -> None:
+        """Remove the ``single`` providers that lose against one on another node."""
+        self._rivals.resolve()
+
+    def fenced(self) -> bool:
+        """Return whether any fence is active."""
+        return bool(self._fences.owners or self._fences.receivers)
 
     def tell(self, realm: str, target: Target, message: Message) -> Outcome:
         """Handle a one-way message from another node, according to the kind of ``target``. Raises ``RelayError``."""
         what = target.what
         if what in ALONE:
             self.source.node = 0
+        elif self._fences.owners and what in PUSHES and self._fences.is_late(message):
+            return 0, 0
         if target.audience is not None and what != internode.ROOM:
             message.fields = {**(message.fields or {}), kinds.AUDIENCE: target.audience}
         return _HANDLERS.get(what, LocalNode._push_sessions)(self, realm, target, message)
@@ -84,13 +109,13 @@ class LocalNode:
         if local is None:
             return 0, 0
         sessions = addressed(self._hub, local, target, "push", message.name)
-        return len(sessions), self._hub.deliver(message, sessions)
+        return len(sessions), self._hub.deliver(message, self._fences.allowed(sessions))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
         local = self._hub.realms.get(realm)
         if local is None:
             return 0, 0
-        return len(local.sessions), self._hub.deliver(message, list(local.sessions))
+        return len(local.sessions), self._hub.deliver(message, self._fences.allowed(list(local.sessions)))
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         reached = self.publish(realm, message)
@@ -103,6 +128,9 @@ class LocalNode:
         return self._forward(realm, target, message, nodes[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
+        # A node-local history must store the publication even if it is late, because it may have been acknowledged.
+        if self._fences.is_late(message) and self._hub.rule(message.name).history is None:
+            return 0, 0
         stored = self._router.channels.send(realm, message, arrived=True)
         return (stored, stored) if isinstance(stored, int) else stored
 
@@ -146,14 +174,21 @@ class LocalNode:
         session = local.devices.get((target.name, target.device or ""))
         if session is None:
             return 0, 0
-        if target.what == internode.OLDER and age_of(session) >= target.age:
-            if age_of(session) > target.age and self._hub.remote_nodes is not None:
-                # The remote session is older and must close. Its node may not know that there was a partition.
-                younger = msgspec.structs.replace(target, text=age_of(session))
-                self._hub.remote_nodes.tell(local.name, younger, Message(0), None, None)
-            return 0, 0
-        if target.what == internode.DEVICE and target.check_only:
+        if target.what == internode.OLDER:
+            if age_of(session) == target.age:
+                return 0, 0  # it is the same session, which is migrating
+            stays = _in_use(session) if target.connected is (not _in_use(session)) else age_of(session) > target.age
+        elif target.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
+        else:
+            # The claim may predate the connection. If it is still open, the other node repeats it.
+            connection = self._sessions.connections.get(session)
+            stays = connection is not None and connection.opened_s > self.source.sent_after + CLAIM_MARGIN_S
+        if stays:
+            # The remote session must close. Its node may not know that there was a partition.
+            ours = Target.for_older_session(target.name, target.device, age_of(session), connected=_in_use(session))
+            self.migrations.remote_nodes.tell(local.name, ours, Message(0), None, None)
+            return 0, 0
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
         return 1, 1
 
@@ -197,11 +232,11 @@ class LocalNode:
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
 
-    def devices(self) -> Iterator[tuple[str, str, str, str]]:
-        """Yield the realm, user, device and ``age_of`` value of each session with a device."""
+    def devices(self) -> Iterator[tuple[str, str, str, str, bool]]:
+        """Yield the realm, user, device, ``age_of`` of each session with a device, and whether it is in use."""
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):
-                yield realm.name, user, device, age_of(session)
+                yield realm.name, user, device, age_of(session), _in_use(session)
 
     def pull(
         self, realm: str, target: Target, message: Message, reply: Callable[[Message], object]
@@ -255,6 +290,11 @@ class LocalNode:
             presence.tell_occupancy(realm, name, occupied)
 
 
+def _in_use(session: Session) -> bool:
+    """Return whether a session's client is connected, or is resuming it on another node."""
+    return session.moving is not None if session.peer is None else not session.peer.hung_up()
+
+
 _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]] = {
     internode.ALL: LocalNode._push_all,
     internode.PROCEDURE: LocalNode._push_procedure,
@@ -270,6 +310,7 @@ _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]
     internode.MARK: LocalNode._migration_step,
     internode.MARKED: LocalNode._migration_step,
     internode.FRAME_OF: LocalNode._migration_step,
+    internode.OWNER: LocalNode._migration_step,
     internode.OFFER: LocalNode._migration_step,
     internode.BEHIND: LocalNode._await_departures,
     internode.ARRIVED: LocalNode._await_arrivals,

@@ -22,6 +22,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.core.channels.presence_grace import away_for
 from relay.core.identity import Identity
+from relay.core.sessions import stale_hellos
 from relay.core.sessions.manager import hash_of
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.outbox import CONTROL
@@ -73,7 +74,7 @@ class Connection(TimerEntry):
 
     __slots__ = (
         "_counted", "_early", "_gate", "_half_s", "_pace", "_silent", "_waiting", "asked", "client", "heard", "idle_s",
-        "peer", "session", "state",
+        "opened_s", "peer", "session", "state",
     )  # fmt: skip
 
     def __init__(self, gate: ConnectionAdmission, peer: IPeer) -> None:
@@ -82,6 +83,8 @@ class Connection(TimerEntry):
         self.peer = peer
         self.session: Session | None = None
         self.state = WAITING
+        self.opened_s = 0.0
+        """When the connection was given its session."""
         self._early: list[Message] | None = None
         self.heard = True
         self._silent = 0
@@ -181,6 +184,7 @@ class Connection(TimerEntry):
     def take(self, session: Session) -> None:
         """Attach ``session`` and enter the open state."""
         self.session = session
+        self.opened_s = self._gate.hub.clock.seconds()
         self.state = OPEN
 
     def taken_over(self) -> None:
@@ -255,6 +259,9 @@ class Connection(TimerEntry):
         self.state = CHECKING
         self._early = []
         if hello.resume is not None:
+            if stale_hellos.is_stale_resume(self._gate.hub, self.peer, hello.resume):
+                self.refuse(errors.Unavailable(stale_hellos.STALE))
+                return
             session = self._gate.sessions.resumable(hello.resume, self.peer)
             if session is not None:
                 if self._gate.draining.turns_away(self, session.identity):
@@ -329,6 +336,9 @@ class Connection(TimerEntry):
         """
         if self._gate.draining.turns_away(self, identity):
             return
+        if stale_hellos.endangers_device(self._gate.hub, self.peer, identity, hello):
+            self.refuse(errors.Unavailable(stale_hellos.STALE))
+            return
         remote_nodes = self._gate.hub.remote_nodes
         if remote_nodes is not None and not fetched and not expected and _fetch_device_session(self, identity, hello):
             return
@@ -336,9 +346,10 @@ class Connection(TimerEntry):
         if remote_nodes is not None and (identity.user or placed) and not expected:
             # The user must be reachable from every node by the time the client gets its welcome.
             self.peer.pause("cluster")
+            device = identity.device or hello.device
             remote_nodes.expect(
-                identity.realm, identity.user, identity.device or hello.device,
-                self._gate.hub.config.auth.duplicate_device == "refuse",
+                identity.realm, identity.user, device,
+                self._gate.hub.config.auth.duplicate_device == "refuse" or bool(device and self.peer.hung_up()),
                 partial(self._identified, identity, hello, True),
             )  # fmt: skip
             return

@@ -111,11 +111,11 @@ class Session:
     """
 
     __slots__ = (
-        "__weakref__", "_end", "asked_bytes", "asleep", "awaited", "calls", "device", "ended", "expiry", "filters",
-        "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "peer", "pending", "placed",
-        "realm", "received", "received_bytes", "registered_patterns", "registrations", "secret_hash", "sender", "sent",
-        "started_at", "stored", "subscribed_bytes", "subscribed_patterns", "subscriptions", "thinned", "unacked",
-        "unacked_bytes", "waiting_bytes", "window",
+        "__weakref__", "_end", "acked", "asked_bytes", "asleep", "awaited", "calls", "device", "ended", "expiry",
+        "filters", "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "peer", "pending",
+        "placed", "realm", "received", "received_bytes", "registered_patterns", "registrations", "secret_hash",
+        "sender", "sent", "started_at", "stored", "subscribed_bytes", "subscribed_patterns", "subscriptions", "thinned",
+        "unacked", "unacked_bytes", "waiting_bytes", "window",
     )  # fmt: skip
 
     def __init__(
@@ -141,6 +141,8 @@ class Session:
         self.filters: frozenset[int] = frozenset()
         """The transfer filters that the client can undo itself."""
         self.sent = 0
+        self.acked = 0
+        """The number of frames that the client has most recently acknowledged."""
         self.unacked: deque[Message] | None = None
         self.unacked_bytes = 0
         self.thinned = 0
@@ -325,6 +327,7 @@ class Session:
         """
         if received > self.sent:
             return False
+        self.acked = received
         unacked = self.unacked
         if unacked:
             count = received - (self.sent + coming - len(unacked))
@@ -335,6 +338,13 @@ class Session:
                 message = unacked.popleft()
                 self.unacked_bytes -= GONE_BYTES if message is GONE else kept_bytes(message)
         return True
+
+    def is_past(self, received: int | None) -> bool:
+        """Return whether the client is connected and has acknowledged more frames than a resume request reports.
+
+        If so, the request was sent before the client's current connection was opened.
+        """
+        return self.peer is not None and self.memory is None and received is not None and received < self.acked
 
     def settle(self, coming: int = 0) -> None:
         """Release the frames acknowledged through a third-party protocol. See ``acknowledge`` for ``coming``."""

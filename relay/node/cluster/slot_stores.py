@@ -9,6 +9,7 @@ import os
 import os.path
 import random
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -247,6 +248,7 @@ class SlotStores:
     def _begun(self) -> None:
         if self._learnt is not None:
             self.last_values.begin(self._learn, self._found, self._values_known)
+            self._learnt.reconcile(partial(self.last_values.reread, self._learn))
         if self._orphans is not None:
             self._orphans.start()
         self._joining.begin(self.slots, self.queues)

@@ -5,8 +5,7 @@ They guard against races that last a few milliseconds, which a client would noti
 These always hold:
 
 - Each migration has a unique ID. The old node can look it up until it ends, and never treats it as complete early.
-- An arriving session requests barriers only once the member lists that it watches are available, and does not migrate
-  again until it has been sent the differences.
+- An arriving session requests barriers only once the member lists that it watches are available.
 - Every reported join is followed by a leave, unless the member died with its node.
 
 These hold while no link breaks (``strict``):
@@ -143,8 +142,6 @@ class MoveInvariants:
         if leaving.gone and move.before is None:
             move.before = departing
             self._gone.append((old, leaving))
-        if leaving._ticket and leaving.session in old.comparing:
-            return "it leaves before it was told which members differ"
         if leaving.arrived:
             return "it is taken for arrived"
         session = arriving._session
@@ -187,7 +184,7 @@ def at_rest(cluster: SlowCluster) -> list[str]:
     for node, core in cluster.cores.items():
         moves, delivery = _migrations(cluster, node), cluster.messages[node].delivery
         left = {
-            "gone": moves.gone, "arriving": moves.arriving, "comparing": moves.comparing, "listing": moves.listing,
+            "gone": moves.gone, "arriving": moves.arriving, "listing": moves.listing,
             "queries": delivery.queries, "calls": delivery.calls, "claims": delivery.claims,
             "arrivals": not moves.arrivals.over().called, "departures": not moves.departures.over().called,
             "pulls": any(each.calls or each.pending for each in core.hub.sessions.values()),

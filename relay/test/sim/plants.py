@@ -49,7 +49,7 @@ UNIT_TESTS: Final = {
 WORLDS: Final = {
     "links": ("moves", "messages"),
     "directory": ("moves", "messages"),
-    "moves": ("moves", "messages"),
+    "moves": ("moves", "messages", "partitions"),
     "slots": ("slots",),
     "queues": ("queues",),
 }

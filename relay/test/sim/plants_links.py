@@ -28,7 +28,7 @@ LINKS: Final = (
     ("found-again-stays-lost", "cluster.routing.peers",
      'stayed up."""\n        peer.lost_at = None\n', 'stayed up."""\n'),
     ("begun-stays-lost", "cluster.routing.peers",
-     "            peer.lost_at = None\n            self.usable |=", "            self.usable |="),
+     "            peer.lost_at = None\n            self._use(peer)", "            self._use(peer)"),
     ("back-before-it-has-told", "cluster.routing.peers", "if peer.away and peer.fresh and self.usable",
      "if peer.away and self.usable"),
     ("lost-not-away", "cluster.routing.peers", "            peer.away = True\n            self._observer.gone",

@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 
-WORLDS: Final = ("messages", "moves", "slots", "queues")
+WORLDS: Final = ("messages", "moves", "slots", "queues", "partitions")
 """Modules beside this one, each with a class ``World(seed)`` that has ``run`` and ``counts``."""
 
 

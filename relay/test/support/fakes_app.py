@@ -49,6 +49,10 @@ class FakePeer:
     async def challenge(self, question: Any) -> Any:
         raise Unsupported("no challenges")
 
+    def hung_up(self) -> bool:
+        """Return False, because this peer has no socket."""
+        return False
+
     def queued_bytes(self) -> int:
         return self.queued
 

@@ -19,6 +19,8 @@ so none is lost or duplicated. The old node forwards the session's in-flight cal
     incoming        the new node's side
     handover        migrates all sessions at shutdown
     barrier         preserves the order of a session's messages across a migration
+    fences          drops what a stalled link delivers after a migration
+    positions       continues a migrated session's history subscriptions without gaps or duplicates
     pending_calls   calls that are still forwarded through the old node
     presence        corrects a migrated watcher's member lists
     tables          adds and removes a migrating session without notifying watchers

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, compress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -28,7 +28,7 @@ from relay.core.queues.migration import take_over
 from relay.core.realm import key_of
 from relay.core.rpc.pending_calls import RoutedCall, error_of
 from relay.core.sessions.manager import realm_of
-from relay.core.sessions.migration import messages, presence
+from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.outgoing import LOOK_S
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
 from relay.core.sessions.migration.tables import leaves, never_came, waits, wakes
@@ -84,6 +84,8 @@ class IncomingMigration:
         self._transferred: list[Message] = []
         self._leaving: messages.FinalState | None = None
         self._whole = self._cleared = False
+        self._confirmed = False
+        """Whether every node is known to have received what the session sent from its old node."""
         self._dialect = ""
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
@@ -221,7 +223,7 @@ class IncomingMigration:
         self._try_complete()
 
     def _clear(self, reply: Message) -> None:
-        self._cleared = True
+        self._cleared, self._confirmed = True, reply.body != messages.UNCONFIRMED
         self._try_complete()
 
     # --- completion -------------------------------------------------------------------------------------------------
@@ -266,8 +268,10 @@ class IncomingMigration:
             self.fail(errors.LimitExceeded("the resume buffer overflowed during the migration", temporary=False))
             return
         known = set(filter(None, map(_deduplication_key, self._transferred)))
-        places = list(accumulate(_deduplication_key(each) not in known for each in own))
-        own = deque(each for each in own if _deduplication_key(each) not in known)
+        continued = positions.Continuation(leaving.positions, own)
+        wanted = [_deduplication_key(each) not in known and continued.includes(each) for each in own]
+        places = list(accumulate(wanted))
+        own = deque(compress(own, wanted))
         for pending in session.pending.values():
             assert isinstance(pending, RoutedCall)
             pending.index = leaving.sent + places[pending.index - 1]
@@ -279,6 +283,10 @@ class IncomingMigration:
         self._migrations.sessions.wills.take_over(session, will, [each.left() for each in leaving.wills])
         self._transferred = []
         session.moving = self._done = None
+        continued.apply(self._migrations, session, leaving.lagging or not caught_up)
+        self._migrations.fences.shield(session, self._marked)
+        if leaving.announced or not self._confirmed:
+            self._migrations.fences.announce(session, leaving.announced + 1)
         waits(self._migrations, session, leaving.window_s)
         if leaving.memory is not None:
             restored = ROWS[self._dialect].restored
@@ -292,7 +300,7 @@ class IncomingMigration:
         self._send_marker(session, "")
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
-            older = Target.for_older_session(session.user, session.device, age_of(session))
+            older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
             self._remote_nodes.tell(session.realm.name, older, NOTHING, None, None)
         presence.compare(self._migrations, session, presence.known(leaving.seen, own))
         self._hub.wheel.after(LINGER_S, self._origin.rest)

@@ -5,6 +5,10 @@ If the session is migrating between other nodes, the search is retried.
 A resume request (a hello) can go stale during the search: the client may give up and resume on another connection
 before this node notices. A stale request must not take the session back, so a session is never taken from a connection
 that sent a newer hello.
+
+The request between the nodes can be delayed too. A node whose session is connected therefore answers with a challenge,
+and the requesting node repeats the request if its client is still waiting. That proves that the hello was still wanted
+after the session's current connection was opened.
 """
 
 from __future__ import annotations
@@ -43,7 +47,19 @@ gone, so that it does not retry.
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
 
+CHALLENGE: Final = "the session is connected; confirm that its client is still waiting at "
+
 Fetched = Callable[["Session | None"], object]
+
+
+def challenge(now_s: float) -> str:
+    """Build the error text that asks a node to repeat its takeover request."""
+    return f"{CHALLENGE}{now_s!r}"
+
+
+def is_confirmed(wanted: messages.TakeoverRequest, connection: Connection) -> bool:
+    """Return whether a takeover request answers a challenge that was sent after ``connection`` was opened."""
+    return wanted.challenged_s is not None and wanted.challenged_s >= connection.opened_s
 
 
 class RecentResumes:
@@ -106,6 +122,8 @@ class SessionLookup:
         self._began_s = migrations.hub.clock.seconds()
         self._hello_s = migrations.resumes.held.get(connection, self._began_s)
         self._node = self._passed = 0
+        self._challenges: dict[int, float] = {}
+        """The time in the latest challenge from each node."""
 
     def where(self) -> int:
         """Locate the session.
@@ -122,6 +140,9 @@ class SessionLookup:
     def proceed(self) -> None:
         """Request the session, or wait until it can be requested."""
         migrations, name = self._migrations, self._wanted.name
+        needs_welcome = self._wanted.device is None or self._challenges
+        if needs_welcome and self._connection is not None and self._connection.peer.hung_up():
+            self._overtaken()  # reading is paused, so the connection has not noticed
         if self._connection is not None and self._connection.state != CHECKING:
             return
         here = migrations.here(self._wanted)
@@ -136,7 +157,10 @@ class SessionLookup:
             # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
             migrations.in_line[self] = migrations.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
         else:
-            wanted = msgspec.structs.replace(self._wanted, move=migrations.name_a_move(), waited_s=self._age_s())
+            wanted = msgspec.structs.replace(
+                self._wanted, move=migrations.name_a_move(), waited_s=self._age_s(), confirms=True,
+                challenged_s=self._challenges.get(node),
+            )  # fmt: skip
             migrations.arriving[name] = IncomingMigration(migrations, node, wanted, self._on_migrated)
 
     def _leave_queue(self) -> None:
@@ -174,6 +198,9 @@ class SessionLookup:
             self._found(session)
         elif isinstance(error, errors.Conflict) and str(error) == OVERTAKEN:
             self._overtaken()
+        elif str(error).startswith(CHALLENGE):
+            self._challenges[self._node] = float(str(error).removeprefix(CHALLENGE))
+            self.proceed()
         elif (error is not None and error.temporary) or self.where() not in (0, self._node):
             self._passed = 0
             migrations.hub.wheel.after(LOOK_S, self.proceed)
@@ -185,7 +212,8 @@ class SessionLookup:
 
     def _found(self, session: Session) -> None:
         resumes, connection, waited_s = self._migrations.resumes, self._connection, self._age_s()
-        if resumes.overtaken(session, waited_s):
+        hung_up = connection is not None and self._wanted.device is None and connection.peer.hung_up()
+        if hung_up or resumes.overtaken(session, waited_s):
             self._overtaken()
             return
         self._done(session)

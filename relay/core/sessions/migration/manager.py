@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import TYPE_CHECKING
@@ -15,9 +15,18 @@ from relay import errors
 from relay.core.sessions.manager import can_resume
 from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.barrier import MigrationBarrier
+from relay.core.sessions.migration.fences import MigrationFences
 from relay.core.sessions.migration.handover import ShutdownHandover
 from relay.core.sessions.migration.incoming import IncomingMigration
-from relay.core.sessions.migration.lookup import NOT_HERE, OVERTAKEN, Fetched, RecentResumes, SessionLookup
+from relay.core.sessions.migration.lookup import (
+    NOT_HERE,
+    OVERTAKEN,
+    Fetched,
+    RecentResumes,
+    SessionLookup,
+    challenge,
+    is_confirmed,
+)
 from relay.core.sessions.migration.outgoing import OutgoingMigration, Reply
 from relay.dialects.registry import ROWS
 from relay.wire import internode, kinds
@@ -56,13 +65,12 @@ class MigrationManager:
         """Departed sessions whose calls are still being forwarded, by session ID and migration name."""
         self.dialects: dict[Session, str] = {}
         """The protocol of each session that can be looked up and migrated by device."""
-        self.comparing: Counter[Session] = Counter()
-        """For each newly arrived session, the number of member lists still being compared (see ``presence``)."""
         self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
         """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
         self.came = self.went = 0
         self.departures, self.arrivals = MigrationBarrier(), MigrationBarrier()
         self.resumes = RecentResumes(hub.wheel)
+        self.fences = MigrationFences(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
         self.in_line: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
@@ -137,8 +145,13 @@ class MigrationManager:
         trusted = wanted.device is not None or (offered and not wanted.secret)
         if not trusted and not hmac.compare_digest(session.secret_hash, wanted.secret):
             raise errors.Denied("the secret is wrong")
-        if self.resumes.overtaken(session, wanted.waited_s):
+        if self.resumes.overtaken(session, wanted.waited_s) or session.is_past(wanted.received):
             raise errors.Conflict(OVERTAKEN)
+        connection = self.sessions.connections.get(session)
+        if connection is not None and wanted.given_up:
+            raise errors.Conflict(OVERTAKEN)  # the request may have been delayed, and is never repeated
+        if connection is not None and wanted.confirms and not is_confirmed(wanted, connection):
+            raise errors.Unavailable(challenge(self.hub.clock.seconds()))
         if wanted.given_up:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
             raise errors.NoReceiver("the session has ended", temporary=False)
@@ -177,6 +190,8 @@ class MigrationManager:
             moving = gone if session is None or session.moving is None or (gone and target.move) else session.moving
             if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
                 moving.marked(node, target.linked_nodes)
+        elif what == internode.OWNER:
+            self.fences.announced(target.name, node, target.announcement)
         elif what == internode.OFFER:
             if self._handing_over is not None:
                 return 0
@@ -257,6 +272,7 @@ class MigrationManager:
 
     def forgotten(self, session: Session) -> None:
         """Clean up after a session that has ended or left this node."""
+        self.fences.forget(session)
         if not self.own(session.id):
             self.remote_nodes.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:

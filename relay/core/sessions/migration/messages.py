@@ -42,8 +42,9 @@ CLEAR: Final = 6
     LEFT    the final state
     LATE    a message that arrived after the session left
     CLOSE   a request to close the session
-    CLEAR   every node has received the session's earlier messages
+    CLEAR   every node has received the session's earlier messages, unless the body is ``UNCONFIRMED``
 """
+UNCONFIRMED: Final = b"?"
 
 
 class TakeoverRequest(msgspec.Struct, frozen=True):
@@ -56,6 +57,8 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
         move: The unique name of this migration attempt.
         waited_s: The age of the client's hello.
         given_up: Whether to close the session instead, because its client is starting a new one.
+        confirms: Whether the requesting node repeats the request when it is challenged (see ``lookup``).
+        challenged_s: The time in the challenge that this request answers, by the clock of the node that sent it.
     """
 
     session: str = ""
@@ -65,6 +68,8 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
     move: str = ""
     waited_s: float = 0.0
     given_up: bool = False
+    confirms: bool = False
+    challenged_s: float | None = None
 
     @property
     def exact(self) -> bool:
@@ -155,8 +160,11 @@ class FinalState(msgspec.Struct, frozen=True):
         pending: The seq and frame number of each call that it must answer.
         window_s: The remaining resume window.
         memory: The protocol adapter's state.
-        seen: The member lists that the session has seen, if the new node's lists may differ.
+        seen: The member lists that the session has seen.
         clears: Whether a ``CLEAR`` step follows.
+        positions: The epoch and offset up to which each subscription has been sent its shared history.
+        lagging: Whether the old node could not confirm that it was up to date with the shared histories.
+        announced: The number of the session's latest announcement (see ``fences``), or 0 if it needed none.
     """
 
     sent: int
@@ -172,6 +180,9 @@ class FinalState(msgspec.Struct, frozen=True):
     memory: dict[str, bytes] | None = None
     seen: dict[str, Members] = {}
     clears: bool = False
+    positions: dict[str, tuple[str, int]] = {}
+    lagging: bool = False
+    announced: int = 0
 
 
 class CloseRecord(msgspec.Struct, frozen=True):

@@ -18,13 +18,13 @@ from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.migration import hand_over
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.core.sessions.migration import messages, presence
+from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.pending_calls import LINGER_S
 from relay.core.sessions.migration.tables import is_remote_member, leaves, waits
 from relay.core.sessions.session import Session, kept_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
-from relay.wire.internode import BEHIND, ORDER, Target
+from relay.wire.internode import BEHIND, ORDER, DeliveryTally, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -193,9 +193,8 @@ class OutgoingMigration:
             session in router.held
             or session in router.channels.answering
             or session in router.procedures.answering
-            or session in self._migrations.comparing
             or (backlog is not None and backlog.waiting)
-            or any(each.recovery is not None for each in session.subscriptions.values())
+            or any(each.recovery is not None and not each.recovery.filling for each in session.subscriptions.values())
             or (clients is not None and session in clients.sessions and clients.requests.asks(session))
         ):
             if self._migrations.hub.clock.seconds() < self._until_s:
@@ -248,7 +247,6 @@ class OutgoingMigration:
         # Leave the stored copy unchanged until the session has arrived.
         stored, session.stored = session.stored, None
         will, waiting = migrations.sessions.wills.hand_over(session)
-        apart = presence.apart(migrations, self._linked) or migrations.others() & ~self._marked
         leaving = messages.FinalState(
             session.sent, session.handed, session.received, len(kept), tuple(session.calls),
             tuple((seq, getattr(each, "index", 0)) for seq, each in session.pending.items()),
@@ -256,7 +254,8 @@ class OutgoingMigration:
             None if will is None else messages.WillRecord.of(will), tuple(map(messages.WillRecord.of, waiting)),
             self._window_s,
             dict(session.memory.hand_over()) if isinstance(session.memory, PersistentSessionState) else None,
-            presence.seen(migrations, session) if apart else {}, migrations.remote_nodes.knows(ORDER),
+            presence.seen(migrations, session, self._missed), migrations.remote_nodes.knows(ORDER),
+            positions.of(session), not caught_up, migrations.fences.numbers.get(session, 0),
         )  # fmt: skip
         self._members = migrations.router.presence.told(session)
         self.gone = True
@@ -285,13 +284,14 @@ class OutgoingMigration:
             migrations.hub.wheel.after(LOOK_S, self._clear)
             return
 
-        def answered(tally: object = None) -> None:
-            migrations.departures.over().addCallback(
-                lambda _: self._done or self._reply(messages.step(messages.CLEAR, b""))
-            )
+        linked = all(each.bit for each in migrations.remote_nodes.others())
+
+        def answered(tally: DeliveryTally) -> None:
+            step = messages.step(messages.CLEAR, b"" if linked and not tally.unsure else messages.UNCONFIRMED)
+            migrations.departures.over().addCallback(lambda _: self._done or self._reply(step))
 
         if not migrations.remote_nodes.tell("-", Target(BEHIND), Message(0), None, answered):
-            answered()
+            answered(DeliveryTally())
 
     def _unstore(self) -> None:
         """Delete this node's stored copy of the session.

@@ -13,7 +13,7 @@ fails.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -42,16 +42,6 @@ def linked(migrations: MigrationManager) -> str:
     remote_nodes = migrations.remote_nodes
     known = (each.node for each in remote_nodes.others() if each.bit and not each.unlisted)
     return " ".join(map(str, sorted((remote_nodes.node, *known))))
-
-
-def apart(migrations: MigrationManager, theirs: str) -> bool:
-    """Return whether another node may know different channel members than this node does.
-
-    ``theirs`` is the result of ``linked`` on that node.
-    """
-    return theirs != linked(migrations) or any(
-        each.unlisted or not each.bit for each in migrations.remote_nodes.others()
-    )
 
 
 def prepare(migrations: MigrationManager, session: Session, then: Callable[[], object]) -> None:
@@ -84,8 +74,12 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         migrations.remote_nodes.when_told(ask)
 
 
-def seen(migrations: MigrationManager, session: Session) -> dict[str, Members]:
-    """Return the member lists that a departing session has seen, by channel."""
+def seen(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
+    """Return the member lists that a departing session has seen, by channel.
+
+    ``withheld`` holds the messages that were left for the new node to deliver. This node's lists already reflect the
+    presence events among them, but the session has not seen those, and the new node may never receive them.
+    """
     remote_nodes, presence = migrations.remote_nodes, migrations.router.presence
     found: dict[str, Members] = {}
     bytes_left = SEEN_BYTES_MAX
@@ -95,7 +89,19 @@ def seen(migrations: MigrationManager, session: Session) -> dict[str, Members]:
         if bytes_left < 0:
             break
         found[name] = members
+    for message in reversed(withheld):
+        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in found:
+            found[message.name] = _undone(found[message.name], message)
     return found
+
+
+def _undone(after: Members, event: Message) -> Members:
+    """Return a member list as it was before a ``joined`` or ``left`` event."""
+    member = read(event, Member)
+    before = [each for each in after.members if each.key != member.key]
+    if event.kind == kinds.LEFT:
+        before.append(member)
+    return Members(after.count - len(after.members) + len(before), tuple(before))
 
 
 def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
@@ -117,21 +123,16 @@ def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
 def compare(migrations: MigrationManager, session: Session, before: dict[str, Known]) -> None:
     """Send an arrived session the differences between the lists in ``before`` and the current ones."""
     for name, members in before.items():
-        migrations.comparing[session] += 1
-        heard = partial(_send_differences, migrations, session, name, members)
-        migrations.router.presence.ask_others(session.realm, name, True, heard, watch=True)
+        _send_differences(migrations, session, name, members)
 
 
-def _send_differences(
-    migrations: MigrationManager, session: Session, name: str, before: Known, others: Others, unsure: int
-) -> None:
-    migrations.comparing[session] -= 1
-    if not migrations.comparing[session]:
-        del migrations.comparing[session]
+def _send_differences(migrations: MigrationManager, session: Session, name: str, before: Known) -> None:
     subscription = session.subscriptions.get(name)
     if subscription is None or not subscription.options.presence:
         return
-    now = migrations.router.presence.members(session.realm, name, True, others())
+    # Every later change to the cached lists reaches the session as an event, so they need not be complete yet.
+    others = migrations.remote_nodes.members(session.realm.name, name)
+    now = migrations.router.presence.members(session.realm, name, True, others)
     if now.count != len(now.members):
         return
     there = _by_key(now)

@@ -59,6 +59,7 @@ class SlotNode:
         self.node = node
         self.views: list[TimedView] = []
         self.told: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
+        self.on_told: list[Callable[[str, str, str, Publication], object]] = []
         self.refused: list[str] = []
         self.keys = KeyValueClient(machine, member.group(), clock, write_timeout_s=8.0)
 
@@ -72,6 +73,8 @@ class SlotNode:
 
         def told(realm: str, channel: str, epoch: str, publication: Publication) -> None:
             self.told[channel].append((publication.offset, publication.frame))
+            for each in self.on_told:
+                each(realm, channel, epoch, publication)
 
         dice = cluster.groups.dice
         self.slots = SlotManager(

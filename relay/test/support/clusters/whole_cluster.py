@@ -11,6 +11,7 @@ from relay.cluster.slots.orphaned_sessions import OrphanAdopter
 from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.sessions.replication import ReplicatedSessions
+from relay.node.cluster.slot_stores import CATCH_UP_S
 from relay.store.factory import StoreFactory
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, SlotCluster
@@ -29,6 +30,7 @@ class WholeCluster:
         self.orphans: dict[int, OrphanAdopter] = {}
         self.stores: dict[int, StoreFactory] = {}
         self.leaders: dict[int, MemoryLeader] = {}
+        self.memories: dict[int, MemoryNode] = {}
         self._own = own or {}
         for node in self.slots.nodes:
             self._begin(node)
@@ -44,6 +46,7 @@ class WholeCluster:
         self.messages.begin(node)
         exchange = self.messages.messages[node]
         memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
+        self.memories[node] = memory
         stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
         self.leaders[node] = memory.lead(slots, stores.transferable_history)
         for each in slots:
@@ -55,6 +58,28 @@ class WholeCluster:
         replicated.start()
         self.orphans[node].start()
         self.messages.join(node)
+
+    def share_histories(self, node: int) -> None:
+        """Store a node's durable histories in the slots, and make its migrations wait until it has caught up."""
+        core, member = self.cores[node], self.slots.nodes[node]
+        core.durable = member.history
+        member.on_told.append(core.histories.told)
+        member.slots.on_skipped.append(core.histories.skipped)
+
+        def catch_up(then: Callable[[bool], object]) -> None:
+            results = []
+
+            def done(error: object) -> None:
+                results.append(error)
+                if late.active() and (error is not None or len(results) == len(groups)):
+                    late.cancel()
+                    then(error is None)
+
+            groups, late = list(member.slots), core.clock.callLater(CATCH_UP_S, then, False)
+            for each in groups:
+                each.catch_up(done)
+
+        core.hub.migrations.share(lambda then: self.memories[node].settle(lambda: catch_up(then)))
 
     def close(self) -> None:
         """Close all files."""

@@ -1,0 +1,69 @@
+"""Continues a migrated session's history subscriptions exactly where its old node stopped.
+
+Each node delivers a shared history at its own pace, so the new node may be ahead of the old one or behind it. The old
+node therefore reports each subscription's position. The new node skips what the session already has, and reads what it
+lacks from the history (``relay.core.channels.continuity``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from relay.core.channels.continuity import continue_from, follows, position_of
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.core.realm import Position
+    from relay.core.sessions.migration.manager import MigrationManager
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+
+def of(session: Session) -> dict[str, Position]:
+    """Return the known positions of a departing session's subscriptions, by channel."""
+    found = ((name, position_of(each)) for name, each in session.subscriptions.items())
+    return {name: position for name, position in found if position is not None}
+
+
+class Continuation:
+    """Joins the events that the new node has buffered to the positions that the old node reported."""
+
+    def __init__(self, positions: dict[str, Position], buffered: Iterable[Message]) -> None:
+        self._end = dict(positions)
+        self._included: set[tuple[str, Position]] = set()
+        for message in buffered:
+            place = self._place(message)
+            if place is not None and follows(self._end[message.name], *place):
+                self._end[message.name] = place
+                self._included.add((message.name, place))
+
+    def includes(self, message: Message) -> bool:
+        """Return whether to keep a buffered message. Events are dropped if they are duplicates or come after a gap."""
+        place = self._place(message)
+        return place is None or (message.name, place) in self._included
+
+    def apply(self, migrations: MigrationManager, session: Session, unsure: bool) -> None:
+        """Set the arrived session's positions, and start filling any gaps.
+
+        Args:
+            unsure: Whether either node was lagging, so that there may be a gap that no event has revealed yet.
+        """
+        for name, end in self._end.items():
+            subscription = session.subscriptions.get(name)
+            if subscription is None:
+                continue
+            recovery, subscription.recovery = subscription.recovery, None
+            if recovery is not None:
+                recovery.cancel()
+            here = subscription.channel.position
+            if unsure or recovery is not None or (here is not None and (here[0] != end[0] or here[1] > end[1])):
+                migrations.router.histories.continuity.gap(session, subscription, end)
+            else:
+                continue_from(session, subscription, end)
+
+    def _place(self, message: Message) -> Position | None:
+        if message.kind != kinds.EVENT or message.name not in self._end or message.flags & kinds.RETAINED:
+            return None
+        offset = message.get(kinds.OFFSET)
+        return None if offset is None else (message.get(kinds.EPOCH, ""), offset)

@@ -1,0 +1,64 @@
+"""Recognizes a handshake that its client has abandoned, so that it cannot end the session that the client now uses.
+
+A client that gets no welcome closes the connection and tries another node. The first node may read the hello much
+later. Acting on it would take the session away from the client, or replace it with a new session of the same device.
+
+A hello is considered stale in these cases, whatever the protocol:
+
+- The kernel reports that the client has closed the connection.
+- It reports fewer received frames than the client has since acknowledged.
+- The node has just continued after a pause. The close may have been lost, or the transport may not have one.
+
+Such a hello is rejected with a reason that allows reconnecting, in case the client is still waiting. For hellos that go
+stale while their session is being fetched, see ``relay.core.sessions.migration.lookup``.
+"""
+
+from __future__ import annotations
+
+import hmac
+from typing import TYPE_CHECKING, Final
+
+from relay.core.sessions.manager import hash_of
+from relay.core.sessions.migration.messages import name_of
+from relay.wire.handshake import Hello, Login, Resume
+from relay.wire.internode import SESSION, Target
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.identity import Identity
+    from relay.interfaces import IPeer
+
+STALE: Final = "the handshake was delayed, and the client may have connected again since; reconnect"
+
+
+def is_stale_resume(hub: Hub, peer: IPeer, wanted: Resume) -> bool:
+    """Return whether a request to resume a session is stale."""
+    session = hub.sessions.get(wanted.session)
+    if session is not None and session.is_past(wanted.received):
+        return hmac.compare_digest(session.secret_hash, hash_of(wanted.secret))
+    return peer.hung_up() or _was_paused(hub)
+
+
+def endangers_device(hub: Hub, peer: IPeer, identity: Identity, hello: Hello) -> bool:
+    """Return whether a hello is stale and could displace a connected session of its device.
+
+    A client may send a hello and a few messages and then close without waiting, so a closed connection alone is no
+    reason to reject it.
+    """
+    device = identity.device or hello.device
+    if not device or not (identity.user or isinstance(hello, Login)):
+        return False
+    if _was_paused(hub) or (hello.resume is not None and peer.hung_up()):
+        return True
+    realm = hub.realms.get(identity.realm)
+    local = None if realm is None else realm.devices.get((identity.user, device))
+    if local is not None:
+        return local.peer is not None and peer.hung_up() and not local.peer.hung_up()
+    if hub.remote_nodes is None or not (isinstance(hello, Login) and hello.go_on):
+        return False  # the device claim finds out whether another node has a connected session
+    stored = Target(SESSION, name_of(identity.realm, identity.user, device))
+    return bool(hub.remote_nodes.find("-", stored)) and peer.hung_up()
+
+
+def _was_paused(hub: Hub) -> bool:
+    return hub.remote_nodes is not None and hub.remote_nodes.was_paused()

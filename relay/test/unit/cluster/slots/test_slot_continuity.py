@@ -1,0 +1,125 @@
+"""Tests that subscribers of shared histories receive consecutive offsets through leader changes and migrations."""
+
+from __future__ import annotations
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import ChannelRule, Config
+from relay.config.history import ChannelHistory
+from relay.test.sim.travellers import Traveller
+from relay.test.support.clusters.whole_cluster import WholeCluster
+from relay.wire import kinds
+
+CONFIG = Config(
+    channels=(
+        ChannelRule(pattern="memory", history=ChannelHistory(messages_max=100)),
+        ChannelRule(pattern="durable", history=ChannelHistory(kind="durable", messages_max=100)),
+        ChannelRule(pattern="short", history=ChannelHistory(messages_max=2)),
+    )
+)
+
+
+class ContinuityTests(SynchronousTestCase):
+    """Ann subscribes on the node ``third``, which does not lead the channel's group."""
+
+    def begin(self, name):
+        self.name = name
+        self.all = WholeCluster(self.mktemp(), CONFIG)
+        self.addCleanup(self.all.close)
+        for node in self.all.cores:
+            self.all.share_histories(node)
+        (self.leader,) = self.all.until(lambda: [node for node in self.all.cores if self.group(node).leading])
+        self.second, self.third = self.all.cores.keys() - {self.leader}
+        self.place = self.third
+        self.ann = Traveller("ann", lambda: self.all.cores[self.place])
+        self.ann.connect()
+        self.got = []
+
+    def group(self, node):
+        return self.all.slots.nodes[node].slots.of("default", self.name).group
+
+    def subscribe(self):
+        self.ann.ask(kinds.SUBSCRIBE, self.name)
+        self.all.until(lambda: list(self.ann.read()))
+
+    def publish(self, node, count):
+        guest = self.all.messages.guest(node)
+        for _ in range(count):
+            guest.send(kinds.PUBLISH, self.name, b"x")
+        self.all.until(lambda: len(guest.got) == count)
+        self.assertEqual({each.kind for each in guest.got}, {kinds.REPLY})
+
+    def offsets(self):
+        self.all.run(0.2)
+        self.got += self.ann.read()
+        return [each.get(kinds.OFFSET) for each in self.got if each.kind == kinds.EVENT]
+
+    def move(self, node):
+        self.offsets()
+        self.ann.drop().vanish()
+        self.place = node
+        self.ann.connect()
+        self.all.until(lambda: self.got.extend(self.ann.read()) or self.ann.here)
+
+    def overtake(self):
+        """Publish 1, then 2 to 4 on a stalled link, and then 5 through a new leader."""
+        self.subscribe()
+        self.publish(self.leader, 1)
+        self.assertEqual(self.offsets(), [1])
+        link = self.all.messages.transports[self.leader]
+        link.held.add(self.third)
+        self.publish(self.leader, 3)
+        self.group(self.leader).transfer(self.second, lambda result, error: None)
+        self.all.until(lambda: self.group(self.second).leading)
+        self.publish(self.second, 1)
+        self.all.run(0.1)
+        link.held.clear()
+        link.carry(self.third)
+
+    def test_new_leader_overtakes_the_old_one(self):
+        """The gap is read from the history, and the old leader's late events are dropped."""
+        self.begin("memory")
+        self.overtake()
+        self.assertEqual(self.offsets(), [1, 2, 3, 4, 5])
+
+    def test_gap_that_cannot_be_filled(self):
+        """The client is told to reconnect if the history no longer has what it missed."""
+        self.begin("short")
+        self.overtake()
+        self.assertEqual(self.offsets(), [1])
+        self.assertTrue(msgspec.json.decode(self.got[-1].body)["reconnect"])
+
+    def test_new_epoch_after_subscribing(self):
+        """A subscriber receives the first offsets of a new epoch, although it subscribed at a higher offset."""
+        self.begin("memory")
+        self.publish(self.leader, 5)
+        self.subscribe()
+        self.all.kill(self.leader)
+        self.publish(self.second, 2)
+        self.assertEqual(self.offsets(), [1, 2])
+
+    def lag(self, node):
+        """Keep the Raft log from reaching ``node``, and publish 2 and 3 meanwhile."""
+        self.begin("durable")
+        self.subscribe()
+        self.publish(self.leader, 1)
+        self.all.run(0.2)
+        for other in self.all.cores.keys() - {node()}:
+            self.all.slots.groups.cut(node(), other)
+        self.publish(self.leader, 2)
+
+    def test_migration_from_a_lagging_node(self):
+        """The session receives what its old node had not yet delivered."""
+        self.lag(lambda: self.third)
+        self.move(self.second)
+        self.assertEqual(self.offsets(), [1, 2, 3])
+
+    def test_migration_to_a_lagging_node(self):
+        """The session does not receive again what its old node had delivered."""
+        self.lag(lambda: self.second)
+        self.move(self.second)
+        self.all.join(self.second)
+        self.publish(self.leader, 1)
+        self.all.run(2.0)
+        self.assertEqual(self.offsets(), [1, 2, 3, 4])

@@ -1,0 +1,110 @@
+"""Tests for what stalled links and partitions leave behind: late messages, stale presence and rival providers."""
+
+from __future__ import annotations
+
+import msgspec
+
+from relay.test.unit.core.test_migration_races import RaceTestCase
+from relay.test.unit.core.test_session_migration import Traveller
+from relay.wire import kinds
+
+
+class LateMessageTests(RaceTestCase):
+    """Ann starts on node 1, Bob is on node 2 and Eve on node 3."""
+
+    def ann_says(self, *bodies):
+        for body in bodies:
+            self.ann.guest.send(kinds.PUBLISH, "room", body, seq=0)
+            self.ann.guest.send(kinds.PUSH, "note", body, seq=0, user="bob")
+        self.all.settle()
+
+    def bob_says(self, body):
+        self.bob.send(kinds.PUBLISH, "room", body, seq=0)
+        self.all.settle()
+
+    def test_late_messages_of_a_migrated_sender_are_dropped(self):
+        """Events and pushes that were stuck on the old node's link do not follow those from the new node."""
+        self.ask(self.bob, kinds.SUBSCRIBE, "room")
+        self.ann_says(b"0")
+        release = self.hold(1, 2)
+        self.ann_says(b"1", b"2")
+        self.ann.leave()
+        guest = self.knock(3)
+        self.all.settle(3.5)
+        self.assertEqual(self.resumed(guest), [True])
+        self.ann_says(b"3")
+        release()
+        self.assertTrue(self.ann.go(1).resumed)
+        self.ann_says(b"4")
+        self.assertEqual([each.body for each in self.bob.take(kinds.EVENT, kinds.PUSH)], b"0 0 3 3 4 4".split())
+
+    def test_backlog_is_not_delivered_again_to_a_migrated_subscriber(self):
+        """An event that the old node delivered is not repeated when a stalled link brings it to the new node."""
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
+        self.ask(self.eve, kinds.SUBSCRIBE, "room")
+        release = self.hold(2, 3)
+        self.bob_says(b"1")
+        self.ann.leave()
+        guest = self.knock(3)
+        self.all.settle(3.0)
+        self.assertEqual(self.resumed(guest), [True])
+        release()
+        self.bob_says(b"2")
+        self.assertEqual(self.ann.bodies(), [b"1", b"2"])
+        self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
+
+    def test_leave_that_is_lost_during_a_migration(self):
+        """A watcher learns of a leave that its old node left to the new node, which never received it."""
+        self.ask(self.bob, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.ask(self.all.guest(3, "tom"), kinds.SUBSCRIBE, "room", {"presence": True})
+        self.all.begin(4)
+        self.all.join(4)
+        self.all.settle(0.1)
+        release = self.hold(4, 1)  # keeps the session on node 1 after node 2 has sent its marker
+        self.ann.leave()
+        self.hold(2, 3)
+        guest = self.knock(3)
+        self.all.settle(0.3)
+        self.bob.send(kinds.UNSUBSCRIBE, "room")
+        self.all.settle(0.1)
+        self.all.transports[2].cut(3)
+        self.all.transports[2].held.clear()
+        self.all.transports[2].link(3)
+        release()
+        self.all.settle(3.0)
+        self.assertEqual(self.resumed(guest), [True])
+        self.assertEqual([msgspec.json.decode(each.body)["user"] for each in guest.take(kinds.LEFT)], ["bob"])
+
+
+class RivalProviderTests(RaceTestCase):
+    """Ann registers a ``single`` procedure on node 1 while that node is isolated."""
+
+    def setUp(self):
+        super().setUp()
+        self.all.part(1)
+        self.all.settle(0.1)
+        self.ask(self.ann.guest, kinds.REGISTER, "only", {"policy": "single"})
+
+    def heal(self):
+        self.all.join(1)
+        self.all.settle(1.5)
+
+    def providers(self):
+        sessions = [each for core in self.all.cores.values() for each in core.hub.sessions.values()]
+        return [each.user for each in sessions if each.registrations]
+
+    def test_higher_node_wins(self):
+        """The provider on the lower node is removed and notified."""
+        self.ask(self.bob, kinds.REGISTER, "only", {"policy": "single"})
+        self.heal()
+        self.assertEqual(self.providers(), ["bob"])
+        self.assertEqual([each.name for each in self.ann.guest.take(kinds.UNREGISTER)], ["only"])
+
+    def test_connected_provider_wins(self):
+        """A provider whose client is disconnected gives way, whatever its node."""
+        tom = Traveller(self.all, 3, "tom")
+        self.ask(tom.guest, kinds.REGISTER, "only", {"policy": "single"})
+        tom.leave()
+        self.heal()
+        self.assertEqual(self.providers(), ["ann"])

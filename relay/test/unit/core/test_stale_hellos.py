@@ -1,0 +1,115 @@
+"""Tests that a handshake which its client has abandoned does not end the session that the client now uses."""
+
+from __future__ import annotations
+
+import socket
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.protocols.hang_up import has_hung_up
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.core import Guest
+from relay.test.unit.core.test_session_migration import Traveller
+from relay.wire import kinds
+from relay.wire.handshake import Resume
+
+
+class StaleHelloTests(SynchronousTestCase):
+    """Ann is connected to node 1 with a device name."""
+
+    def setUp(self):
+        self.all = MessageCluster()
+        self.ann = Traveller(self.all, 1, "ann", device="phone")
+        self.all.settle(6.0)
+
+    def hello(self, node, *, closed, resumes=True):
+        guest = Guest(self.all.cores[node])
+        guest.peer.abandoned = closed
+        body = {"user": "ann", "device": "phone", "features": ["resume"]}
+        if resumes:
+            body["resume"] = Resume(self.ann.welcome.session, self.ann.welcome.secret, 0)
+        guest.send(kinds.HELLO, "", body, seq=0)
+        self.all.settle(0.3)
+        return guest
+
+    def assert_rejected(self, guest):
+        self.assertIsNone(self.ann.guest.peer.closed)
+        self.assertEqual([each.kind for each in guest.got], [kinds.GOODBYE])
+
+    def test_closed_connection(self):
+        """A hello on a closed connection neither takes nor replaces the session, on any node."""
+        for node in (1, 2):
+            for resumes in (True, False):
+                self.assert_rejected(self.hello(node, closed=True, resumes=resumes))
+
+    def test_closed_during_the_lookup(self):
+        """A connection that closes while the node is waiting to request the session does not get it."""
+        arriving = self.all.cores[2].hub.migrations.arriving
+        arriving[self.ann.welcome.session] = object()
+        guest = self.hello(2, closed=False)
+        guest.peer.abandoned = True
+        arriving.clear()
+        self.all.settle(0.3)
+        self.assert_rejected(guest)
+
+    def delayed(self, resumes):
+        """Node 2's request is stuck on its link while the client gives up and resumes on node 1."""
+        link = self.all.transports[2]
+        link.held.add(1)
+        self.ann.leave()
+        guest = self.hello(2, closed=False, resumes=resumes)
+        guest.peer.abandoned = True
+        if not guest.peer.pauses:
+            guest.vanish()
+        self.assertTrue(self.ann.come(1).resumed)
+        self.all.settle(1.0)
+        link.held.clear()
+        link.carry(1)
+        self.all.settle(1.0)
+        self.assertIsNone(self.ann.guest.peer.closed)
+        self.assertEqual([len(core.hub.sessions) for core in self.all.cores.values()], [1, 0, 0])
+
+    def test_delayed_takeover_request(self):
+        """A takeover request from a stalled link is challenged, and is not repeated."""
+        self.delayed(resumes=True)
+
+    def test_delayed_device_claim(self):
+        """A device claim from a stalled link ends the abandoned new session instead of the connected one."""
+        self.delayed(resumes=False)
+
+    def test_older_count(self):
+        """A hello that reports fewer frames than the client has acknowledged is rejected."""
+        self.ann.guest.send(kinds.SUBSCRIBE, "room")
+        self.all.settle()
+        self.ann.guest.send(kinds.PONG, seq=0, received=1)
+        for node in (1, 2):
+            guest = self.hello(node, closed=False)
+            self.assert_rejected(guest)
+            self.assertTrue(guest.goodbye().reconnect)
+
+    def test_after_a_pause(self):
+        """A node that was paused asks for a new hello, and accepts one shortly afterwards."""
+        self.all.clock.advance(3.0)
+        for resumes in (True, False):
+            guest = self.hello(2, closed=False, resumes=resumes)
+            self.assert_rejected(guest)
+            self.assertTrue(guest.goodbye().reconnect)
+        self.all.settle(0.5)
+        self.assertTrue(self.ann.go(2).resumed)
+
+    def test_closed_connection_without_a_rival(self):
+        """A client that closes without waiting for its welcome is admitted if its device is not connected."""
+        self.ann.leave()
+        guest = self.hello(2, closed=True, resumes=False)
+        self.assertEqual([each.kind for each in guest.got], [kinds.WELCOME])
+
+
+class HangUpTests(SynchronousTestCase):
+    def test_close_after_unread_data(self):
+        """A close is detected although the data before it has not been read."""
+        client, server = socket.socketpair()
+        self.addCleanup(server.close)
+        client.send(b"hello")
+        self.assertFalse(has_hung_up(server))
+        client.close()
+        self.assertTrue(has_hung_up(server))
