@@ -124,7 +124,8 @@ def status_of(url: str, timeout_s: float, as_json: bool) -> int:
         print(json.dumps({"url": page, "healthy": healthy, "ready": is_ready, "problems": problems, "metrics": keyed}))
     else:
         words = "ready" if healthy and is_ready else "running, not ready" if healthy else "not healthy"
-        detail = "" if healthy and is_ready else f": {(state if healthy else health_text).strip()[:200]}"
+        why = (state if healthy else health_text).strip()[:200]
+        detail = "" if (healthy and is_ready) or why == "unready" else f": {why}"
         print(f"{page} is {words}{detail}")
         for each in problems:
             print(f"  problem ({each.get('kind')}): {each.get('message')}")
