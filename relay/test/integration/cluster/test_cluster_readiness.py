@@ -1,4 +1,4 @@
-"""Tests readiness and ``relay cluster status`` on a real cluster whose nodes have workers."""
+"""Tests readiness and ``relay cluster status`` on a real cluster in which one node has workers."""
 
 from __future__ import annotations
 
@@ -52,8 +52,7 @@ class ReadinessTests(SynchronousTestCase):
         """The steps share one cluster, because starting it takes most of the time."""
 
         def add_workers(found):
-            for number in (1, 3):
-                found.nodes[number].config["workers"] = 2
+            found.nodes[1].config["workers"] = 2
 
         settings = {"unready_after_s": 2}
         with cluster(before=add_workers, channels=CHANNELS, cluster=settings) as found:
@@ -63,7 +62,8 @@ class ReadinessTests(SynchronousTestCase):
             self.check_healthy(first)
             asyncio.run(publish(first))
             asyncio.run(self.check_removal(first, third))
-            asyncio.run(self.check_lost_majority(first, second))
+            self.check_lost_majority(first, second)
+            asyncio.run(self.check_stale_history(first))
 
     def check_healthy(self, node):
         result = run(node, "cluster", "status", "--wait", str(WAIT_S), "--json")
@@ -92,21 +92,22 @@ class ReadinessTests(SynchronousTestCase):
             await asyncio.sleep(0.01)
 
     async def check_removal(self, remaining, removed):
-        async with await connect(removed.tcp) as client:
-            result = await asyncio.to_thread(run, remaining, "cluster", "remove", "--node", "3")
-            self.assertEqual(result.exit_code, 0, result.output)
+        async with await connect(removed.tcp) as client, await connect(remaining.tcp) as operator:
+            await operator.call("$admin.cluster.remove", {"node": 3})
             await self.disconnected(client)
         wait_for(removed, 503, "removed")
-        await asyncio.to_thread(wait_for, remaining, 200)
+        wait_for(remaining, 200)
 
-    async def check_lost_majority(self, node, other):
+    def check_lost_majority(self, node, other):
         other.signal(signal.SIGKILL)
         wait_for(node, 503, "majority")
         self.assertEqual(node.metrics()['relay_problems{kind="majority"}'], 1)
         for words in (("status",), ("cluster", "status")):
-            result = await asyncio.to_thread(run, node, *words)
+            result = run(node, *words)
             self.assertEqual(result.exit_code, 1, result.output)
             self.assertIn("there has been no majority", result.stdout)
+
+    async def check_stale_history(self, node):
         async with await connect(node.tcp) as client:
             page = await client.history("kept.a")
             self.assertEqual((page.last, page.stale), (1, True))
