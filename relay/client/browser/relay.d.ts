@@ -186,6 +186,8 @@ export interface History<T = Value> {
   last: number;
   /** The offset to pass as `after` (or `before`, going backwards) for the next page, or 0 at the end. */
   next: number;
+  /** Set if newer events may be missing, because the node could not catch up with its cluster. */
+  stale?: boolean;
 }
 
 /** Optional message fields. The protocol's snake-cased names are aliases of the camel-cased ones. */

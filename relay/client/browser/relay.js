@@ -252,7 +252,8 @@ export class Client extends EventTarget {
       const { messages, end } = await this._page(channel, body);
       events.push(...messages.map(incoming));
       if (!end.next || events.length >= limit) {
-        return { events, epoch: end.epoch ?? "", first: end.first ?? 0, last: end.last ?? 0, next: end.next ?? 0 };
+        const page = { events, epoch: end.epoch ?? "", first: end.first ?? 0, last: end.last ?? 0, next: end.next ?? 0 };
+        return end.stale ? { ...page, stale: true } : page;
       }
       if (backwards) before = end.next;
       else after = end.next;
