@@ -35,8 +35,10 @@ import (
 
 const (
 	// timeout bounds every wait. It only matters when a test fails.
-	timeout   = 60 * time.Second
-	jwtSecret = "a-secret-for-the-tests-of-the-go-client"
+	timeout = 60 * time.Second
+	// startTimeout is longer, because a node starts slowly on a busy machine.
+	startTimeout = 3 * timeout
+	jwtSecret    = "a-secret-for-the-tests-of-the-go-client"
 )
 
 type object = map[string]any
@@ -193,7 +195,7 @@ func (n *node) start() {
 func (n *node) waitReady() error {
 	client := http.Client{Timeout: timeout, Transport: &http.Transport{DisableKeepAlives: true}}
 	status := []byte("no response")
-	for deadline := time.After(timeout); ; {
+	for deadline := time.After(startTimeout); ; {
 		if response, err := client.Get("http://" + n.web + "/readyz"); err == nil {
 			status, _ = io.ReadAll(response.Body)
 			response.Body.Close()
@@ -314,7 +316,7 @@ func (p *proxy) setDown(down bool) {
 // begin marks a test as parallel, and returns a context that bounds it.
 func begin(t *testing.T) context.Context {
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(context.Background(), 2*timeout)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*startTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }

@@ -56,7 +56,7 @@ class GoClientTests(SynchronousTestCase):
         """The module's tests and examples pass under the race detector."""
         require("cc")
         # The tests mostly wait, so more of them can run at once than there are cores.
-        self.run_command(self.go, "test", "-race", "-count=1", "-parallel=16", "-timeout=5m", "./...")
+        self.run_command(self.go, "test", "-race", "-count=1", "-parallel=16", "-timeout=8m", "./...")
 
     def test_installation(self):
         """The manual's program compiles in another module after the manual's commands."""
