@@ -234,6 +234,10 @@ class PeerNodes:
         now = self._clock.seconds()
         return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
+    def forget_pauses(self) -> None:
+        """Make ``was_paused`` ignore everything before now."""
+        self._checked_at, self._woke_at = math.inf, -math.inf
+
     def min_acked_version(self) -> int:
         """Return the version of this node's interest that every usable peer has acknowledged."""
         return min((each.acked_version for each in self.of(self.usable)), default=self._interest.version)

@@ -95,6 +95,7 @@ class StartupSync:
     def _end(self, answers: object = None) -> None:
         self.stop()
         self.over = True
+        self._peers.forget_pauses()  # start-up blocks the process at times, and early connections are held anyway
         waiting, self._waiting = self._waiting, []
         for function in waiting:
             self._clock.callLater(0, function)

@@ -97,6 +97,13 @@ class StaleHelloTests(SynchronousTestCase):
         self.all.settle(0.5)
         self.assertTrue(self.ann.go(2).resumed)
 
+    def test_slow_start_is_not_a_pause(self):
+        """A node that was busy while it started does not reject its first clients."""
+        self.ann.leave()
+        self.all.clock.advance(3.0)
+        self.all.messages[2].delivery.meeting.begin(lambda: (1, 3), 3.0)
+        self.assertTrue(self.ann.come(2).resumed)
+
     def test_closed_connection_without_a_rival(self):
         """A client that closes without waiting for its welcome is admitted if its device is not connected."""
         self.ann.leave()
