@@ -90,7 +90,7 @@ func (b *outbox) needsAcknowledgement() bool {
 // acknowledge discards the frames that the server has counted.
 func (b *outbox) acknowledge(count uint64) error {
 	if count < b.acknowledged || count > b.sent() {
-		return fmt.Errorf("the server counts %d frames, but only %d to %d are possible", count, b.acknowledged, b.sent())
+		return fmt.Errorf("the server counts %d frames; expected %d to %d", count, b.acknowledged, b.sent())
 	}
 	for ; b.acknowledged < count; b.acknowledged++ {
 		b.unackedBytes -= shift(&b.unacked).size

@@ -100,7 +100,7 @@ func (c *Client) DeadLetters(ctx context.Context, queue string, after uint64) ([
 	return letters, nil
 }
 
-// Requeue delivers the dead letters with these offsets again, or all of them if none are given. It returns their number.
+// Requeue redelivers the dead letters with these offsets, or all of them if none are given. It returns their number.
 func (c *Client) Requeue(ctx context.Context, queue string, offsets ...uint64) (int, error) {
 	var body struct {
 		Requeued int `json:"requeued"`

@@ -134,7 +134,8 @@ func TestRestart(t *testing.T) {
 	}))(t)
 	ok(c.Enqueue(ctx, "jobs", 1))(t)
 	receive(t, deliveries)
-	for channel, sub := range map[string]*relay.Subscription{"durable.a": exact, "durable.c.1": pattern, "chat.a": memory} {
+	subs := map[string]*relay.Subscription{"durable.a": exact, "durable.c.1": pattern, "chat.a": memory}
+	for channel, sub := range subs {
 		publishRange(ctx, t, c, channel, 1, 2)
 		expectRange(ctx, t, sub, 1, 2)
 	}

@@ -455,6 +455,7 @@ func (s *Subscription) wants(f *wire.Frame) bool {
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()
 	own := &s.client.session
-	sameDevice := own.Device != "" && f.Text(wire.FieldFromUser) == own.User && f.Text(wire.FieldFromDevice) == own.Device
+	sameDevice := own.Device != "" &&
+		f.Text(wire.FieldFromUser) == own.User && f.Text(wire.FieldFromDevice) == own.Device
 	return !slices.Contains(own.ids, f.Text(wire.FieldFromSession)) && !(s.opts.SkipOwn && sameDevice)
 }

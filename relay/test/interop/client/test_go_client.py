@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
-import signal
 import subprocess
 import sys
 import tempfile
@@ -30,18 +28,12 @@ class GoClientTests(SynchronousTestCase):
     def run_command(self, *command, cwd=MODULE):
         """Run a command that must succeed, and return its output."""
         environment = {**os.environ, "RELAY_PYTHON": sys.executable, "CGO_ENABLED": "1", "GOWORK": "off"}
-        with subprocess.Popen(
-            command, cwd=cwd, env=environment, text=True, start_new_session=True,
+        done = subprocess.run(
+            command, cwd=cwd, env=environment, text=True, timeout=TIMEOUT_S,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        ) as process:  # fmt: skip
-            try:
-                output, _ = process.communicate(timeout=TIMEOUT_S)
-            finally:
-                # A Go test that panics does not stop its nodes.
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
-        self.assertEqual(process.returncode, 0, output)
-        return output
+        )  # fmt: skip
+        self.assertEqual(done.returncode, 0, done.stdout)
+        return done.stdout
 
     def test_format(self):
         """``gofmt`` would change nothing."""
