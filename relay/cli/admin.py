@@ -15,6 +15,7 @@ import msgspec.inspect as inspect
 from relay.admin.schema.base import Operation
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.traces import FOLLOW
+from relay.cli import cluster_backup
 from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.param_types import FiniteRange
@@ -105,6 +106,10 @@ def everything(*nouns: click.Group) -> click.Group:
 trace: Final = _command(FOLLOW, "")
 channel: Final = group("channel", "List and inspect channels, and manage their subscribers.")
 cluster: Final = group("cluster", "Set up a cluster, and show its nodes and leaders.")
+cluster.add_command(cluster_backup.backup)
+cluster.add_command(cluster_backup.recover)
+cluster.add_command(cluster_backup.restore)
+cluster.add_command(cluster_backup.verify)
 cluster.add_command(init)
 cluster.add_command(status)
 cluster.add_command(token)

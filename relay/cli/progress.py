@@ -38,7 +38,8 @@ def line_of(progress: Progress, rate: float, columns: int) -> str:
         if rate > 0:
             minutes, seconds = divmod(round((progress.size - progress.done) / rate), 60)
             facts += [f"{size_text(rate)}/s", f"{minutes}:{seconds:02d} left"]
-        facts.append(PATHS[progress.path])
+        if progress.path:
+            facts.append(PATHS[progress.path])
     text = "  ".join(facts)
     room = max(8, columns - len(text) - 3)
     name = progress.name if len(progress.name) <= room else f"{progress.name[: room - 1]}…"

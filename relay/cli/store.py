@@ -14,6 +14,7 @@ import click
 
 from relay.config.store import Store
 from relay.errors import ConfigError
+from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots_directory
 from relay.store.sqlite.errors import is_busy, is_interrupted
 from relay.store.sqlite.tools.backup import backup as backup_file
 from relay.store.sqlite.tools.backup import restore as restore_file
@@ -66,13 +67,24 @@ def check(file: str, as_json: bool) -> int:
 @click.argument("target", metavar="TARGET", type=click.Path())
 @click.option("--log-bytes-max", type=click.IntRange(min=1), default=4 << 30, show_default=True,
               help="Give up if the node's write-ahead log grows beyond this while copying.")  # fmt: skip
-def backup(file: str, target: str, log_bytes_max: int) -> int:
+@click.option("--local-only", is_flag=True, help="On a cluster node, back up only the data that is not replicated.")
+def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
     """Back up the store in FILE to TARGET, and verify the copy.
 
     If TARGET is a directory, the backup gets a timestamped name in it. An existing backup is replaced only once the new
     one is complete. The node may be running; the copy contains everything it acknowledged beforehand.
+
+    This fails on a node whose histories and queues are replicated. Use "relay cluster backup" there.
     """
     path = _path(file)
+    data = os.path.dirname(path) or "."
+    if has_replicated_data(data) and not local_only:
+        raise ConfigError(
+            f"{data} belongs to a cluster, and {path} has none of its histories, queues or keys; use `relay cluster "
+            "backup`, or --local-only for this node's last-seen times and pending webhook events"
+        )
+    if os.path.isdir(os.path.join(data, CLUSTER_DIRECTORY)) and not local_only:
+        click.echo(f"{data}: the cluster's keys are not included; `relay cluster backup` includes them", err=True)
     try:
         name, report = backup_file(path, target, log_bytes_max)
     except sqlite3.Error as error:
@@ -175,12 +187,9 @@ def compact(file: str) -> int:
 def import_(data: str) -> int:
     """Move a standalone node's histories and queues into the cluster that it is joining.
 
-    DATA is the node's data directory, and the node must be stopped. The cluster imports the data when the node next
-    starts. Histories keep their epochs and offsets, so clients continue where they were. If the cluster already has a
-    channel, the imported publications are appended to it.
+    A node does this by itself when it starts as part of a cluster, so this command is optional. DATA is the node's data
+    directory, and the node must be stopped. The cluster imports the data when the node next starts.
     """
-    from relay.node.cluster.slot_stores import slots_directory  # Lazy: it imports the cluster code.
-
     channels, queues = leave(_path(data), str(slots_directory(data)))
     if channels or queues:
         click.echo(f"{channels} histories and {queues} queues wait to be handed over; start the node")

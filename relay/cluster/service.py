@@ -138,7 +138,10 @@ class ClusterService(Service):
         self._on_fatal = on_fatal
         self._on_refused = on_refused
         self._on_started = on_started
-        self._met: set[int] = set()
+        self.features = [FEATURE]
+        """What this node announces in its hello."""
+        self.met: dict[int, tuple[str, ...]] = {}
+        """The features of each permanent node that has completed a handshake with this process."""
         self._port: Any = None
         self._poller: LoopingCall | None = None  # polls for removed nodes
         self._registries = registries
@@ -317,7 +320,7 @@ class ClusterService(Service):
             own or str(self._port_number()),
             identity.founders,
             self._random_bytes(NONCE_BYTES),
-            features=(FEATURE,) if ticket is None else (FEATURE, ticket.feature),
+            features=tuple(self.features) if ticket is None else (*self.features, ticket.feature),
         )
 
     def _secret_for(self, hello: Hello) -> bytes:
@@ -341,14 +344,14 @@ class ClusterService(Service):
             self.dynamic_members.met(hello)
             return  # a member never returns with the same ID
         self.identity.meet(hello.node, hello.incarnation)
-        self._met.add(hello.node)
+        self.met[hello.node] = hello.features
         if self.groups is None and hello.founders and hello.founders != self.founders:
             self.refuse(
                 f"cluster.peers: the cluster was founded by the voters {_listed(hello.founders)}, the file says "
                 f"{_listed(self.founders)}; a node that joins later has voter: false"
             )
             return
-        if self.groups is None and self.running and self._met >= set(self.founders) - {self.identity.node}:
+        if self.groups is None and self.running and self.met.keys() >= set(self.founders) - {self.identity.node}:
             try:
                 self._begin()
             except RelayError as error:

@@ -11,6 +11,7 @@
     keys      ["keys", index]              expire the idempotency keys stored before ``index``
     last      ["last", [[realm, channel, frame, at_ms, expires_ms]…]]      last values; an empty frame deletes
     import    ["import", realm, channel, epoch, retention, last, [[offset, at_ms, expires_ms, frame]…], retained]
+    records   ["records", origin, exclusive, [[position, record]…], end]       imported data; needs feature level 1
     put       ["put", [[realm, queue, frame, at_ms, due_ms, expires_ms, priority, ordering_key, key, digest]…]]
     settle    ["settle", [[realm, queue, number, action, deliveries, due_ms, reason]…]]
     empty     ["empty", realm, queue, dead]         delete all waiting messages, or all dead letters
@@ -32,6 +33,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from relay.interfaces.backup_records import SlotRecord
 from relay.interfaces.records import (
     ACKED,
     PRIORITIES,
@@ -100,6 +102,8 @@ class Import(msgspec.Struct, array_like=True, tag="import"):
 
     Batches come oldest first, and the final one carries the last value. A channel that is new to the cluster keeps its
     epoch and offsets. Otherwise the publications are appended to the existing history.
+
+    Only earlier releases propose this command, but it may still be in a log. ``ImportRecords`` has replaced it.
     """
 
     realm: str
@@ -109,6 +113,40 @@ class Import(msgspec.Struct, array_like=True, tag="import"):
     last: Whole
     rows: list[ImportedPublication]
     retained: ImportedPublication | None = None
+
+
+class ImportEnd(msgspec.Struct, array_like=True):
+    """Ends an import. It applies to names that the imported data does not contain.
+
+    Attributes:
+        queue_floor: New queues number their messages from above this.
+        deletions: Added to the count of deleted channels, which makes the clients of empty channels resynchronize.
+    """
+
+    queue_floor: Whole
+    deletions: Whole = 0
+
+
+class ImportRecords(msgspec.Struct, array_like=True, tag="records"):
+    """Store records from a backup or a formerly standalone node, except those that the group already has.
+
+    Attributes:
+        origin: Identifies the imported data.
+        exclusive: Whether the cluster is waiting for the import, so that offsets and message numbers can be kept.
+        records: Each record with its position in the imported data, in increasing order.
+    """
+
+    origin: Whole
+    exclusive: bool
+    records: list[tuple[Whole, SlotRecord]]
+    end: ImportEnd | None = None
+
+
+class ImportResult(msgspec.Struct):
+    """The result of ``ImportRecords``: the position of the group's last record, and the changes to its queues."""
+
+    position: int
+    changes: list[QueuePut | QueueSettlement | Pause]
 
 
 class PutRow(msgspec.Struct, array_like=True, gc=False):
@@ -220,6 +258,7 @@ Operation = (
     | DropIdleChannels
     | ForgetKeys
     | Import
+    | ImportRecords
     | Puts
     | Settles
     | PurgeQueue

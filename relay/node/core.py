@@ -32,6 +32,7 @@ from relay.core.wamp import meta_api
 from relay.errors import ConfigError
 from relay.hooks import Hooks
 from relay.interfaces import IHistory, IPresence, IQueueStore
+from relay.node.data_layout import is_replicated
 from relay.node.plugins import load_plugins
 from relay.node.process.malloc_trim import HeapTrimmer, trimmer
 from relay.node.service import TICK_S, NodeService, NodeServices
@@ -81,7 +82,7 @@ class CoreService(NodeService):
             start = node.place.start = node.place.start or prefix
         lasting = start if config.store.kind == "memory" else self.node_id
         apart = node.place is not None
-        if config.cluster is not None and not config.cluster.alone:
+        if is_replicated(config):
             lasting, start, apart = "", "", True  # the same on all nodes
         shared, seen = _shared(node)
 
@@ -166,7 +167,7 @@ class CoreService(NodeService):
 
 def _is_member(node: NodeServices) -> bool:
     """Return whether this process runs the Raft groups that replicate the cluster's shards (slots)."""
-    return node.config.cluster is not None and not node.config.cluster.alone and node.owns_data
+    return node.owns_data and is_replicated(node.config)
 
 
 def _memory(node: NodeServices) -> Callable[[], IHistory]:

@@ -11,6 +11,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.interfaces.problems import Problem
+from relay.node.data_layout import check_data_directory
 from relay.node.service import NodeService, NodeServices
 from relay.store.factory import StoreFactory
 from relay.util.monotonic_clock import awake_or_asleep
@@ -27,6 +28,7 @@ class StorageService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         config = node.config
+        check_data_directory(config)
         store = config.store
         if not node.owns_data:
             store = msgspec.structs.replace(store, kind="memory")  # a placeholder: secondary workers do not use it

@@ -77,11 +77,11 @@ class ReplicatedTables:
         """Write a row and wait until a majority has it. Raises ``RelayError``."""
         if self._keys is None:
             raise errors.Unavailable("the cluster has not started yet")
-        await self._keys.execute(Txn((Put(_key(table, name), value),)))
+        await self._keys.execute(Txn((Put(key_of(table, name), value),)))
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""
-        key = _key(table, name)
+        key = key_of(table, name)
         if len(self._pending) >= WANTED_MAX and key not in self._pending:
             raise errors.Full(f"{WANTED_MAX} changes are waiting for a majority of the cluster; try again later")
         self._pending.pop(key, None)
@@ -91,7 +91,7 @@ class ReplicatedTables:
     def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write on behalf of a worker process, and call this process's change callback immediately.
         """
-        key = _key(table, name)
+        key = key_of(table, name)
         before = self._pending.get(key, self._known.get(key))
         self.want(table, name, value)
         self._notify(key, value, before)
@@ -163,5 +163,6 @@ class ReplicatedTables:
             self._clock.callLater(0, changed, value, before)
 
 
-def _key(table: str, name: str) -> str:
+def key_of(table: str, name: str) -> str:
+    """Return the key that stores a row."""
     return f"{PREFIX}{table}.{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"

@@ -18,6 +18,7 @@ The modules:
     queue_leadership             runs the queues of the groups that this node leads
     queue_locator                finds the node that leads a queue
     sessions, orphaned_sessions  persistent sessions and wills; adopts those of a lost node
+    import_plan                  the imports that a new cluster waits for
     idempotency_expiry           expires idempotency keys
     disk_watch                   handles a full disk, and compacts idle groups
 """

@@ -4,7 +4,8 @@ The first node to start writes the slot map to the key ``relay.slots`` in the ke
 
     {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}          256 slots; one group per voter, and at least 3
 
-Once a node has the map, it prepares each group's log, opens its store and adds it to ``MultiRaft``.
+Once a node has the map, it prepares each group's log, opens its store and adds it to ``MultiRaft``. It then
+serves requests, unless the cluster must first finish an import (see ``import_plan``).
 
 A name's slot is ``crc32(realm, 0, name) & 255``. Names map to slots instead of directly to groups, so that a slot can
 be moved. The voters in the map bootstrap the groups, whose membership then follows that of group 1 (see
@@ -13,7 +14,7 @@ be moved. The voters in the map bootstrap the groups, whose membership then foll
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
@@ -26,20 +27,22 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.kv.commands import Compare, Event, Put, Txn
+from relay.cluster.kv.commands import Compare, Event, Pair, Put, Txn
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.startup import prepare
 from relay.cluster.slots.disk_watch import DiskWatch, make_room
 from relay.cluster.slots.idempotency_expiry import IdempotencyExpiry
+from relay.cluster.slots.import_plan import PREFIX as PLAN_PREFIX
+from relay.cluster.slots.import_plan import PlannedImport, put_plan, unfinished
 from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.membership import follow
 from relay.cluster.slots.proposer import OrderedProposer
 from relay.cluster.slots.state_machine import SlotMachine, Told
-from relay.errors import Full, RelayError, Unavailable
+from relay.errors import ConfigError, Full, RelayError, Unavailable
 from relay.interfaces.records import LastValue
-from relay.interfaces.slot_commands import DropIdleChannels
+from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords
 
 if TYPE_CHECKING:
     from relay.cluster.coordination.kv_client import KeyValueClient
@@ -63,6 +66,10 @@ AGAIN_S: Final = 1.0
 ALONE_S: Final = 1.0
 """Requests are rejected after this long without a leader. An election takes less."""
 NOT_YET: Final = "the cluster has not started yet: this node is waiting for the others"
+IMPORTING: Final = "the cluster is still importing its data; try again later"
+
+Importers = Callable[[Sequence[int]], Sequence[int]]
+"""Returns those of the given voters that have data to import. Raises ``Unavailable`` if that is not known yet."""
 
 
 class SlotMap(msgspec.Struct, frozen=True):
@@ -96,6 +103,8 @@ class SlotGroup:
         self.view = view
         self.line = line
         self.caught_up = False
+        self.on_imported: list[Callable[[], object]] = []
+        """Called when an import has added data to a group that was already serving clients."""
         self._machine = machine
         self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
         machine.on_restored.append(line.restored)
@@ -104,10 +113,11 @@ class SlotGroup:
         """Register callbacks for changes to this replica.
 
         ``values`` is called with replicated last values (retained messages) in log order. ``restored`` is called after
-        a snapshot has been restored.
+        a snapshot has been restored or data has been imported.
         """
         self._machine.on_values = values
         self._machine.on_restored.append(restored)
+        self.on_imported.append(restored)
 
     def check(self, realm: str, size: int) -> None:
         """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
@@ -183,7 +193,7 @@ class SlotManager:
         told: Delivers each stored publication to local subscribers.
         new_life: Returns a random ID for a proposer's command sequence.
         refuse: Shuts the node down if the groups cannot start.
-        begun: Called once the groups have started.
+        begun: Called once the groups serve requests.
         wall_s: Returns the Unix time.
     """
 
@@ -219,10 +229,13 @@ class SlotManager:
         self.on_leader: list[Callable[[int], object]] = []
         """Called with a group's number when its leader changes, while entries are being applied."""
         self.on_other: list[Callable[[SlotGroup, AppliedEntry], object]] = []
-        """Called with each applied entry that another node proposed."""
+        """Called with each applied entry that another node or an import proposed."""
         self._by_slot: list[SlotGroup] = []
         self.table: tuple[int, ...] = ()
-        """The group number of each slot, once the groups have started."""
+        """The group number of each slot, once the groups serve requests."""
+        self._map = SlotMap((), ())
+        self._stored_groups: Collection[int] = ()
+        self._opening = False
         self.numbered: dict[int, SlotGroup] = {}
         """The running groups, by number."""
         self._begun = False
@@ -230,36 +243,67 @@ class SlotManager:
         self._groups: MultiRaft | None = None
         self._stores: RaftStores | None = None
         self._keys: KeyValueClient | None = None
-        self._end: Callable[[], None] | None = None
+        self._ends: list[Callable[[], None]] = []
         self._founding: Deferred[None] | None = None
         self._looks: LoopingCall | None = None
 
+    @property
+    def serving(self) -> bool:
+        """Whether the groups accept requests."""
+        return bool(self._by_slot)
+
+    @property
+    def importing(self) -> bool:
+        """Whether the groups are running, but accept no requests until the planned imports have finished."""
+        return bool(self.numbered) and not self._by_slot
+
     def of(self, realm: str, name: str) -> SlotGroup:
-        """Return the group that owns a channel or queue. Raises ``Unavailable`` if the groups are not running."""
+        """Return the group that owns a channel or queue. Raises ``Unavailable`` unless the groups are serving."""
         if not self._by_slot:
-            raise Unavailable("the node is stopping" if self._stopped else NOT_YET)
+            raise Unavailable("the node is stopping" if self._stopped else IMPORTING if self.numbered else NOT_YET)
         return self._by_slot[slot_number(realm, name)]
+
+    def owner(self, realm: str, name: str) -> SlotGroup:
+        """Return the group that owns a name, even during an import. Raises ``Unavailable`` if it is not running."""
+        if not self.importing:
+            return self.of(realm, name)
+        return self.numbered[self._map.groups[slot_number(realm, name)]]
 
     def __iter__(self) -> Iterator[SlotGroup]:
         return iter(self.numbered.values())
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
-    def start(self, groups: MultiRaft, stores: RaftStores, keys: KeyValueClient, log_bytes: Callable[[], int]) -> None:
-        """Start the groups as soon as the slot map is known. ``log_bytes`` returns the size of the shared log."""
+    def start(
+        self,
+        groups: MultiRaft,
+        stores: RaftStores,
+        keys: KeyValueClient,
+        log_bytes: Callable[[], int],
+        importers: Importers = lambda voters: (),
+        stored_groups: Collection[int] = (),
+    ) -> None:
+        """Start the groups as soon as the slot map is known.
+
+        Args:
+            log_bytes: Returns the size of the shared log.
+            stored_groups: The slot groups that this node's log already has. The slot map must agree with them.
+        """
+        self._stored_groups = stored_groups
         self._log_bytes = log_bytes
         self._groups, self._stores, self._keys = groups, stores, keys
-        self._end = keys.listen(KEY, self._changed)
+        # Each prefix needs a listener of its own.
+        self._ends = [keys.listen(each, partial(self._changed)) for each in (KEY, PLAN_PREFIX)]
         self._look()
         if not self._begun:
-            self._founding = Deferred.fromCoroutine(self._found(keys))
+            self._founding = Deferred.fromCoroutine(self._found(keys, importers))
             self._founding.addErrback(self._not_founded)
 
     def stop(self) -> None:
         """Stop proposing commands. Call this before the Raft groups stop."""
         self._stopped = True
-        if self._end is not None:
-            self._end()
+        for end in self._ends:
+            end()
         if self._founding is not None:
             self._founding.cancel()
         if self._looks is not None and self._looks.running:
@@ -269,14 +313,15 @@ class SlotManager:
         self._by_slot, self.numbered = [], {}
         self._begun = True
 
-    async def _found(self, keys: KeyValueClient) -> None:
-        """Write the slot map, unless another node already has."""
+    async def _found(self, keys: KeyValueClient, importers: Importers) -> None:
+        """Write the slot map and the import plan, unless another node already has."""
         while not self._begun:
             voters = keys.group.status().voters
             try:
                 if voters:
                     table = SlotMap(voters, tuple(2 + slot % max(len(voters), GROUPS_MIN) for slot in range(SLOTS)))
-                    new = (Put(KEY, msgspec.json.encode(table)),)
+                    plan = [put_plan(node, PlannedImport(self._new_life())) for node in importers(voters)]
+                    new = (Put(KEY, msgspec.json.encode(table)), *plan)
                     await keys.execute(Txn(new, (Compare(KEY, "create", "=", 0),)))
             except RelayError as error:
                 log.info("the cluster's histories are not available yet: {error}", error=str(error))
@@ -291,15 +336,32 @@ class SlotManager:
         self._clock.callLater(0, self._look)
 
     def _look(self) -> None:
-        """Start the groups if the slot map is known."""
+        """Start the groups if the slot map is known, and serve requests if the planned imports have finished."""
         assert self._keys is not None
         pair = None if self._begun else self._keys.state.keys.get(KEY)
         if pair is not None:
             self._begun = True
             try:
-                self._begin(msgspec.json.decode(pair.value, type=SlotMap))
+                self._begin(_checked_map(pair, self._stored_groups))
             except RelayError as error:
                 self._refuse(str(error))
+        elif self.importing and not self._opening and not unfinished(self._keys):
+            self._opening = True
+            self._serve_after(list(self))
+
+    def _serve_after(self, behind: list[SlotGroup]) -> None:
+        """Serve requests once the groups in ``behind`` have caught up, and so have all the imported data."""
+
+        def caught_up(error: RelayError | None) -> None:
+            if error is not None or self._stopped:
+                self._opening = False  # the next maintenance check tries again
+            else:
+                self._serve_after(behind[1:])
+
+        if behind:
+            behind[0].catch_up(caught_up)
+        else:
+            self._serve()
 
     def _begin(self, table: SlotMap) -> None:
         """Prepare the logs, then add the groups."""
@@ -334,19 +396,31 @@ class SlotManager:
         except RelayError as error:
             self._refuse(str(error))
             return
-        self._by_slot, self.numbered = [slots[number] for number in table.groups], slots
-        self.table = table.groups
-        for number in numbers:
-            self._led(number)  # the leader may already be known
+        self._map, self.numbered = table, slots
         looks = self._looks = LoopingCall(self._look_after, self._groups)
         looks.clock = self._clock
         looks.start(LOOK_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
+        assert self._keys is not None
+        if not unfinished(self._keys):
+            self._serve()
+
+    def _serve(self) -> None:
+        self.table = self._map.groups
+        self._by_slot = [self.numbered[number] for number in self.table]
+        for number in self.numbered:
+            self._led(number)  # the leader may already be known
         self._on_begun()
 
     def _applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
-        if not slot.line.applied(entry) and entry.taken:
+        own = slot.line.applied(entry)
+        operation = entry.command.operation if entry.taken and entry.command is not None else None
+        if operation is not None and (not own or type(operation) is ImportRecords):
             for each in self.on_other:
                 each(slot, entry)
+        if type(operation) is ImportRecords and operation.end is not None and self._by_slot:
+            self._skipped(slot)
+            for imported in slot.on_imported:
+                imported()
 
     def _skipped(self, slot: SlotGroup) -> None:
         for each in self.on_skipped if self._by_slot else ():
@@ -361,6 +435,7 @@ class SlotManager:
         assert self._stores is not None
         self._disk.look(list(self), self._stores.log.disk_full if groups.turn.blocked else None)
         follow(groups, [slot.number for slot in self])
+        self._look()
         for slot in self:
             forgotten = slot.ages.look(self._clock.seconds())
             if forgotten is not None:
@@ -368,11 +443,29 @@ class SlotManager:
         self._looked += 1
         if self._looked % ROOM_LOOKS == 0 and self._log_bytes() > self._options.log_bytes_max:
             make_room(self, self._stores.log.holding_oldest(), self._log_bytes())
-        if self._options.idle_s and self._looked % IDLE_LOOKS == 0:
+        if self._options.idle_s and self.serving and self._looked % IDLE_LOOKS == 0:
             before_ms = int((self._wall_s() - self._options.idle_s) * 1000)
             for slot in self:
                 if slot.group.leading:
                     slot.view.idle(before_ms, partial(_forget, slot))
+
+
+def _checked_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
+    """Decode the slot map, and raise ``ConfigError`` if it is not the one under which this node stored its data.
+
+    Earlier releases let clients overwrite the key. A node that is still joining may lack some of the groups.
+    """
+    try:
+        table = msgspec.json.decode(pair.value, type=SlotMap)
+    except msgspec.DecodeError:
+        table = SlotMap((), ())
+    stored, mapped = set(stored_groups), set(table.groups)
+    if len(table.groups) != SLOTS or stored - mapped or (stored and stored != mapped and pair.version > 1):
+        raise ConfigError(
+            f"the key {KEY} was overwritten and no longer matches this node's Raft groups, so histories and queues "
+            "would appear empty; stop all nodes and run `relay cluster recover` on one of them"
+        )
+    return table
 
 
 def _forget(slot: SlotGroup, rows: list[tuple[str, str, int]]) -> None:

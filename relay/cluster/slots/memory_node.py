@@ -33,7 +33,7 @@ class SlotLeaders:
 
     def group(self, realm: str, name: str) -> int:
         """Return the group of a channel or queue, or 0 if the groups have not started."""
-        return self._slots.of(realm, name).number if self._slots.numbered else 0
+        return self._slots.of(realm, name).number if self._slots.serving else 0
 
     def leader(self, group: int) -> tuple[int, int]:
         """Return the leader's node ID, or 0 if it is unknown, and the term."""

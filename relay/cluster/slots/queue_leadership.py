@@ -16,7 +16,7 @@ from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import RelayError
 from relay.interfaces.records import QueuePut, QueueSettlement, QueueState
-from relay.interfaces.slot_commands import Pause, Puts, Settles
+from relay.interfaces.slot_commands import ImportRecords, Pause, Puts, Settles
 
 log = Logger(namespace="relay.cluster.slots.leading")
 
@@ -61,7 +61,7 @@ class LedQueues:
     def _changed(self, number: int) -> None:
         """Handle a change of a group's leader."""
         slot = next((each for each in self._slots if each.number == number), None)
-        if slot is None:
+        if slot is None or not self._slots.serving:
             return
         if slot.group.leading and number not in self.open | self._opening:
             self._opening.add(number)
@@ -95,7 +95,7 @@ class LedQueues:
         slot.catch_up(caught_up)
 
     def _other(self, slot: SlotGroup, entry: AppliedEntry) -> None:
-        """Handle an applied entry that another node proposed."""
+        """Handle an applied entry that another node or an import proposed."""
         if slot.number not in self.open or entry.command is None:
             return
         operation = entry.command.operation
@@ -103,6 +103,9 @@ class LedQueues:
             self.happened(operation)
         elif type(operation) in (Puts, Settles):
             for each in entry.batch:
+                self.happened(each)
+        elif type(operation) is ImportRecords:
+            for each in entry.result.changes:
                 self.happened(each)
 
     def happened(self, what: QueuePut | QueueSettlement | Pause) -> None:

@@ -25,6 +25,7 @@ from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRegistry, IStateMachine
 from relay.node.checks.cluster import ANY_PORT
+from relay.node.data_layout import CLUSTER_DIRECTORY
 from relay.store.filesystem import OsFileSystem
 from relay.store.snapshots import SnapshotStore
 from relay.store.wal.log import EXIT_STATUS_FATAL, WriteAheadLog
@@ -34,7 +35,6 @@ from relay.store.wal.writer import GroupWrite, LogOptions
 
 log = Logger(namespace="relay.node.cluster")
 
-DIRECTORY: Final = "cluster"
 MEMBER_DIRECTORY: Final = "member"
 """The subdirectory that a non-voting member uses as its data directory. It is emptied at each start."""
 LOG_DIRECTORY: Final = "log"
@@ -77,7 +77,7 @@ def make_cluster(
     registries: Sequence[IRegistry] = (),
 ) -> ClusterService:
     """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails."""
-    directory = data / DIRECTORY
+    directory = data / CLUSTER_DIRECTORY
     identity = load_identity(directory, config.name, config.node, secrets.token_bytes)
     kept = open_storage(config, directory, identity.incarnation, reactor)
     return ClusterService(

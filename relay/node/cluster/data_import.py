@@ -1,105 +1,276 @@
-"""Imports a formerly standalone node's histories and queues into the cluster (``relay store import``)."""
+"""Imports staged data into the cluster: a formerly standalone node's histories and queues, or a backup.
+
+A *planned* import is one that the node announced when the cluster was founded (``relay.cluster.slots.import_plan``).
+The cluster waits for it, and the data keeps its order and offsets. A node that joins a running cluster appends its data
+to the cluster's instead, while clients are being served. A backup is never merged in this way.
+
+Each Raft group records which records it has (``relay.store.sqlite.replica.imports``), so every write can be retried,
+and an import that was interrupted continues at the next start.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sqlite3
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final
+from hashlib import blake2b
+from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import CancelledError, Deferred
+from msgspec import structs
+from twisted.internet.defer import CancelledError, Deferred, FirstError, gatherResults
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.slots.manager import SlotManager
-from relay.cluster.slots.queues import SlotQueues
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.procedures import told
+from relay.cluster.feature_level import LEVEL_1, FeatureLevel
+from relay.cluster.kv.commands import Compare, Put, Txn
+from relay.cluster.kv.internal_keys import describes_cluster
+from relay.cluster.slots.batching import PIECE_BYTES, cut
+from relay.cluster.slots.import_plan import PlannedImport, planned, put_plan, unfinished
+from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import RelayError
-from relay.interfaces.records import QueuePut, QueueSettlement
-from relay.interfaces.slot_commands import Import, Pause
-from relay.store.sqlite.tools.export import messages_of, parts, paused_in, taken
+from relay.interfaces.backup_records import (
+    ROW_BYTES,
+    HistoryRecord,
+    KeyRecord,
+    Origin,
+    QueueRecord,
+    Record,
+    SessionRecord,
+    SlotRecord,
+)
+from relay.interfaces.problems import Problem
+from relay.interfaces.slot_commands import ImportEnd, ImportRecords, encode
+from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
+from relay.store.sqlite.row_cache import EPOCH_BYTES
+from relay.store.sqlite.tools.export import StagedData
 
 log = Logger(namespace="relay.node.joining")
 
-Done = Callable[[RelayError | None], None]
-
 RETRY_S: Final = 1.0
-"""The delay before retrying a write after a temporary error."""
+"""The delay before retrying a write."""
+POLL_S: Final = 0.1
+"""The interval between checks of whether the import can start."""
+BATCH_BYTES: Final = 1_048_576
+"""How much is read, and then stored, at a time."""
+PROGRESS_S: Final = 1.0
+"""The shortest interval between progress reports to the other nodes."""
+
+T = TypeVar("T")
+Sized = tuple[tuple[int, Record], int]
+"""A record with its position, and its encoded size."""
 
 
 class DataImport:
-    """Writes the data staged by ``relay store import`` to the cluster.
+    """Writes the data that is staged on this node to the cluster, and reports on every import that the cluster awaits.
 
     Args:
-        directory: The directory that holds the staged copy, if there is one.
+        in_thread: Runs a blocking function in another thread.
+        command_bytes_max: ``cluster.proposal_bytes_max``.
     """
 
-    def __init__(self, directory: str, clock: Any) -> None:
-        self._directory = directory
+    def __init__(
+        self,
+        staged: StagedData | None,
+        slots: SlotManager,
+        clock: IReactorTime,
+        in_thread: Callable[..., Awaitable[Any]],
+        command_bytes_max: int,
+    ) -> None:
+        self.staged = staged
+        self._slots = slots
         self._clock = clock
-        self.happened: Callable[[QueuePut | QueueSettlement | Pause], object] = _nothing
-        """Called with each imported queue change, because this node may be the queue's leader."""
+        self._in_thread = in_thread
+        self._piece_bytes = min(PIECE_BYTES, command_bytes_max // 2)
+        self._keys: KeyValueClient | None = None
         self._task: Deferred[None] | None = None
+        self._stopped = False
+        self._percent = 0
+        self._obstacle = ""
 
-    def begin(self, slots: SlotManager, queues: SlotQueues) -> None:
-        """Start the import. Call this once the cluster accepts writes."""
-        self._task = Deferred.fromCoroutine(self._hand_over(slots, queues))
-        self._task.addErrback(_not_done)
+    def start(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord] = ()) -> None:
+        """Start the import. ``own_keys`` are written first, unless the cluster has them, even if nothing is staged."""
+        self._keys = keys
+        self._task = Deferred.fromCoroutine(self._run(keys, level, own_keys))
+        self._task.addErrback(self._failed)
 
     def stop(self) -> None:
-        """Cancel the import. It resumes at the next start."""
+        """Cancel the import. It continues at the next start."""
+        self._stopped = True
         if self._task is not None:
             self._task.cancel()
 
-    async def _hand_over(self, slots: SlotManager, queues: SlotQueues) -> None:
-        count = 0
-        for part in parts(self._directory):
-            count += 1
-            await self._until_done(partial(_import, slots, part))
-        for realm, queue in paused_in(self._directory):
-            await self._until_done(partial(queues.pause, realm, queue, True))
-            self.happened(Pause(realm, queue, True))
-        for put, buried in messages_of(self._directory):
-            count += 1
-            await self._until_done(partial(_store, queues.put, put))
-            self.happened(put)
-            if buried is not None:
-                buried.number = put.number
-                await self._until_done(partial(_store, queues.settle, buried))
-                self.happened(buried)
-        taken(self._directory)
-        if count:
-            log.info("imported this node's data into the cluster: {count} history batches and messages", count=count)
+    def problems(self) -> Iterator[Problem]:
+        """Yield the import that the cluster is waiting for, or else this node's own unfinished import."""
+        obstacle = f"; {self._obstacle}" if self._obstacle else ""
+        if self._keys is not None and self._slots.importing:
+            node, state = next(iter(unfinished(self._keys).items()), (0, None))
+            progress = "the import is finishing" if state is None else f"node {node} has imported {state.percent}%"
+            message = f"histories and queues are unavailable until the cluster has imported its data: {progress}"
+            yield Problem("import", message + obstacle, unready=True)
+        elif self.staged is not None:
+            message = f"{self._percent}% of {self.staged.path} has been imported into the cluster"
+            yield Problem("import", message + obstacle, unready=not self._slots.serving)
 
-    async def _until_done(self, ask: Callable[[Done], object]) -> None:
-        """Retry a write until it succeeds or fails permanently."""
+    async def _run(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord]) -> None:
+        if own_keys:
+            await self._put_missing(keys, own_keys)
+        node, slots, staged = keys.group.node, self._slots, self.staged
+        await self._until(lambda: slots.numbered)
+        if staged is None and node not in unfinished(keys):
+            return
+        await self._retry(keys.barrier)  # after a restart, the local state may not show how far the import got
+        plan = planned(keys).get(node)
+        origin: Origin | None = None if staged is None else await self._in_thread(staged.origin)
+        if plan is not None and not plan.finished:
+            await self._until(lambda: next(iter(unfinished(keys)), node) == node)
+            if staged is None or origin is None:
+                log.warn("the data that this node was to import has been removed; the cluster starts without the rest")
+            else:
+                plan = structs.replace(plan, origin=origin.id)
+                await self._import(keys, level, staged, origin, plan)
+            await self._report(keys, structs.replace(plan, percent=100, finished=True))
+        elif staged is not None and origin is not None and (plan is None or plan.origin != origin.id):
+            if staged.is_backup:
+                self._obstacle = "a backup can only be restored into a new cluster; delete it and restart the node"
+                return
+            await self._until(lambda: slots.serving)
+            await self._import(keys, level, staged, origin, None)
+        if staged is not None:
+            staged.remove()
+            self.staged = None
+            log.info("imported this node's data into the cluster")
+
+    async def _import(
+        self, keys: KeyValueClient, level: FeatureLevel, staged: StagedData, origin: Origin, plan: PlannedImport | None
+    ) -> None:
+        """Store all records. ``plan`` is None if the cluster is already serving clients."""
+        self._obstacle = "waiting until every node is running and has been upgraded"
+        await self._until(lambda: level.allows(LEVEL_1))
+        self._obstacle = ""
+        log.info("importing {path} into the cluster", path=staged.path)
+        command = ImportRecords(origin.id, plan is not None, [])
+        stored = {slot.number: await self._send(slot, command) for slot in self._slots}
+        records, end = staged.records(), ImportEnd(origin.queue_floor)
+        if staged.is_backup and plan is not None:
+            records = _renewed(records, plan.nonce)
+            end = ImportEnd(origin.queue_floor + NUMBERS_SKIPPED, 1 + plan.nonce % (1 << 32))
+        numbered = enumerate(records, 1)
+        done, reported_s = 0, self._clock.seconds()
+        while batch := await self._in_thread(_next_batch, numbered):
+            await self._store(keys, command, batch, stored)
+            done += sum(size for _, size in batch)
+            self._percent = min(99, 100 * done // max(1, origin.size))
+            if plan is not None and self._clock.seconds() - reported_s >= PROGRESS_S:
+                reported_s = self._clock.seconds()
+                await self._report(keys, structs.replace(plan, percent=self._percent))
+        for slot in list(self._slots):
+            await self._send(slot, structs.replace(command, end=end))
+
+    async def _report(self, keys: KeyValueClient, plan: PlannedImport) -> None:
+        await self._retry(lambda: keys.execute(Txn((put_plan(keys.group.node, plan),))))
+
+    async def _store(
+        self, keys: KeyValueClient, command: ImportRecords, batch: list[Sized], stored: dict[int, int]
+    ) -> None:
+        """Store a batch, skipping what the groups had before this run according to ``stored``."""
+        by_slot: dict[SlotGroup, list[tuple[tuple[int, SlotRecord], int]]] = {}
+        pairs = []
+        for (position, record), size in batch:
+            if isinstance(record, KeyRecord):
+                pairs.append(record)
+                continue
+            slot = self._slots.owner(*_routing_key(record))
+            if position > stored[slot.number]:
+                by_slot.setdefault(slot, []).append(((position, record), size))
+
+        async def send(slot: SlotGroup) -> None:
+            # One at a time, because a group would skip a piece that a later one had overtaken.
+            for piece in cut(by_slot[slot], self._piece_bytes):
+                await self._send(slot, structs.replace(command, records=piece))
+
+        if pairs:
+            await self._put_missing(keys, pairs)
+        await gatherResults([Deferred.fromCoroutine(send(slot)) for slot in by_slot], consumeErrors=True)
+
+    async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
+        """Store a command, and return the position of the last record that the group has."""
+        entry = await self._retry(lambda: told(lambda done: slot.line.send(command, done)))
+        return int(entry.result.position)
+
+    async def _put_missing(self, keys: KeyValueClient, records: Iterable[KeyRecord]) -> None:
+        """Create the keys that do not exist."""
+
+        async def put(piece: list[KeyRecord]) -> None:
+            while missing := [each for each in piece if keys.state.keys.get(each.key) is None]:
+                missing = missing[: max(1, keys.state.limits.txn_operations_max // 2)]
+                absent = tuple(Compare(each.key, "create", "=", 0) for each in missing)
+                await keys.execute(Txn(tuple(Put(each.key, each.value) for each in missing), absent))
+
+        sized = [(each, 2 * len(encode(each))) for each in records if not describes_cluster(each.key)]
+        await self._retry(keys.barrier)
+        for piece in cut(sized, self._piece_bytes):
+            await self._retry(partial(put, piece))
+
+    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat ``attempt`` until it succeeds. Nothing is skipped: a limit holds the import up until it is raised."""
         while True:
-            asked: Deferred[RelayError | None] = Deferred()
             try:
-                ask(asked.callback)
-                error = await asked
-            except RelayError as refused:
-                error = refused
-            if error is None:
-                return
-            log.info("importing this node's data into the cluster failed: {error}", error=str(error))
-            if not error.temporary:
-                return
-            await deferLater(self._clock, RETRY_S)
+                result = await attempt()
+            except RelayError as error:
+                obstacle = f"retrying after an error: {error}"
+                if obstacle != self._obstacle:
+                    log.info("importing this node's data into the cluster: {obstacle}", obstacle=obstacle)
+                self._obstacle = obstacle
+                await deferLater(self._clock, RETRY_S)
+            else:
+                self._obstacle = ""
+                return result
+
+    async def _until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            await deferLater(self._clock, POLL_S)
+
+    def _failed(self, failure: Failure) -> None:
+        if isinstance(failure.value, FirstError):
+            failure = failure.value.subFailure
+        if self._stopped and failure.check(CancelledError, RelayError):
+            return
+        self._obstacle = f"the import has failed: {failure.getErrorMessage()}"
+        if failure.check(RelayError, OSError, sqlite3.Error):
+            log.error("{obstacle}", obstacle=self._obstacle)
+        else:
+            log.failure("importing this node's data into the cluster failed", failure=failure)
 
 
-def _import(slots: SlotManager, part: Import, done: Done) -> None:
-    slots.of(part.realm, part.channel).line.send(part, lambda entry, error: done(error))
+def _next_batch(records: Iterator[tuple[int, Record]]) -> list[Sized]:
+    batch = []
+    total = 0
+    for each in records:
+        size = len(encode(each))
+        batch.append((each, size))
+        total += size + ROW_BYTES
+        if total >= BATCH_BYTES:
+            break
+    return batch
 
 
-def _store(store: Callable[..., object], record: QueuePut | QueueSettlement, done: Done) -> None:
-    record.error = None
-    store([record], lambda batch: done(record.error))
+def _routing_key(record: SlotRecord) -> tuple[str, str]:
+    """Return the realm and the name that determine a record's slot."""
+    if isinstance(record, SessionRecord):
+        _, realm, user, device = record.owner
+        return realm, f"{user}\0{device}"
+    return record.realm, record.name
 
 
-def _nothing(what: object) -> None:
-    """Ignore a queue change. This is the default until queues are shared."""
-
-
-def _not_done(failure: Failure) -> None:
-    if not failure.check(CancelledError):
-        log.failure("importing this node's data into the cluster failed", failure=failure)
+def _renewed(records: Iterable[Record], nonce: int) -> Iterator[Record]:
+    """Give histories new epochs and skip queue numbers, because clients may have seen more than the backup has."""
+    for record in records:
+        if isinstance(record, HistoryRecord):
+            record.epoch = blake2b(f"{nonce}.{record.epoch}".encode(), digest_size=EPOCH_BYTES).hexdigest()
+        elif isinstance(record, QueueRecord):
+            record.last += 0 if record.rows else NUMBERS_SKIPPED  # only the final record has no rows
+        yield record

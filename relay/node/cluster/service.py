@@ -28,6 +28,7 @@ from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.cluster.routing.remote_history import READ_BYTES_MAX
 from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
+from relay.cluster.slots import import_plan
 from relay.config import Config
 from relay.config.cluster import MEMBERS
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
@@ -39,7 +40,9 @@ from relay.interfaces import IHistory, IQueueStore, IRaftGroup
 from relay.interfaces.problems import Problem
 from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX, AppConfig
-from relay.node.cluster.builder import log_bytes, make_cluster, new_member
+from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
+from relay.node.cluster.backup import BackupProcedures
+from relay.node.cluster.builder import make_cluster, new_member
 from relay.node.cluster.discovery import registries
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.health import ClusterHealth
@@ -48,6 +51,7 @@ from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.slot_stores import SlotStores
 from relay.node.cluster.status import cluster_seen
 from relay.node.core import CoreService
+from relay.node.data_layout import is_replicated
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 
@@ -78,11 +82,15 @@ class ClusterNodeService(NodeService):
         self._core = core
         self._reactor = reactor
         self._joined_s: float | None = None
-        shared = self.shared = ReplicatedTables(
-            reactor, SharedTableSync(hub, core.sessions, node[AuthService].revocations).tables
-        )
+        self._config = config
+        self._tables = SharedTableSync(hub, core.sessions, node[AuthService].revocations)
+        shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
         api = self._api = CoordinationService(section, hub, shared)
-        self._config_guard = hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, section.api == "local", NOT_YET)
+        self._guards = {
+            each: SystemProcedureGuard(each, section.api == "local", NOT_YET) for each in (PREFIX, BACKUP_PREFIX)
+        }
+        hub.guards |= self._guards
+        self._backups: BackupProcedures | None = None
         messages = message_options(config)
         self._service = make_cluster(
             section, data, reactor, api.machines, self._begun, messages, registries(node, section)
@@ -91,10 +99,12 @@ class ClusterNodeService(NodeService):
         self._negotiating: LoopingCall | None = None
         self.stores: SlotStores | None = None
         self._sessions: ReplicatedSessions | None = None
-        if not section.alone:
+        if is_replicated(config):
             self.stores = SlotStores(
                 config, reactor, hub.wall, core.router.histories.told, self._service.refuse, str(data)
             )
+            if self.stores.imports.staged is not None:
+                self._service.features.append(import_plan.FEATURE)
             self.stores.slots.on_skipped.append(core.router.histories.skipped)
             values = core.router.last_values
             learnt, own = ReplicatedLastValues(hub, values), node[StorageService].last_values
@@ -170,16 +180,27 @@ class ClusterNodeService(NodeService):
         assert self._api.keys is not None
         aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
         self._core.application.add(AppConfig(self._api.keys, aside), own=True)
+        self._backups = BackupProcedures(
+            self._config, self._api.keys, list, self._store_paths, aside, self._core.hub.wall
+        )
+        self._core.application.add(self._backups, own=True)
         self._core.hub.provide(self._core.application.providers())
-        self._config_guard.closed = ""
+        for guard in self._guards.values():
+            guard.closed = ""
         if self.stores is not None:
             negotiation = LevelNegotiation(self.level, self._api.keys, self._service.announced_levels)
             self._negotiating = LoopingCall(negotiation.poll)
             self._negotiating.clock = self._reactor
             polling = self._negotiating.start(LEVEL_POLL_S)
             polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
-            kept = self._service.kept
-            self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
+            self.stores.start_groups(self._service, groups, self._api.keys, ())
+
+    async def _store_paths(self, stale: bool) -> list[str]:
+        """Return the SQLite files that hold the cluster's histories, queues, last values and sessions."""
+        if self.stores is not None:
+            return await self.stores.replica_paths(stale)
+        store = self._config.store
+        return [] if store.kind == "memory" else [str(Path(self._config.data) / store.file)]
 
     def tick(self, now_s: float) -> None:
         """Check this node's standing in the cluster."""
@@ -273,9 +294,12 @@ class ClusterNodeService(NodeService):
         self.exchange.stop()
         self.processes.stop()
         self._routes.stop()
+        if self._backups is not None:
+            self._backups.stop()
         stores = self.stores
         if stores is None:
             return self._service.stopService()
+        stores.imports.stop()
         stores.slots.stop()
         return self._service.stopService().addCallback(lambda _: stores.stop())
 

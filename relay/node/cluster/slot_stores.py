@@ -10,17 +10,23 @@ import os.path
 import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import LoopingCall
+from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.service import GROUP
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.cluster.multiraft.startup import MARKER
 from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.service import ClusterService
+from relay.cluster.slots import import_plan
 from relay.cluster.slots.history import SlotHistory
 from relay.cluster.slots.last_values import SlotLastValues
-from relay.cluster.slots.manager import SlotManager, SlotOptions
+from relay.cluster.slots.manager import IMPORTING, NOT_YET, SlotGroup, SlotManager, SlotOptions
 from relay.cluster.slots.memory_leader import TransferableStore
 from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter
@@ -35,21 +41,22 @@ from relay.core.queues.cluster.failover import QueueFailover
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
 from relay.core.sessions.replication import ReplicatedSessions
-from relay.errors import ConfigError, RelayError
+from relay.errors import RelayError, Unavailable
 from relay.interfaces import IHistory
+from relay.interfaces.backup_records import KeyRecord
 from relay.interfaces.problems import Problem
-from relay.interfaces.records import LastValue, Publication, QueuePut, QueueSettlement
-from relay.interfaces.slot_commands import Pause
+from relay.interfaces.records import LastValue, Publication
 from relay.interfaces.storage import ISessionStore
-from relay.node.cluster.builder import DIRECTORY
+from relay.node.cluster.builder import log_bytes
 from relay.node.cluster.data_import import DataImport
 from relay.node.core import CoreService
+from relay.node.data_layout import slots_directory
 from relay.node.storage import disk_problem
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.replica.store import SqliteReplica
-from relay.store.sqlite.tools.export import held_by
+from relay.store.sqlite.tools.export import StagedData, leave
+from relay.store.wal.log import WriteAheadLog
 
-SLOTS_DIRECTORY: Final = "slots"
 LIFE_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
 """How long a migrating session waits for histories to catch up before it starts afresh."""
@@ -68,7 +75,7 @@ class SlotStores:
         data: The directory that contains the cluster's directory.
 
     Raises:
-        ConfigError: If the node has standalone histories or queues that have not been imported.
+        ConfigError: If the node has standalone histories or queues that cannot be staged for import.
     """
 
     def __init__(
@@ -82,13 +89,10 @@ class SlotStores:
     ) -> None:
         section = config.cluster
         assert section is not None
-        own = os.path.join(config.data, config.store.file)
-        channels, queues = held_by(own)
+        staging = str(slots_directory(config.data))
+        channels, queues = leave(os.path.join(config.data, config.store.file), staging)
         if channels or queues:
-            raise ConfigError(
-                f"{own} holds histories ({channels}) and queues ({queues}) that only this node has; a cluster shares "
-                f"them. Run `relay store import {config.data}` to hand them over, then start the node again"
-            )
+            log.info("{channels} histories and {queues} queues will be imported", channels=channels, queues=queues)
         self._reactor = reactor
         self._directory = str(slots_directory(data))
         self._options = config.store
@@ -98,7 +102,6 @@ class SlotStores:
         self._now_ms = lambda: int(now_s() * 1000)
         self._past = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
         self._views: list[SqliteReplica] = []
-        self._joining = DataImport(str(slots_directory(config.data)), reactor)
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
         self._command_bytes_max = section.proposal_bytes_max
@@ -114,6 +117,8 @@ class SlotStores:
             ),
             refuse, self._begun, now_s,
         )  # fmt: skip
+        in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
+        self.imports = DataImport(StagedData.find(staging), self.slots, reactor, in_thread, section.proposal_bytes_max)
         self.history = SlotHistory(self.slots, section.proposal_bytes_max)
         self.queues = SlotQueues(self.slots, section.proposal_bytes_max)
         self.last_values = SlotLastValues(self.slots, section.proposal_bytes_max)
@@ -131,13 +136,7 @@ class SlotStores:
         clients = QueueProxy(hub, nodes, queues.hosted, core.router.behind, core.prefix)
         host = QueueLeader(hub, nodes, queues)
         nodes.use(host, clients, hub.wheel)
-        leading = nodes.leading = LedQueues(self.slots, QueueFailover(queues, clients, host), self._reactor)
-
-        def happened(what: QueuePut | QueueSettlement | Pause) -> None:
-            if nodes.leads(what.realm, what.queue):
-                leading.happened(what)
-
-        self._joining.happened = happened
+        nodes.leading = LedQueues(self.slots, QueueFailover(queues, clients, host), self._reactor)
         queues.join(clients)
 
     def share_sessions(
@@ -227,6 +226,7 @@ class SlotStores:
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problems of the replicated stores."""
+        yield from self.imports.problems()
         if full := next((each.line.refusal for each in self.slots if each.line.refusal), ""):
             yield disk_problem(full)
 
@@ -236,11 +236,33 @@ class SlotStores:
             lambda failure: log.failure("trimming the cluster's histories has failed", failure)
         )
 
+    def start_groups(
+        self, service: ClusterService, groups: MultiRaft, keys: KeyValueClient, own_keys: Sequence[KeyRecord]
+    ) -> None:
+        """Start the slot groups and the import, once the key-value store runs. See ``DataImport.start``."""
+        kept = service.kept
+        assert isinstance(kept.stores.log, WriteAheadLog)
+        stored = [number for number in kept.stores.log.table.numbers() if GROUP < number < MARKER]
+
+        def importers(voters: Sequence[int]) -> list[int]:
+            return import_plan.importers({**service.met, groups.node: service.features}, voters)
+
+        self.slots.start(groups, kept.stores, keys, lambda: log_bytes(kept), importers, stored)
+        self.imports.start(keys, service.level, own_keys)
+
+    async def replica_paths(self, stale: bool) -> list[str]:
+        """Return the files of the replicas, once they have every acknowledged write or, if ``stale``, immediately."""
+        if not self.slots.serving:
+            raise Unavailable(IMPORTING if self.slots.importing else NOT_YET)
+        for slot in () if stale else list(self.slots):
+            if (error := await _caught_up(slot)) is not None:
+                raise Unavailable(f"this node cannot catch up with the others ({error}); use another one, or --stale")
+        return [self._path(slot.number) for slot in self.slots]
+
     def stop(self) -> Deferred[Any]:
         """Close the stores. Call this after the Raft groups have stopped."""
         if self._ticker.running:
             self._ticker.stop()
-        self._joining.stop()
         if self._orphans is not None:
             self._orphans.stop()
         return DeferredList([each.stop() for each in self._views])
@@ -251,11 +273,12 @@ class SlotStores:
             self._learnt.reconcile(partial(self.last_values.reread, self._learn))
         if self._orphans is not None:
             self._orphans.start()
-        self._joining.begin(self.slots, self.queues)
+
+    def _path(self, number: int) -> str:
+        return os.path.join(self._directory, f"{number}.db")
 
     def _open(self, number: int) -> SqliteReplica:
-        path = os.path.join(self._directory, f"{number}.db")
-        view = SqliteReplica(path, self._options, self._now_ms, past=self._past)
+        view = SqliteReplica(self._path(number), self._options, self._now_ms, past=self._past)
         view.open()
         self._views.append(view)
         return view
@@ -267,17 +290,18 @@ class SlotStores:
             self._memory.leader.sweep()
 
 
+def _caught_up(slot: SlotGroup) -> Deferred[RelayError | None]:
+    waiting: Deferred[RelayError | None] = Deferred()
+    slot.catch_up(waiting.callback)
+    return waiting
+
+
 def _keys_s(config: Config) -> float:
     """Return how long to keep idempotency keys: the longest time that any setting requires."""
     return max([
         config.history.idempotency_window_s, KEYS_S_MIN, *(each.idempotency_s for each in config.queues),
         *(each.missed_s + KEYS_S_MIN for each in config.schedules),
     ])  # fmt: skip
-
-
-def slots_directory(data: str) -> Path:
-    """Return the directory of the cluster's SQLite replicas."""
-    return Path(data) / DIRECTORY / SLOTS_DIRECTORY
 
 
 def _nothing() -> None:

@@ -1,4 +1,4 @@
-"""Forwards ``$raft.…`` and ``$config.…`` calls from secondary workers to worker 0.
+"""Forwards ``$raft.…``, ``$config.…`` and ``$backup.…`` calls from secondary workers to worker 0.
 
 Access is checked in the worker to which the client is connected.
 """
@@ -25,6 +25,8 @@ from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
 from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
 from relay.node.cluster.app_config import AppConfig
+from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
+from relay.node.cluster.backup import BackupProcedures
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -35,7 +37,7 @@ ReplyBody = tuple[bytes, int]
 
 @implementer(ILocalProvider)
 class ProcedureProxy:
-    """Registers the ``$raft.…`` and ``$config.…`` procedures in a secondary worker, and forwards calls to worker 0.
+    """Registers the cluster's procedures in a secondary worker, and forwards calls to worker 0.
 
     If ``local`` is true, clients on this host may call them.
     """
@@ -44,8 +46,8 @@ class ProcedureProxy:
         self._work = work
         self._open: dict[int, IResponder] = {}
         self._count = 0
-        hub.guards |= {each: SystemProcedureGuard(each, local) for each in (PREFIX, CONFIG_PREFIX)}
-        for kind in (KeyValueProcedures, ClusterProcedures, AppConfig):
+        hub.guards |= {each: SystemProcedureGuard(each, local) for each in (PREFIX, CONFIG_PREFIX, BACKUP_PREFIX)}
+        for kind in (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures):
             found = routes_of(object.__new__(kind), "", True)  # for the names only
             hub.provide({name: self for each in found for name in each.names})
         work.register("raft goes on", tuple[int, ReplyBody], self._more)

@@ -29,6 +29,7 @@ from relay.errors import RelayError, Unavailable
 from relay.interfaces import IHistory, IQueueRouting, ISharedHistory
 from relay.interfaces.records import LastValue
 from relay.node.core import CoreService
+from relay.node.data_layout import is_replicated
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.node.workers.links import WorkerLinkService
@@ -87,7 +88,7 @@ class SharedStateService(NodeService):
         self._learnt = ReplicatedLastValues(core.hub, core.router.last_values)
         self._telling = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.told)
         section = node.config.cluster
-        self._shares = section is not None and not section.alone
+        self._shares = is_replicated(node.config)
         """Whether histories and queues are replicated across a cluster."""
         self._look: Callable[[], object] = _nothing
         self._begun: Callable[[], object] = _nothing

@@ -343,11 +343,15 @@ class RowCache:
         realm.queues_by_number.pop(queue.number, None)
         self.queues -= 1
         self._created[1] -= 1
-        self._floor = max(self._floor, queue.last)  # not undone by a rollback, which is harmless
+        self.raise_floor(queue.last)
         execute = self._connection.execute
-        execute("REPLACE INTO counters VALUES ('floor', ?)", (self._floor,))
         execute("DELETE FROM queue_names WHERE realm = ? AND name = ?", (realm.number, name))
         execute("DELETE FROM queues WHERE realm = ? AND queue = ?", (realm.number, queue.number))
+
+    def raise_floor(self, number: int) -> None:
+        """Make the queues that are created from now on number their messages from above ``number``."""
+        self._floor = max(self._floor, number)  # not undone by a rollback, which is harmless
+        self._connection.execute("REPLACE INTO counters VALUES ('floor', ?)", (self._floor,))
 
     def _next_number(self) -> int:
         """Allocate a never-used number for a realm, channel or queue."""

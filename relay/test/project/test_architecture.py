@@ -26,6 +26,7 @@ LAYERS = {
     "relay.cluster.raft": 1,
     "relay.cluster.kv": 1,
     "relay.nat.ice": 1,
+    "relay.interfaces.backup_records": 1,
     "relay.interfaces.records": 1,
     "relay.interfaces.slot_commands": 1,
     "relay.interfaces": 2,

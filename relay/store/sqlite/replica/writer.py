@@ -32,6 +32,7 @@ from relay.interfaces.slot_commands import (
     ForgetKeys,
     Import,
     ImportedPublication,
+    ImportRecords,
     Pause,
     PurgeChannel,
     PurgeQueue,
@@ -51,6 +52,7 @@ from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.last_values import write as write_values
 from relay.store.sqlite.ops import Op
 from relay.store.sqlite.replica import sessions
+from relay.store.sqlite.replica.imports import apply_import
 from relay.store.sqlite.writer import SqliteWriter
 
 DISK_FULL_RETRY_S: Final = 0.25
@@ -258,6 +260,8 @@ class ReplicaWriter(SqliteWriter):
             write_values(self, values_of(operation))
         elif type(operation) is Import:
             self._import(operation)
+        elif type(operation) is ImportRecords:
+            op.result = apply_import(self, operation)
         elif type(operation) is UpdateSessions:
             op.result = sessions.change(self, operation)
         elif type(operation) is AdoptSessions:

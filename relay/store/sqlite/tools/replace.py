@@ -38,7 +38,7 @@ def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
     if os.path.exists(path):
         with contextlib.suppress(sqlite3.Error):  # uncheckpointed data stays in the WAL, which is moved too
             _settle(path)
-        kept_as = _free_name(path + kept_suffix)
+        kept_as = free_name(path + kept_suffix)
         try:
             os.link(path, kept_as)
         except OSError:  # the file system does not support hard links
@@ -66,7 +66,8 @@ def _settle(path: str) -> None:
         connection.close()
 
 
-def _free_name(path: str) -> str:
+def free_name(path: str) -> str:
+    """Return ``path``, with a number appended if that name is taken."""
     number = 1
     found = path
     while os.path.exists(found):

@@ -10,10 +10,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.client.api import Client
 from relay.client.events import Event
@@ -126,7 +124,6 @@ class Nodes(SynchronousTestCase):
         store.run_once()
         store.stop()
         self.before = append.offset, append.epoch
-        self.assertEqual(CliRunner().invoke(cli, ["store", "import", data]).exit_code, 0)
 
     async def scenario(self, nodes: ClusterProcesses) -> None:
         """In turn."""

@@ -86,7 +86,8 @@ class SlotNode:
         assert member.groups is not None
         log = member.log
         self.slots.start(
-            member.groups, member.stores, self.keys, lambda: log.counters.segments * log.options.segment_bytes
+            member.groups, member.stores, self.keys, lambda: log.counters.segments * log.options.segment_bytes,
+            lambda voters: cluster.importers,
         )  # fmt: skip
 
     def close(self) -> None:
@@ -100,8 +101,10 @@ class SlotCluster:
 
     def __init__(
         self, directory: str, nodes: int = 3, seed: int = 1, store: Store | None = None,
-        slot_options: SlotOptions = SLOT_OPTIONS, **options: Any,
+        slot_options: SlotOptions = SLOT_OPTIONS, importers: Sequence[int] = (), **options: Any,
     ) -> None:  # fmt: skip
+        self.importers = importers
+        """The founders whose imports the cluster waits for."""
         self.slot_options = slot_options
         self.directory = directory
         self.options = store or Store()

@@ -5,29 +5,28 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cli.main import cli
-from relay.config import Config
-from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.store import Store
-from relay.errors import ConfigError, Conflict
+from relay.errors import Conflict
 from relay.interfaces.records import (
-    DEAD,
     HistoryAppend,
     HistoryQuery,
     HistoryResult,
-    QueuePut,
-    QueueSettlement,
     Retention,
 )
-from relay.interfaces.slot_commands import Command, ForgetKeys, Import, Operation, PurgeChannel, appends_of, encode
-from relay.node.cluster.slot_stores import SlotStores, slots_directory
+from relay.interfaces.slot_commands import (
+    Command,
+    ForgetKeys,
+    Import,
+    ImportedPublication,
+    Operation,
+    PurgeChannel,
+    appends_of,
+    encode,
+)
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.replica.writer import EntryOp
-from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.export import held_by, messages_of, parts, paused_in
 
 NOW_MS = 1_700_000_000_000
 
@@ -189,80 +188,12 @@ class ViewTests(SynchronousTestCase):
         self.assertEqual(other.restore(iter(cut), len(log.entries) + 1, lambda: None), len(log.entries) + 1)
         self.assertEqual(self.page(other).last, 21)
 
-    def test_import_of_several(self):
-        """What several nodes kept of one channel, each for itself, follows one another."""
+    def test_import_commands_of_earlier_releases_are_applied(self):
+        """The first node's history keeps its epoch and offsets, and another node's is appended to it."""
         log, view = Log(), self.view()
-        for body in (b"of one", b"of another"):
-            data = self.mktemp()
-            store = SqliteStore(os.path.join(data, "relay.db"), Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
-            store.open()
-            store.history.append([append(body)], lambda stored: None)
-            store.run_once()
-            store.stop()
-            CliRunner().invoke(cli, ["store", "import", data], standalone_mode=False)
-            for each in parts(str(slots_directory(data))):
-                log.add(each)
+        for epoch, body in (("a", b"of one"), ("a", b"of one"), ("b", b"of another")):
+            log.add(Import("r", "c", epoch, (5, 0, 0), 7, [ImportedPublication(7, NOW_MS, 0, body)]))
         self.apply(view, log)
-        found = [(each.offset, each.frame) for each in self.page(view).publications]
-        self.assertEqual(found, [(1, b"of one"), (2, b"of another")])
-
-    def test_standalone_data_is_imported_into_cluster(self):
-        """What a node had before it joined: taken out by the command, the same in the cluster, and no more in its own
-        store."""
-        data = self.mktemp()
-        path = os.path.join(data, "relay.db")
-        store = SqliteStore(path, Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
-        store.open()
-        batch = [append(b"%d" % number, retained=number == 3) for number in range(20)]
-        store.history.append([*batch, append(b"x", "d")], lambda stored: None)
-        store.run_once()
-        puts = [QueuePut("r", "jobs", b"%d" % number, NOW_MS) for number in range(3)]
-        store.queues.put([*puts, QueuePut("r", "$webhook.told", b"x", NOW_MS)], lambda stored: None)
-        store.queues.settle([QueueSettlement("r", "jobs", 2, DEAD, 7, reason="broken")], None)
-        store.queues.pause("r", "idle", True, lambda error: None)
-        store.tick()
-        store.run_once()
-        pages: list[HistoryResult] = []
-        store.history.read(HistoryQuery("r", "c", limit=100), pages.append)
-        store.run_once()
-        store.stop()
-        self.assertEqual(held_by(path), (2, 2))
-        waits = "2 histories and 2 queues wait to be handed over; start the node\n"
-        for text in (waits, f"{path} has no histories and no queues\n"):
-            result = CliRunner().invoke(cli, ["store", "import", data], standalone_mode=False)
-            self.assertEqual((result.output, result.exception), (text, None))
-        self.assertEqual(held_by(path), (0, 0))
-        self.assertIn("1 messages and 0 dead letters in 1 queues", self.check(path))
-        log, view = Log(), self.view()
-        found = [*parts(str(slots_directory(data)))]
-        self.assertEqual([type(each) for each in found], [Import, Import])
-        for each in (*found, *found):  # it may be asked for again
-            log.add(each)
-        log.add(appends_of([append(b"new")]))
-        self.assertEqual(self.apply(view, log)[-1].batch[0].offset, 21)
-        directory = str(slots_directory(data))
-        self.assertEqual(paused_in(directory), [("r", "idle")])
-        moved = [(put.frame, buried and (buried.deliveries, buried.reason)) for put, buried in messages_of(directory)]
-        self.assertEqual(moved, [(b"0", None), (b"2", None), (b"1", (7, "broken"))])
         page = self.page(view)
-        self.assertEqual((page.epoch, page.retained), (pages[0].epoch, pages[0].retained))
-        self.assertEqual(page.publications[:-1], pages[0].publications)
-
-    def check(self, path: str) -> str:
-        """What `relay store check` says of a sound store."""
-        result = CliRunner().invoke(cli, ["store", "check", path], standalone_mode=False)
-        self.assertEqual(result.return_value, 0, result.output)
-        return str(result.output)
-
-    def test_node_refuses_to_hide_standalone_history(self):
-        """A node of several does not start over histories that its clients would not see, and says what to do."""
-        data = self.mktemp()
-        store = SqliteStore(os.path.join(data, "relay.db"), Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
-        store.open()
-        store.history.append([append(b"1")], lambda stored: None)
-        store.run_once()
-        store.stop()
-        peers = tuple(ClusterPeer(node=node, address="tcp:127.0.0.1:7400") for node in (1, 2, 3))
-        config = Config(data=data, cluster=Cluster(name="c", node=1, listen="tcp:7400", peers=peers))
-        error = self.assertRaises(ConfigError, SlotStores, config, None, lambda: 0.0, self.fail, self.fail, data)
-        self.assertIn(f"`relay store import {data}`", str(error))
+        found = [(each.offset, each.frame) for each in page.publications]
+        self.assertEqual((page.epoch, found), ("a", [(7, b"of one"), (8, b"of another")]))

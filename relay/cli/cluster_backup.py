@@ -1,0 +1,66 @@
+"""The ``relay cluster`` commands for disasters: ``backup``, ``verify``, ``restore`` and ``recover``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from relay.cli.client import connection
+
+
+@click.command()
+@click.argument("target", metavar="TARGET", type=click.Path())
+@click.option("--stale", is_flag=True, help="Back up what the node has, even if it cannot reach a majority.")
+@click.option("--log-bytes-max", type=click.IntRange(min=1), default=4 << 30, show_default=True,
+              help="Give up if the node's SQLite logs grow beyond this during the backup.")  # fmt: skip
+@connection
+def backup(**options: Any) -> None:
+    """Download all replicated data from one node of a running cluster to TARGET, and verify it.
+
+    The backup contains everything that any node acknowledged before it began. If TARGET is a directory, the backup gets
+    a timestamped name in it. An existing backup is replaced only once the new one is complete.
+    """
+    from relay.cli.cluster_backup_run import run_backup
+
+    raise SystemExit(run_backup(options))
+
+
+@click.command()
+@click.argument("file", metavar="BACKUP", type=click.Path(exists=True, dir_okay=False))
+@click.option("--json", "as_json", is_flag=True, help="Print JSON objects.")
+def verify(file: str, as_json: bool) -> None:
+    """Check a cluster backup and show what it contains. Exit with 1 if it is damaged."""
+    from relay.cli.cluster_backup_run import run_verify
+
+    run_verify(file, as_json)
+
+
+@click.command()
+@click.argument("file", metavar="BACKUP", type=click.Path(exists=True, dir_okay=False))
+@click.argument("data", metavar="DATA", type=click.Path(file_okay=False))
+@click.option("--json", "as_json", is_flag=True, help="Print JSON objects.")
+def restore(file: str, data: str, as_json: bool) -> None:
+    """Restore BACKUP into a new cluster of any size.
+
+    Run this for one voter, before its first start; DATA is its empty data directory. Then start all nodes. They report
+    ready once the cluster has imported the backup. Every channel starts a new epoch.
+    """
+    from relay.cli.cluster_backup_run import run_restore
+
+    run_restore(file, data, as_json)
+
+
+@click.command()
+@click.argument("data", metavar="DATA", type=click.Path(exists=True, file_okay=False))
+@click.option("--json", "as_json", is_flag=True, help="Print JSON objects.")
+def recover(data: str, as_json: bool) -> None:
+    """Start over from one surviving node, after a majority of the voters has been lost for good.
+
+    DATA is the survivor's data directory, and the node must be stopped. It leaves the old cluster, and founds a new one
+    with its data at the next start: as the only voter, or together with empty nodes. Writes that had not reached it are
+    lost, so every channel starts a new epoch.
+    """
+    from relay.cli.cluster_backup_run import run_recover
+
+    run_recover(data, as_json)

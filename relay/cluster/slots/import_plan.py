@@ -1,0 +1,67 @@
+"""The imports that a new cluster must finish before it serves histories, queues and persistent sessions.
+
+A founding voter that has data to import announces it in its hello. The transaction that creates the slot map also
+creates a key for each such node, so no node can see the map without the plan. The nodes then import in the order of
+their numbers, and record their progress in their keys. No client can write in the meantime, which is what allows
+histories to keep their epochs and offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay.cluster.kv import internal_keys
+from relay.cluster.kv.commands import Put
+from relay.errors import Unavailable
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.kv_client import KeyValueClient
+
+FEATURE: Final = "import"
+"""The announcement among the features of a hello."""
+PREFIX: Final = f"{internal_keys.PREFIX}import."
+
+
+class PlannedImport(msgspec.Struct, frozen=True):
+    """The state of one node's import.
+
+    Attributes:
+        nonce: A random number, from which a restore derives its new epochs.
+        origin: The ID of the imported data, once the import has started.
+    """
+
+    nonce: int
+    origin: int = 0
+    percent: int = 0
+    finished: bool = False
+
+
+def importers(features: Mapping[int, Collection[str]], voters: Sequence[int]) -> list[int]:
+    """Return the voters that have announced an import. Raises ``Unavailable`` if a voter's features are unknown."""
+    for node in voters:
+        if node not in features:
+            raise Unavailable(f"waiting for node {node}, which may have data to import")
+    return [node for node in voters if FEATURE in features[node]]
+
+
+def put_plan(node: int, state: PlannedImport) -> Put:
+    """Return the step that stores the state of ``node``'s import."""
+    return Put(f"{PREFIX}{node}", msgspec.json.encode(state))
+
+
+def planned(keys: KeyValueClient) -> dict[int, PlannedImport]:
+    """Return the planned imports, by node."""
+    return {
+        int(pair.key.removeprefix(PREFIX)): msgspec.json.decode(pair.value, type=PlannedImport)
+        for pair in keys.state.keys.with_prefix(PREFIX)
+    }
+
+
+def unfinished(keys: KeyValueClient) -> dict[int, PlannedImport]:
+    """Return the imports that the cluster is waiting for, in order. Removing a node abandons its import."""
+    status = keys.group.status()
+    members = {*status.voters, *status.outgoing, *status.learners}
+    return {node: each for node, each in sorted(planned(keys).items()) if not each.finished and node in members}

@@ -1,0 +1,143 @@
+"""The records in which stored data moves into a cluster, from a backup or from a formerly standalone node.
+
+Records refer to channels and queues by name, so they do not depend on the size of a cluster or on its shards (slots).
+The same MessagePack encoding is used in backup files and in the Raft log. Fields may only be added at the end, with a
+default.
+
+A large history, queue or session spans several consecutive records, oldest data first.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from relay.interfaces.records import PRIORITIES
+
+Whole = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+"""A non-negative integer that fits in an SQLite column."""
+
+ROW_BYTES: Final = 64
+"""An upper bound for the encoded size of a row or record, excluding its frames and strings."""
+
+
+class PublicationRow(msgspec.Struct, array_like=True, gc=False):
+    """A stored publication."""
+
+    offset: Whole
+    at_ms: Whole
+    expires_ms: Whole
+    frame: bytes
+
+
+class MessageRow(msgspec.Struct, array_like=True, gc=False):
+    """A queued message, or a dead letter if ``reason`` is not None."""
+
+    number: Whole
+    at_ms: Whole
+    due_ms: Whole
+    expires_ms: Whole
+    priority: Annotated[int, Meta(ge=0, lt=PRIORITIES)]
+    deliveries: Whole
+    ordering_key: str
+    frame: bytes
+    reason: str | None
+
+
+class HistoryRecord(msgspec.Struct, array_like=True, tag="history"):
+    """A part of a channel's history.
+
+    Attributes:
+        retention: The limits on messages, bytes and age in milliseconds.
+        used_ms: The time of the channel's latest publication.
+        last: The highest offset ever assigned, in the channel's final record; otherwise 0.
+        retained: The last value (retained message), in the channel's final record.
+    """
+
+    realm: str
+    name: str
+    epoch: str
+    retention: tuple[Whole, Whole, Whole]
+    used_ms: Whole
+    rows: list[PublicationRow]
+    last: Whole = 0
+    retained: PublicationRow | None = None
+
+
+class QueueRecord(msgspec.Struct, array_like=True, tag="queue"):
+    """A part of a queue or inbox. ``last`` is the highest number ever assigned, in the final record; otherwise 0."""
+
+    realm: str
+    name: str
+    paused: bool
+    rows: list[MessageRow]
+    last: Whole = 0
+
+
+class IdempotencyRecord(msgspec.Struct, array_like=True, tag="idempotency"):
+    """Idempotency keys of the preceding channel or queue, as (key, offset or message number, digest).
+
+    Recurring jobs rely on these keys to run only once.
+    """
+
+    realm: str
+    name: str
+    of_queue: bool
+    rows: list[tuple[str, Whole, Whole]]
+
+
+class LastValueRecord(msgspec.Struct, array_like=True, tag="last"):
+    """The last value (retained message) of a channel without history."""
+
+    realm: str
+    name: str
+    at_ms: Whole
+    expires_ms: Whole
+    frame: bytes
+
+
+class SessionRecord(msgspec.Struct, array_like=True, tag="session"):
+    """A part of a persistent session.
+
+    Attributes:
+        owner: The client protocol, realm, user and device.
+        parts: The session's state. It is None in all but the session's first record.
+        messages: Undelivered messages, as (position, frame).
+    """
+
+    number: Whole
+    owner: tuple[str, str, str, str]
+    ends_ms: Whole
+    parts: dict[str, bytes] | None
+    messages: list[tuple[Whole, bytes]]
+
+
+class KeyRecord(msgspec.Struct, array_like=True, tag="key"):
+    """A key of the key-value store. Revocations, memberships and application configuration are keys too."""
+
+    key: str
+    value: bytes
+
+
+SlotRecord = HistoryRecord | QueueRecord | IdempotencyRecord | LastValueRecord | SessionRecord
+"""The records that belong to a slot."""
+Record = SlotRecord | KeyRecord
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """Describes a set of records.
+
+    Attributes:
+        id: Identifies the set, so that a cluster imports it only once.
+        size: An estimate of the records' encoded size in bytes, for progress reports.
+        queue_floor: The highest message number that a deleted queue has used.
+        cluster, created_ms: The name of the cluster that was backed up, and the Unix time of the backup.
+    """
+
+    id: Whole
+    size: Whole
+    queue_floor: Whole
+    cluster: str = ""
+    created_ms: Whole = 0

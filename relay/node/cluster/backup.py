@@ -1,0 +1,205 @@
+"""The ``$backup.…`` procedures, through which ``relay cluster backup`` downloads all replicated data from one node.
+
+    start     stale ─▶ backup, size        catch up with the cluster and take a snapshot; ``size`` is an estimate
+    read      backup, offset ─▶ bytes      the next part of the file (``relay.store.backup_file``); empty at the end
+    cancel    backup
+
+The caller sets the pace, and the node holds one part in memory at a time. These procedures expose the data of all
+realms, so they have their own prefix instead of sharing the permission for ``$raft``.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from threading import Lock
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from relay import app, errors
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.internal_keys import describes_cluster
+from relay.cluster.kv.state import RESERVED, KeyValueState
+from relay.interfaces.backup_records import KeyRecord, Origin, Record
+from relay.store.backup_file import encode_backup
+from relay.store.sqlite.checkpoint import log_bytes
+from relay.store.sqlite.tools.records import StoreRecords
+
+if TYPE_CHECKING:
+    from relay.config import Config
+
+PREFIX: Final = "$backup"
+BACKUPS_MAX: Final = 2
+IDLE_S: Final = 60.0
+"""A backup is abandoned if its caller has not read for this long."""
+READ_BYTES: Final = 262_144
+LOG_BYTES_MAX: Final = 4 << 30
+"""The default limit on the SQLite WALs, which grow by whatever the node stores during a backup."""
+
+
+class BackupRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The argument of ``cancel``."""
+
+    backup: str
+
+
+def key_records(state: KeyValueState) -> list[KeyRecord]:
+    """Return the keys that belong in a backup. Leases and elections do not outlive their cluster."""
+    return [
+        KeyRecord(pair.key, pair.value)
+        for pair in state.keys.pairs()
+        if not (pair.lease or pair.key.startswith(RESERVED) or describes_cluster(pair.key))
+    ]
+
+
+def origin_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster: str, now_s: float) -> Origin:
+    """Describe a new backup of ``keys`` and ``stores``."""
+    size = sum(len(each.key) + len(each.value) for each in keys) + sum(each.size() for each in stores)
+    floor = max((each.queue_floor for each in stores), default=0)
+    return Origin(secrets.randbits(62), size, floor, cluster, int(now_s * 1000))
+
+
+def records_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
+    """Yield a backup's records. Keys come first, so that a restore applies revocations as early as possible."""
+    yield from keys
+    for each in stores:
+        with closing(each):
+            yield from each
+
+
+class BackupStream:
+    """The bytes of one backup. Its methods block, and may be called from different threads."""
+
+    def __init__(
+        self, keys: Sequence[KeyRecord], paths: Sequence[str], cluster: str, now_s: float, log_bytes_max: int
+    ) -> None:
+        with ExitStack() as opened:
+            stores = [opened.enter_context(closing(StoreRecords(path))) for path in paths]
+            self.origin = origin_of(keys, stores, cluster, now_s)
+            self._opened = opened.pop_all()
+        self._paths = paths
+        self._log_bytes_max = log_bytes_max
+        self._frames = encode_backup(self.origin, records_of(keys, stores))
+        self._buffer = bytearray()
+        self._offset = 0
+        self._lock = Lock()
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return the ``size`` bytes at ``offset``, which must be where the previous read ended."""
+        with self._lock:
+            if offset != self._offset:
+                raise errors.Conflict(f"the backup continues at byte {self._offset}, not {offset}; start it again")
+            if sum(map(log_bytes, self._paths)) > self._log_bytes_max:
+                raise errors.LimitExceeded(
+                    f"the node's SQLite logs have grown beyond {self._log_bytes_max} bytes during the backup; write "
+                    "it to a faster disk, or raise --log-bytes-max"
+                )
+            while len(self._buffer) < size and (frame := next(self._frames, b"")):
+                self._buffer += frame
+            data = bytes(self._buffer[:size])
+            del self._buffer[:size]
+            self._offset += len(data)
+            return data
+
+    def close(self) -> None:
+        """Release the snapshots."""
+        with self._lock:
+            self._opened.close()
+
+
+@app.route(PREFIX)
+class BackupProcedures:
+    """Implements the ``$backup`` procedures.
+
+    Args:
+        own_keys: Returns keys that the cluster may lack, such as revocations from before it existed.
+        stores: Returns the paths of the SQLite files to back up. Unless its argument is true, it first waits until they
+            have every acknowledged write.
+        in_thread: Runs a blocking function in another thread.
+        now_s: Returns the Unix time.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        keys: KeyValueClient,
+        own_keys: Callable[[], Sequence[KeyRecord]],
+        stores: Callable[[bool], Awaitable[Sequence[str]]],
+        in_thread: Callable[..., Awaitable[Any]],
+        now_s: Callable[[], float],
+    ) -> None:
+        assert config.cluster is not None
+        self._cluster = config.cluster.name
+        self._read_bytes = min(READ_BYTES, config.limits.frame_bytes_max // 2)
+        self._keys = keys
+        self._clock: IReactorTime = keys.clock
+        self._own_keys = own_keys
+        self._stores = stores
+        self._in_thread = in_thread
+        self._now_s = now_s
+        self._open: dict[str, tuple[BackupStream, IDelayedCall]] = {}
+        self._starting = 0
+
+    @app.pull
+    async def start(self, stale: bool = False, log_bytes_max: int = LOG_BYTES_MAX) -> dict[str, object]:
+        """Start a backup. With ``stale``, use what this node has, even if it cannot reach a majority."""
+        if len(self._open) + self._starting >= BACKUPS_MAX:
+            raise errors.Full(f"this node is already serving {BACKUPS_MAX} backups; try again later")
+        self._starting += 1
+        try:
+            paths = await self._stores(stale)
+            if not stale:
+                await self._keys.barrier()
+            state = self._keys.state
+            keys = key_records(state) + [each for each in self._own_keys() if state.keys.get(each.key) is None]
+            stream: BackupStream = await self._blocking(
+                BackupStream, keys, paths, self._cluster, self._now_s(), log_bytes_max
+            )
+        finally:
+            self._starting -= 1
+        backup = secrets.token_urlsafe(16)
+        self._open[backup] = stream, self._clock.callLater(IDLE_S, self._close, backup)
+        return {"backup": backup, "size": stream.origin.size}
+
+    @app.pull
+    async def read(self, backup: str, offset: int) -> bytes:
+        """Return the next part of a backup. The backup ends after an empty part or an error."""
+        if backup not in self._open:
+            raise errors.NotFound(f"this node has no such backup, or it was idle for {IDLE_S:.0f} s; start it again")
+        stream, timeout = self._open[backup]
+        timeout.reset(IDLE_S)
+        data: bytes = b""
+        try:
+            data = bytes(await self._blocking(stream.read, offset, self._read_bytes))
+            return data
+        finally:
+            if not data:
+                self._close(backup)
+
+    @app.pull
+    def cancel(self, request: BackupRequest) -> dict[str, str]:
+        """End a backup early."""
+        self._close(request.backup)
+        return {"backup": request.backup}
+
+    def stop(self) -> None:
+        """End all backups."""
+        for backup in list(self._open):
+            self._close(backup)
+
+    def _close(self, backup: str) -> None:
+        if backup in self._open:
+            stream, timeout = self._open.pop(backup)
+            if timeout.active():
+                timeout.cancel()
+            stream.close()
+
+    async def _blocking(self, function: Callable[..., Any], *arguments: object) -> Any:
+        try:
+            return await self._in_thread(function, *arguments)
+        except sqlite3.Error as error:
+            raise errors.Unavailable(f"reading this node's data failed ({error}); back up another node") from None

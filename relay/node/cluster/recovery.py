@@ -1,0 +1,183 @@
+"""Prepares a stopped node's data directory to found a new cluster, from a backup or from the node's own replicas.
+
+Both end with a backup file staged in an otherwise empty cluster directory, which the new cluster then imports
+(``relay.node.cluster.data_import``). A survivor does not simply declare itself the only voter of the old cluster,
+because the lost majority may have acknowledged writes that it never received. Their offsets would be assigned again
+under the same epochs, and a lost node that came back would have a conflicting log.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, Final
+
+from relay.cluster import identity
+from relay.cluster.coordination.service import GROUP
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.cluster.multiraft.interfaces import RaftStores
+from relay.cluster.multiraft.startup import MARKER, begin, prepare
+from relay.cluster.raft.types import ENTRY_NORMAL, Entry
+from relay.cluster.slots.state_machine import SlotMachine
+from relay.config.store import Store
+from relay.errors import ConfigError
+from relay.interfaces.backup_records import Origin
+from relay.node.cluster.backup import key_records, origin_of, records_of
+from relay.node.cluster.builder import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from relay.node.data_layout import (
+    CLUSTER_DIRECTORY,
+    RECOVERING_DIRECTORY,
+    SLOTS_DIRECTORY,
+    has_replicated_data,
+    slots_directory,
+)
+from relay.store.backup_file import Contents, encode_backup, replacing, verify
+from relay.store.filesystem import OsFileSystem
+from relay.store.snapshots import SnapshotStore
+from relay.store.sqlite.replica.store import SqliteReplica
+from relay.store.sqlite.tools.export import RESTORE, StagedData, held_by
+from relay.store.sqlite.tools.records import StoreRecords
+from relay.store.sqlite.tools.replace import free_name
+from relay.store.wal.log import WriteAheadLog
+from relay.store.wal.writer import GroupWrite
+
+REPLACED_SUFFIX: Final = ".replaced"
+COPY_BYTES: Final = 1_048_576
+REPLAY_BYTES: Final = 4_194_304
+"""The size of the log entries that are applied at a time."""
+
+Progress = Callable[[str, int, int], object]
+"""Called with the name of a step, the bytes done and the bytes expected."""
+
+
+def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Contents]:
+    """Copy ``backup`` into the data directory of a node that has never been in a cluster, and verify the copy.
+
+    Raises:
+        ConfigError: The directory already holds data.
+        BadBackup: The backup is damaged.
+    """
+    directory, size = slots_directory(data), os.path.getsize(backup)
+    own = os.path.join(data, Store().file)
+    if (directory.parent / identity.FILE).exists() or has_replicated_data(data) or held_by(own) != (0, 0):
+        raise ConfigError(
+            f"{data} already holds data, and a backup can only be restored into a new cluster; stop all nodes and give "
+            "each an empty data directory"
+        )
+    verify(backup, lambda done: progress("verifying", done, size))
+    Path(data).mkdir(parents=True, exist_ok=True, mode=0o700)
+    OsFileSystem().make_directory(str(directory))
+    with open(backup, "rb") as source, replacing(str(directory / RESTORE)) as copy:
+        while chunk := source.read(COPY_BYTES):
+            copy.write(chunk)
+            progress("copying", copy.tell(), size)
+        copy.flush()
+        return verify(copy.name, lambda done: progress("verifying the copy", done, size))
+
+
+def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
+    """Replace a stopped node's cluster directory with a new one in which its data is staged.
+
+    Returns:
+        What was recovered, and the new name of the old directory. The name is None if an earlier, interrupted run has
+        already renamed it.
+    """
+    old, new = Path(data) / CLUSTER_DIRECTORY, Path(data) / RECOVERING_DIRECTORY
+    staged, files = new / SLOTS_DIRECTORY / RESTORE, OsFileSystem()
+    kept = None
+    with ExitStack() as locked:
+        if old.exists() or not staged.exists():
+            stores = _open_stores(old, locked)
+            if new.exists():
+                shutil.rmtree(new)
+            files.make_directory(str(staged.parent))
+            _write_backup(old, stores, staged, progress)
+        _, contents = verify(str(staged), lambda done: progress("verifying", done, staged.stat().st_size))
+        if old.exists():
+            kept = Path(free_name(f"{old}{REPLACED_SUFFIX}"))
+            files.rename(str(old), str(kept))
+        files.rename(str(new), str(old))
+        files.sync_directory(data)
+    return contents, kept
+
+
+def _open_stores(directory: Path, locked: ExitStack) -> RaftStores:
+    """Open the log and snapshots. The log's lock fails if the node is running, and keeps it from starting."""
+    if not (directory / LOG_DIRECTORY).is_dir():
+        raise ConfigError(f"{directory} has no Raft log, so there is nothing to recover")
+    if (staged := StagedData.find(str(directory / SLOTS_DIRECTORY))) is not None:
+        raise ConfigError(
+            f"{staged.path} has not been imported completely; to start again, delete everything else in {directory}"
+        )
+    if not any((directory / SLOTS_DIRECTORY).glob("*.db")):
+        raise ConfigError(f"{directory} has no replicas of histories and queues; use `relay cluster backup --stale`")
+    files = OsFileSystem()
+    wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY))
+    wal.open()
+    locked.callback(wal.close)
+    snapshots = SnapshotStore(files, str(directory / SNAPSHOT_DIRECTORY))
+    snapshots.open()
+    return RaftStores(wal, snapshots, GroupWrite, lambda work, done: done(work(), None))
+
+
+def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: Progress) -> None:
+    """Bring copies of the node's replicas up to date with its log, and write them to ``target`` as a backup."""
+    assert isinstance(stores.log, WriteAheadLog)
+    machine = KeyValueMachine()
+    for entries in _replay(stores, GROUP, machine):
+        machine.apply(entries)
+    keys, scratch = key_records(machine.state), target.parent / "replicas"
+    scratch.mkdir(mode=0o700)
+    # The log knows a group even if its replica was deleted for being damaged.
+    numbers = {int(each.stem) for each in (directory / SLOTS_DIRECTORY).glob("*.db") if each.stem.isdigit()}
+    numbers |= {number for number in stores.log.table.numbers() if GROUP < number < MARKER}
+    with ExitStack() as opened:
+        copies = []
+        for done, number in enumerate(sorted(numbers)):
+            progress("replaying the log", done, len(numbers))
+            path = _updated_copy(directory / SLOTS_DIRECTORY, scratch, stores, number)
+            copies.append(opened.enter_context(closing(StoreRecords(path))))
+        name = json.loads((directory / identity.FILE).read_text("utf-8"))["cluster"]
+        origin = origin_of(keys, copies, name, time.time())
+        with replacing(str(target)) as file:
+            for frame in encode_backup(origin, records_of(keys, copies)):
+                file.write(frame)
+                progress("exporting", file.tell(), origin.size)
+    shutil.rmtree(scratch)
+
+
+def _updated_copy(source: Path, scratch: Path, stores: RaftStores, number: int) -> str:
+    """Copy a group's replica to ``scratch``, apply the rest of its log, and return the copy's path."""
+    for name in (f"{number}.db", f"{number}.db-wal"):
+        if (source / name).exists():
+            shutil.copyfile(source / name, scratch / name)
+    # With the clock at 0, nothing expires on the way.
+    replica = SqliteReplica(str(scratch / f"{number}.db"), Store(), lambda: 0)
+    replica.open()
+    try:
+        machine = SlotMachine(replica, lambda *publication: False, lambda: 0.0)
+        for entries in _replay(stores, number, machine):
+            machine.apply(entries)
+            replica.run_once()
+    finally:
+        replica.stop()
+    return replica.path
+
+
+def _replay(stores: RaftStores, number: int, machine: Any) -> Iterator[list[Entry]]:
+    """Restore a group's newest snapshot into ``machine``, and yield the commands that follow it in the log.
+
+    Entries that are not known to be committed are included, because the leader may have acknowledged them.
+    """
+    superseded = bool(prepare(stores, number, ()))  # the log ends before a snapshot that has just been received
+    index = begin(stores, number, machine).applied + 1
+    log = stores.log.group(number)
+    while not superseded and index <= log.last_index():
+        entries = log.entries(index, log.last_index() + 1, REPLAY_BYTES)
+        index += len(entries)
+        yield [each for each in entries if each.type == ENTRY_NORMAL and each.data]

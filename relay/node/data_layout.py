@@ -1,0 +1,47 @@
+"""Locates a cluster's files in a node's data directory, and makes sure that a node never ignores them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from relay.config import Config
+from relay.errors import ConfigError
+
+CLUSTER_DIRECTORY: Final = "cluster"
+SLOTS_DIRECTORY: Final = "slots"
+RECOVERING_DIRECTORY: Final = "cluster.recovering"
+"""Where ``relay cluster recover`` builds the directory that replaces ``CLUSTER_DIRECTORY``."""
+
+
+def slots_directory(data: str) -> Path:
+    """Return the directory of the cluster's SQLite replicas, and of data that waits to be imported."""
+    return Path(data) / CLUSTER_DIRECTORY / SLOTS_DIRECTORY
+
+
+def has_replicated_data(data: str) -> bool:
+    """Return whether a data directory holds a cluster's histories and queues, or data that waits to be imported."""
+    directory = slots_directory(data)
+    return any(any(directory.glob(each)) for each in ("*.db", "*.db.part", "*.backup"))
+
+
+def is_replicated(config: Config) -> bool:
+    """Return whether the node keeps its histories and queues in Raft groups instead of in its own store.
+
+    A cluster of one node normally uses the node's own store. It uses Raft groups if it has shrunk to one node, or was
+    restored or recovered, because that is where its data is.
+    """
+    return config.cluster is not None and (not config.cluster.alone or has_replicated_data(config.data))
+
+
+def check_data_directory(config: Config) -> None:
+    """Raise ``ConfigError`` if the node would start without data that its directory holds."""
+    data = Path(config.data)
+    if (data / RECOVERING_DIRECTORY).exists() and not (data / CLUSTER_DIRECTORY).exists():
+        raise ConfigError(f"`relay cluster recover {data}` was interrupted; run it again")
+    if config.cluster is None and has_replicated_data(config.data):
+        raise ConfigError(
+            f"{data / CLUSTER_DIRECTORY} holds a cluster's histories and queues, but the configuration has no "
+            f"`cluster` section. Add it; if the other nodes are lost, run `relay cluster recover {data}` first. To "
+            "start without that data, move the directory away"
+        )

@@ -1,0 +1,198 @@
+r"""The file format of a cluster backup. It is written and read as a stream, one record at a time.
+
+::
+
+    | magic 8 "RLYBAK\r\n" | version u32 |
+    | len u32 | crc u32 | MessagePack |      the ``Origin``, then each record (``relay.interfaces.backup_records``)
+    | 0 u32   | 0 u32   | sha256 32 |
+
+Integers are little-endian. ``crc`` is the CRC-32C of the MessagePack data, so that no damaged record is ever used. The
+SHA-256 covers everything before it, and detects records that are missing or out of order.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import os.path
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import chain
+from struct import Struct
+from typing import BinaryIO, Final, TypeVar
+
+import msgspec
+from crc32c import crc32c
+
+from relay.errors import BadBody
+from relay.interfaces.backup_records import (
+    HistoryRecord,
+    KeyRecord,
+    LastValueRecord,
+    Origin,
+    QueueRecord,
+    Record,
+    SessionRecord,
+)
+from relay.store.filesystem import OsFileSystem
+
+MAGIC: Final = b"RLYBAK\r\n"
+VERSION: Final = 1
+RECORD_BYTES_MAX: Final = 1 << 28
+"""Bounds the memory that a damaged length can claim. It is far above the size of any message."""
+PART_SUFFIX: Final = ".part"
+
+_HEAD: Final = Struct("<8sI")
+_FRAME: Final = Struct("<II")
+_encode: Final = msgspec.msgpack.Encoder().encode
+_ORIGIN: Final = msgspec.msgpack.Decoder(Origin)
+_RECORD: Final[msgspec.msgpack.Decoder[Record]] = msgspec.msgpack.Decoder(Record)
+
+T = TypeVar("T")
+
+
+class BadBackup(BadBody):
+    """A file is damaged, incomplete, or not a cluster backup."""
+
+
+class Contents(msgspec.Struct):
+    """Counts what a backup contains. ``keys`` includes revocations and relay's other replicated tables."""
+
+    channels: int = 0
+    publications: int = 0
+    queues: int = 0
+    messages: int = 0
+    dead_letters: int = 0
+    last_values: int = 0
+    sessions: int = 0
+    keys: int = 0
+
+    def __str__(self) -> str:
+        return (
+            f"{self.publications} publications in {self.channels} channels; {self.messages} messages and "
+            f"{self.dead_letters} dead letters in {self.queues} queues; {self.last_values} last values; "
+            f"{self.sessions} sessions; {self.keys} keys"
+        )
+
+    def add(self, record: Record) -> None:
+        """Count one record."""
+        match record:
+            case HistoryRecord():
+                self.channels += bool(record.last)
+                self.publications += len(record.rows)
+                self.last_values += record.retained is not None
+            case QueueRecord():
+                dead = sum(each.reason is not None for each in record.rows)
+                self.queues += bool(record.last)
+                self.messages += len(record.rows) - dead
+                self.dead_letters += dead
+            case LastValueRecord():
+                self.last_values += 1
+            case SessionRecord():
+                self.sessions += record.parts is not None
+            case KeyRecord():
+                self.keys += 1
+
+
+def encode_backup(origin: Origin, records: Iterable[Record]) -> Iterator[bytes]:
+    """Yield the bytes of a backup file, a record at a time."""
+    head = _HEAD.pack(MAGIC, VERSION)
+    digest = hashlib.sha256(head)
+    yield head
+    for each in chain([origin], records):
+        data = _encode(each)
+        frame = _FRAME.pack(len(data), crc32c(data)) + data
+        digest.update(frame)
+        yield frame
+    end = _FRAME.pack(0, 0)
+    digest.update(end)
+    yield end + digest.digest()
+
+
+class BackupReader:
+    """Iterates over the records of an open backup file. Construction and iteration raise ``BadBackup``.
+
+    Attributes:
+        origin: The description at the start of the file.
+        offset: The number of bytes read so far.
+    """
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        head = file.read(_HEAD.size)
+        if len(head) < _HEAD.size or not head.startswith(MAGIC):
+            raise BadBackup(f"{file.name} is not a backup made by `relay cluster backup`")
+        version = _HEAD.unpack(head)[1]
+        if version != VERSION:
+            raise BadBackup(f"{file.name} has format {version}, but this relay reads {VERSION}; use a newer relay")
+        self._digest = hashlib.sha256(head)
+        self.offset = len(head)
+        self.origin = self._decode(_ORIGIN, self._frame())
+
+    def __iter__(self) -> Iterator[Record]:
+        while data := self._frame():
+            yield self._decode(_RECORD, data)
+        expected = self._digest.digest()
+        if self._read(len(expected)) != expected or self._file.read(1):
+            raise self._damaged("the file fails its checksum")
+
+    def _frame(self) -> bytes:
+        size, crc = _FRAME.unpack(self._read(_FRAME.size))
+        if size > RECORD_BYTES_MAX:
+            raise self._damaged("a record has an invalid size")
+        data = self._read(size)
+        if crc32c(data) != crc:
+            raise self._damaged("a record fails its checksum")
+        return data
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        if len(data) < size:
+            raise self._damaged("the file is incomplete")
+        self._digest.update(data)
+        self.offset += size
+        return data
+
+    def _decode(self, decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
+        try:
+            return decoder.decode(data)
+        except msgspec.DecodeError as error:
+            raise self._damaged(f"a record cannot be decoded: {error}") from None
+
+    def _damaged(self, why: str) -> BadBackup:
+        return BadBackup(f"{self._file.name} is damaged near byte {self.offset} ({why}); use another backup")
+
+
+def verify(path: str, progress: Callable[[int], object] = int) -> tuple[Origin, Contents]:
+    """Read and check a whole backup, calling ``progress`` with the bytes read. Raises ``BadBackup``."""
+    contents = Contents()
+    with open(path, "rb") as file:
+        reader = BackupReader(file)
+        for record in reader:
+            contents.add(record)
+            progress(reader.offset)
+    return reader.origin, contents
+
+
+def is_backup(path: str) -> bool:
+    """Return whether the file at ``path`` starts like a cluster backup."""
+    with open(path, "rb") as file:
+        return file.read(len(MAGIC)) == MAGIC
+
+
+@contextmanager
+def replacing(path: str) -> Iterator[BinaryIO]:
+    """Open a private temporary file, which durably replaces ``path`` if the ``with`` block succeeds."""
+    part = path + PART_SUFFIX
+    with suppress(FileNotFoundError):
+        os.unlink(part)
+    try:
+        with open(part, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(part, path)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(part)
+    OsFileSystem().sync_directory(os.path.dirname(path) or ".")

@@ -1,0 +1,141 @@
+"""Applies imported records to a replica.
+
+The replica stores how far each import has got in the same transaction as the data, and skips the records that it
+already has. An import can therefore be repeated after a crash or a timeout without storing anything twice.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+from relay.interfaces.backup_records import (
+    HistoryRecord,
+    IdempotencyRecord,
+    LastValueRecord,
+    PublicationRow,
+    QueueRecord,
+    SessionRecord,
+)
+from relay.interfaces.records import DEAD, RETRY, HistoryAppend, LastValue, QueuePut, QueueSettlement, Retention
+from relay.interfaces.slot_commands import ImportRecords, ImportResult, Pause, SessionRow, UpdateSessions
+from relay.store.sqlite.last_values import write as write_values
+from relay.store.sqlite.replica import sessions
+from relay.store.sqlite.schema import FORGOTTEN
+
+if TYPE_CHECKING:
+    from relay.store.sqlite.writer import SqliteWriter
+
+ENDED: Final = 1 << 62
+"""The position of an import that has ended."""
+HOLDER: Final = "restored"
+"""The holder of imported sessions. No process has this name, so the nodes adopt them as orphans."""
+NEVER_MS: Final = 1 << 52
+"""A due time that keeps a running queue from delivering a message that is about to become a dead letter."""
+_NO_LIMIT: Final = 1 << 62
+
+
+def apply_import(writer: SqliteWriter, command: ImportRecords) -> ImportResult:
+    """Store the command's new records in the current transaction."""
+    execute, counter = writer.connection.execute, f"import.{command.origin:x}"
+    row = execute("SELECT value FROM counters WHERE name = ?", (counter,)).fetchone()
+    result = ImportResult(0 if row is None else row[0], [])
+    for position, record in command.records:
+        if position <= result.position:
+            continue
+        result.position = position
+        match record:
+            case HistoryRecord():
+                _history(writer, record, command.exclusive)
+            case QueueRecord():
+                result.changes += _queue(writer, record, command.exclusive)
+            case IdempotencyRecord():
+                _keys(writer, record)
+            case LastValueRecord():
+                value = LastValue(record.realm, record.name, record.frame, record.at_ms, record.expires_ms)
+                write_values(writer, [value])
+            case SessionRecord():
+                _session(writer, record)
+    if command.end is not None and result.position < ENDED:
+        result.position = ENDED
+        if command.exclusive:
+            writer.names.raise_floor(command.end.queue_floor)
+            execute("UPDATE counters SET value = value + ? WHERE name = ?", (command.end.deletions, FORGOTTEN))
+    execute("REPLACE INTO counters VALUES (?, ?)", (counter, result.position))
+    return result
+
+
+def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> None:
+    """Store publications under their own epoch and offsets if possible, and otherwise append them."""
+    retention = Retention(*record.retention)
+
+    def append(row: PublicationRow) -> HistoryAppend:
+        return HistoryAppend(
+            record.realm, record.name, row.frame, row.at_ms, retention, row.expires_ms, offset=row.offset
+        )  # fmt: skip
+
+    publications = [append(each) for each in record.rows]
+    channel = writer.names.channel(record.realm, record.name, 0)
+    if exclusive if channel is None else channel.epoch == record.epoch:
+        retained = None if record.retained is None else append(record.retained)
+        writer.channels.take_over(record.realm, record.name, record.epoch, record.last, publications, retained)
+        channel = writer.names.channel(record.realm, record.name, 0)
+        if channel is not None:  # it may have no publications, which would have set these
+            channel.retention, channel.used_ms = retention, max(channel.used_ms, record.used_ms)
+        return
+    writer.channels.append(publications)
+    if record.retained is not None and channel is not None and not channel.retained_bytes:
+        # The value's original offset means nothing in this history.
+        value = structs.replace(append(record.retained), offset=channel.last)
+        writer.channels.take_over(record.realm, record.name, channel.epoch, 0, (), value)
+
+
+def _queue(writer: SqliteWriter, record: QueueRecord, exclusive: bool) -> list[QueuePut | QueueSettlement | Pause]:
+    """Enqueue messages, under their own numbers if possible. Return the changes for the queue's leader."""
+    names, realm, name = writer.names, record.realm, record.name
+    is_new = names.queue(realm, name, 0) is None
+    queue = names.queue(realm, name, _NO_LIMIT)
+    assert queue is not None
+    if not queue.changed:
+        names.touch_queue(queue)
+    if is_new and exclusive:
+        queue.last = 0
+    changes: list[QueuePut | QueueSettlement | Pause] = []
+    if record.paused and not queue.paused:
+        writer.queues.pause(realm, name, paused=True)
+        changes.append(Pause(realm, name, True))
+    settlements = []
+    for row in record.rows:
+        if exclusive:
+            queue.last = max(queue.last, row.number - 1)
+        put = QueuePut(realm, name, row.frame, row.at_ms, row.due_ms, row.expires_ms, row.priority, row.ordering_key)
+        writer.queues.put([put])
+        if row.reason is not None:
+            settlements.append(QueueSettlement(realm, name, put.number, DEAD, row.deliveries, 0, row.reason))
+            changes += [structs.replace(put, due_ms=NEVER_MS), settlements[-1]]
+            continue
+        if row.deliveries:
+            settlements.append(QueueSettlement(realm, name, put.number, RETRY, row.deliveries, row.due_ms))
+        changes.append(put)
+    if settlements:
+        writer.queues.settle(settlements)
+    if exclusive:
+        queue.last = max(queue.last, record.last)
+    return changes
+
+
+def _keys(writer: SqliteWriter, record: IdempotencyRecord) -> None:
+    find = writer.names.queue if record.of_queue else writer.names.channel
+    owner = find(record.realm, record.name, 0)
+    if owner is not None:
+        for key, place, digest in record.rows:
+            writer.keys.add(owner.realm.number, owner.number, key, place, 0, digest)
+
+
+def _session(writer: SqliteWriter, record: SessionRecord) -> None:
+    first = record.parts is not None
+    messages = [(place, at) for at, (place, _) in enumerate(record.messages)]
+    row = SessionRow(record.number, record.owner if first else None, first, record.parts or {}, messages)
+    row.ends_ms = record.ends_ms
+    sessions.change(writer, UpdateSessions(HOLDER, [frame for _, frame in record.messages], [row]))

@@ -1,0 +1,356 @@
+"""Tests of importing a standalone node's data into a cluster, and of backing a cluster up and restoring it."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.feature_level import FeatureLevel
+from relay.cluster.kv.commands import Grant, Pair, Put, Txn
+from relay.cluster.slots.import_plan import FEATURE, importers
+from relay.cluster.slots.manager import KEY, SLOTS, SlotMap, _checked_map
+from relay.cluster.slots.orphaned_sessions import slot_of
+from relay.config import Config
+from relay.config.cluster import Cluster
+from relay.config.store import Store
+from relay.errors import ConfigError, Conflict, Full, LimitExceeded, NotFound, Unavailable
+from relay.interfaces.backup_records import KeyRecord
+from relay.interfaces.records import DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
+from relay.interfaces.slot_commands import SessionRow, SetLastValues, UpdateSessions, ValueRow
+from relay.node.cluster import backup, data_import
+from relay.node.cluster.backup import BackupProcedures
+from relay.node.cluster.data_import import DataImport
+from relay.node.cluster.recovery import stage_backup
+from relay.node.data_layout import slots_directory
+from relay.store.sqlite.replica.imports import HOLDER
+from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
+from relay.store.sqlite.store import SqliteStore
+from relay.store.sqlite.tools.check import examine
+from relay.store.sqlite.tools.export import StagedData, held_by, leave
+from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
+
+CHANNELS = [f"c{number}" for number in range(4)]
+COUNT = 120
+
+
+def frames(channel, tag=b"old"):
+    return [b"%b %b %d".ljust(200) % (tag, channel.encode(), number) for number in range(COUNT)]
+
+
+class ImportCase(SynchronousTestCase):
+    """Runs ``DataImport`` on an in-memory cluster."""
+
+    def setUp(self):
+        self.patch(data_import, "BATCH_BYTES", 10_000)
+        self.patch(data_import, "PROGRESS_S", 0)
+
+    def new_cluster(self, nodes=3, **options):
+        self.cluster = SlotCluster(self.mktemp(), nodes, **options)
+        self.addCleanup(self.cluster.close)
+        return self.cluster
+
+    def in_thread(self, node):
+        clock = self.cluster.nodes[node].keys.clock
+        return lambda function, *arguments: deferLater(clock, 0.001, function, *arguments)
+
+    def start_import(self, node, data, level=None, own_keys=()):
+        member = self.cluster.nodes[node]
+        staged = StagedData.find(str(slots_directory(data)))
+        found = DataImport(staged, member.slots, member.keys.clock, self.in_thread(node), COMMAND_BYTES_MAX)
+        found.start(member.keys, level or FeatureLevel(), own_keys)
+        self.addCleanup(found.stop)
+        return found
+
+    def finish(self, *imports):
+        self.cluster.until(lambda: not any(each.staged for each in imports), 60)
+        self.cluster.until(lambda: all(each.slots.serving for each in self.cluster.nodes.values()))
+
+    def outcome(self, start):
+        """Call ``start`` with a callback, and return the first argument that the callback receives."""
+        found = []
+        start(lambda result, *_: found.append(result))
+        return self.cluster.until(lambda: found)[0]
+
+    def run_coroutine(self, coroutine):
+        results = []
+        Deferred.fromCoroutine(coroutine).addBoth(results.append)
+        (result,) = self.cluster.until(lambda: results)
+        if hasattr(result, "raiseException"):
+            result.raiseException()
+        return result
+
+    def history(self, node, channel):
+        return [(each.offset, each.frame) for each in self.cluster.read(node, channel).publications]
+
+    def enqueue(self, node, queue, frame, **fields):
+        put = QueuePut("r", queue, frame, NOW_MS, **fields)
+        self.outcome(lambda done: self.cluster.nodes[node].queues.put([put], done))
+        return put
+
+    def messages(self, node, queue, dead=False):
+        self.assertIsNone(self.outcome(self.cluster.slot(node, queue).catch_up))
+        return self.outcome(lambda done: self.cluster.nodes[node].queues.load("r", queue, 0, 1000, dead, done))
+
+
+class GrowthTests(ImportCase):
+    """A node that ran by itself becomes part of a cluster."""
+
+    def standalone(self, tag=b"old"):
+        """Return a data directory with staged histories and queues, and set ``self.epochs``."""
+        data = self.mktemp()
+        path = os.path.join(data, "relay.db")
+        store = SqliteStore(path, Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
+        store.open()
+        batch = [
+            HistoryAppend("r", channel, frame, NOW_MS, Retention(1000), retained=number == 3)
+            for channel in CHANNELS for number, frame in enumerate(frames(channel, tag))
+        ]  # fmt: skip
+        store.history.append(batch, lambda stored: None)
+        puts = [QueuePut("r", "jobs", b"%d" % number, NOW_MS, ordering_key="k") for number in range(4)]
+        keyed = QueuePut("r", "cron", b"ran", NOW_MS, key="nightly", key_until_ms=NOW_MS + 60_000)
+        store.queues.put([*puts, keyed, QueuePut("r", "$webhook.out", b"x", NOW_MS)], lambda stored: None)
+        store.queues.settle([
+            QueueSettlement("r", "jobs", 1, 0), QueueSettlement("r", "cron", 1, 0),
+            QueueSettlement("r", "jobs", 2, DEAD, 7, reason="broken"), QueueSettlement("r", "jobs", 3, RETRY, 2, 5),
+        ], None)  # fmt: skip
+        store.queues.pause("r", "idle", True, lambda error: None)
+        store.run_once()
+        store.stop()
+        self.epochs = {each.channel: each.epoch for each in batch}
+        self.assertEqual(leave(path, str(slots_directory(data))), (len(CHANNELS), 3))
+        return data
+
+    def assert_imported(self, node):
+        for channel in CHANNELS:
+            page = self.cluster.read(node, channel)
+            self.assertEqual((page.epoch, page.retained.offset), (self.epochs[channel], 4))
+            self.assertEqual(self.history(node, channel), list(enumerate(frames(channel), 1)))
+        waiting = [(each.number, each.frame, each.deliveries, each.due_ms) for each in self.messages(node, "jobs")]
+        self.assertEqual(waiting, [(3, b"2", 2, 5), (4, b"3", 0, 0)])
+        dead = [(each.number, each.deliveries, each.reason) for each in self.messages(node, "jobs", dead=True)]
+        self.assertEqual(dead, [(2, 7, "broken")])
+
+    def test_only_local_data_stays_in_the_nodes_own_store(self):
+        path = os.path.join(self.standalone(), "relay.db")
+        report = examine(path)
+        self.assertEqual((held_by(path), report.problems, report.messages), ((0, 0), [], 1))
+
+    def test_staging_is_completed_after_a_crash(self):
+        """The crash came after the data was deleted from the store, but before the copy was renamed."""
+        data = self.standalone()
+        directory = slots_directory(data)
+        (directory / "import.db").rename(directory / "import.db.part")
+        leave(os.path.join(data, "relay.db"), str(directory))
+        self.assertEqual(held_by(StagedData.find(str(directory)).path), (len(CHANNELS), 3))
+
+    def test_requests_are_rejected_until_the_import_has_finished(self):
+        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        observer = self.start_import(2, self.mktemp())
+        (early,) = cluster.publish(2, "c0", b"early")
+        self.assertIsInstance(early.error, Unavailable)
+        self.assertIsInstance(self.enqueue(3, "jobs", b"early").error, Unavailable)
+        self.assertIsInstance(cluster.read(3, "c0").error, Unavailable)
+        self.assertEqual([(each.kind, each.unready) for each in observer.problems()], [("import", True)])
+        running = self.start_import(1, data)
+        cluster.until(lambda: " 0%" not in next(observer.problems()).message)
+        self.finish(running)
+        self.assertEqual([*observer.problems(), *running.problems()], [])
+        self.assert_imported(3)
+        self.assertEqual(cluster.publish(2, "c0", b"new")[0].offset, COUNT + 1)
+        self.assertEqual(self.enqueue(2, "jobs", b"new").number, 5)
+        self.assertTrue(self.enqueue(2, "cron", b"ran", key="nightly").repeated)
+        states = self.outcome(cluster.slot(2, "idle").view.queues.states)
+        self.assertEqual([each.queue for each in states if each.paused], ["idle"])
+        self.assertFalse(os.listdir(slots_directory(data)))
+
+    def test_crashes_during_the_import_lose_and_duplicate_nothing(self):
+        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        for percent in (10, 45, 80):
+            running = self.start_import(1, data)
+            cluster.until(lambda running=running, percent=percent: running._percent >= percent, 60)
+            cluster.groups.run(0.004)  # the next commands are now in flight
+            self.assertIsNotNone(running.staged)
+            running.stop()
+            cluster.kill(1)
+            cluster.restart(1)
+        self.finish(self.start_import(1, data))
+        for node in cluster.nodes:
+            self.assert_imported(node)
+
+    def test_finished_import_is_not_repeated(self):
+        """The node crashed before it could delete the file."""
+        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        path = slots_directory(data) / "import.db"
+        content = path.read_bytes()
+        self.finish(self.start_import(1, data))
+        self.outcome(lambda done: cluster.nodes[2].history.purge("r", "c0", done))
+        path.write_bytes(content)
+        self.finish(self.start_import(1, data))
+        self.assertEqual(self.history(1, "c0"), [])
+
+    def test_several_founders_import_in_turn(self):
+        second, first = self.standalone(b"other"), self.standalone()
+        self.new_cluster(importers=[1, 2])
+        self.finish(self.start_import(2, second), self.start_import(1, first))
+        self.assertEqual(self.history(3, "c1"), list(enumerate(frames("c1") + frames("c1", b"other"), 1)))
+        self.assertEqual([each.frame for each in self.messages(3, "jobs")], [b"2", b"3"] * 2)
+
+    def test_late_import_is_appended_while_clients_publish(self):
+        data, cluster = self.standalone(), self.new_cluster()
+        running = self.start_import(3, data)
+        new = []
+        while running.staged is not None:
+            self.assertEqual([each.unready for each in running.problems()], [False])
+            new += cluster.publish(1, "c2", b"new %d" % len(new))
+        found = self.history(2, "c2")
+        self.assertEqual([frame for _, frame in found if frame.startswith(b"old")], frames("c2"))
+        self.assertEqual([row for row in found if row[1].startswith(b"new")], [(e.offset, e.frame) for e in new])
+        self.assertNotEqual(cluster.read(2, "c3").epoch, self.epochs["c3"])
+
+    def test_import_waits_for_the_feature_level(self):
+        data, cluster, level = self.standalone(), self.new_cluster(importers=[1]), FeatureLevel(0)
+        running = self.start_import(1, data, level)
+        cluster.groups.run(2)
+        self.assertIn("upgraded", next(running.problems()).message)
+        level.raise_to(1)
+        self.finish(running)
+
+    def test_deleting_the_staged_file_abandons_the_import(self):
+        self.new_cluster(importers=[1])
+        self.finish(self.start_import(1, self.mktemp()))
+        self.assertEqual(self.cluster.publish(2, "c0", b"new")[0].offset, 1)
+
+    def test_own_keys_do_not_overwrite_the_clusters(self):
+        keys = self.new_cluster().nodes[2].keys
+        self.run_coroutine(keys.execute(Txn((Put("relay.shared.revoked.0", b"newer"),))))
+        own = [KeyRecord(f"relay.shared.revoked.{number}", b"own") for number in range(200)]
+        self.start_import(1, self.mktemp(), own_keys=own)
+        self.cluster.until(lambda: all(keys.state.keys.get(each.key) for each in own))
+        self.assertEqual(keys.state.keys.get("relay.shared.revoked.0").value, b"newer")
+
+    def test_plan_needs_every_voters_announcement(self):
+        self.assertEqual(importers({1: [], 2: [FEATURE], 3: [], 4: [FEATURE]}, (1, 2, 3)), [2])
+        self.assertRaises(Unavailable, importers, {1: [], 3: []}, (1, 2, 3))
+
+
+class BackupTests(ImportCase):
+    """The ``$backup`` procedures, and restoring what they produce."""
+
+    def procedures(self, node):
+        member = self.cluster.nodes[node]
+
+        async def paths(stale):
+            return [each.path for each in member.views]
+
+        self.cluster.groups.run(0.5)
+        self.patch(backup, "READ_BYTES", 5000)
+        config = Config(cluster=Cluster(name="c"))
+        found = BackupProcedures(config, member.keys, list, paths, self.in_thread(node), lambda: NOW_MS / 1000)
+        self.addCleanup(found.stop)
+        return found
+
+    def download(self, node, meanwhile=lambda: None):
+        procedures, content = self.procedures(node), b""
+        name = self.run_coroutine(procedures.start())["backup"]
+        meanwhile()
+        while part := self.run_coroutine(procedures.read(name, len(content))):
+            content += part
+        path = Path(self.mktemp())
+        path.write_bytes(content)
+        return str(path)
+
+    def restore(self, path, nodes):
+        data = self.mktemp()
+        _, contents = stage_backup(path, data, lambda *progress: None)
+        self.new_cluster(nodes, importers=[1], seed=2)
+        self.finish(self.start_import(1, data))
+        return contents
+
+    def test_backup_of_three_nodes_restores_into_five(self):
+        old = self.new_cluster()
+        epochs = {channel: old.publish(1, channel, *frames(channel))[0].epoch for channel in CHANNELS}
+        self.enqueue(1, "jobs", b"job", key="once", digest=9)
+        self.outcome(lambda done: old.slot(1, "v").line.send(SetLastValues([ValueRow("r", "v", b"on", NOW_MS)]), done))
+        device, waiting = ("r", "ann", "phone"), frames("session")
+        row = SessionRow(77, ("mqtt", *device), True, {"will": b"bye"}, [(at + 1, at) for at in range(COUNT)])
+        line = slot_of(old.nodes[1].slots, device).line
+        self.outcome(lambda done: line.send(UpdateSessions("n", waiting, [row]), done))
+        lease = self.run_coroutine(old.nodes[1].keys.execute(Grant(60_000))).ids[0]
+        puts = (Put("colour", b"blue"), Put("relay.shared.revoked.1", b"{}"), Put("lock", b"", lease))
+        self.run_coroutine(old.nodes[1].keys.execute(Txn(puts)))
+
+        path = self.download(2, meanwhile=lambda: old.publish(1, "c0", b"after the start"))
+        contents = self.restore(path, 5)
+        self.assertEqual(
+            str(contents),
+            "480 publications in 4 channels; 1 messages and 0 dead letters in 1 queues; 1 last values; 1 sessions; "
+            "2 keys",
+        )
+        new, member = self.cluster, self.cluster.nodes[5]
+        for channel in CHANNELS:
+            self.assertEqual(self.history(5, channel), list(enumerate(frames(channel), 1)))
+            self.assertNotIn(new.read(5, channel).epoch, ("", epochs[channel]))
+        self.assertNotEqual(new.read(5, "unused").forgotten, old.read(1, "unused").forgotten)
+        self.assertEqual([(each.number, each.frame) for each in self.messages(5, "jobs")], [(1, b"job")])
+        self.assertTrue(self.enqueue(5, "jobs", b"job", key="once", digest=9).repeated)
+        self.assertEqual(self.enqueue(5, "jobs", b"next").number, NUMBERS_SKIPPED + 2)
+        self.assertEqual(self.enqueue(5, "unused", b"next").number, NUMBERS_SKIPPED + 1)
+        self.assertEqual([each.frame for each in self.outcome(new.slot(5, "v").view.last_values.read)], [b"on"])
+        sessions = slot_of(member.slots, device).view.held_sessions
+        (session,) = self.outcome(lambda done: sessions.read([77], HOLDER, done))
+        self.assertEqual((session.parts, session.messages), ({"will": b"bye"}, list(enumerate(waiting, 1))))
+        keys = member.keys.state.keys
+        self.assertEqual([keys.get(each.key) and keys.get(each.key).value for each in puts], [b"blue", b"{}", None])
+        self.assertEqual(len(set(msgspec.json.decode(keys.get(KEY).value, type=SlotMap).groups)), 5)
+
+    def test_backup_is_not_merged_into_a_running_cluster(self):
+        cluster, data = self.new_cluster(), self.mktemp()
+        cluster.publish(1, "c0", b"once")
+        stage_backup(self.download(1), data, lambda *progress: None)
+        running = self.start_import(3, data)
+        cluster.groups.run(2)
+        self.assertIn("only be restored into a new cluster", next(running.problems()).message)
+        self.assertEqual(self.history(3, "c0"), [(1, b"once")])
+
+    def test_damaged_replica_is_not_backed_up(self):
+        cluster = self.new_cluster()
+        cluster.publish(1, "c0", b"pay 100")
+        with closing(sqlite3.connect(cluster.slot(1, "c0").view.path)) as file, file:
+            file.execute("UPDATE publications SET frame = ?", (b"pay 900",))
+        self.assertIn("fails its checksum", str(self.assertRaises(Unavailable, self.download, 1)))
+
+    def test_backups_are_bounded(self):
+        self.new_cluster().publish(1, "c0", *frames("c0"))
+        procedures = self.procedures(1)
+        names = [self.run_coroutine(procedures.start(log_bytes_max=limit))["backup"] for limit in (1, 1 << 30)]
+        self.assertRaises(Full, self.run_coroutine, procedures.start())
+        self.assertRaises(LimitExceeded, self.run_coroutine, procedures.read(names[0], 0))
+        self.assertRaises(Conflict, self.run_coroutine, procedures.read(names[1], 7))
+        self.patch(backup, "IDLE_S", 0.5)
+        idle = self.run_coroutine(procedures.start())["backup"]
+        self.cluster.groups.run(1)
+        self.assertRaises(NotFound, self.run_coroutine, procedures.read(idle, 0))
+
+
+class SlotMapTests(SynchronousTestCase):
+    """Earlier releases let clients overwrite the slot map."""
+
+    def pair(self, groups, version):
+        table = SlotMap((1, 2, 3), tuple(2 + slot % groups for slot in range(SLOTS)))
+        return Pair(KEY, msgspec.json.encode(table), 1, version, version)
+
+    def test_map_of_another_cluster_is_refused(self):
+        self.assertRaises(ConfigError, _checked_map, self.pair(3, 2), [2, 3, 4, 5, 6])
+        self.assertRaises(ConfigError, _checked_map, self.pair(5, 2), [2, 3, 4])
+        self.assertRaises(ConfigError, _checked_map, Pair(KEY, b"junk", 1, 2, 2), [])
+
+    def test_equal_map_and_joining_node_are_accepted(self):
+        self.assertEqual(set(_checked_map(self.pair(3, 2), [2, 3, 4]).groups), {2, 3, 4})
+        self.assertEqual(set(_checked_map(self.pair(3, 1), [2]).groups), {2, 3, 4})
