@@ -15,7 +15,7 @@ start-up.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,6 +47,11 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     user: str = ""
     issued_before: int = 0
     until: int = 0
+
+    @property
+    def row_name(self) -> str:
+        """The name of its row in the cluster-wide table."""
+        return f"{self.realm}\0{self.token}\0{self.user}"
 
 
 _LINE: Final = msgspec.json.Decoder(Revocation)
@@ -80,6 +85,12 @@ class Revocations:
 
     def __len__(self) -> int:
         return len(self._tokens) + len(self._users)
+
+    def __iter__(self) -> Iterator[Revocation]:
+        for (realm, token), until in self._tokens.items():
+            yield Revocation(realm=realm, token=token, until=until)
+        for (realm, user), at in self._users.items():
+            yield Revocation(realm=realm, user=user, issued_before=at)
 
     def check(self, identity: Identity) -> None:
         """Raise ``Unauthenticated`` if the identity's token has been revoked."""
@@ -152,10 +163,8 @@ class Revocations:
             self._rewrite()
 
     def _rewrite(self) -> None:
-        entries = [Revocation(realm=realm, token=token, until=until) for (realm, token), until in self._tokens.items()]
-        entries += [Revocation(realm=realm, user=user, issued_before=at) for (realm, user), at in self._users.items()]
         try:
-            atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in entries))
+            atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in self))
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
 
@@ -166,7 +175,7 @@ async def replicate(shared: ISharedTables, revocation: Revocation, clock: IReact
     Raises:
         Unavailable: If no majority confirms it in time. It is then retried in the background until one does.
     """
-    row = TABLE, f"{revocation.realm}\0{revocation.token}\0{revocation.user}", msgspec.json.encode(revocation)
+    row = TABLE, revocation.row_name, msgspec.json.encode(revocation)
 
     async def put() -> None:
         await shared.put(*row)

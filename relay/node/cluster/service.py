@@ -181,7 +181,7 @@ class ClusterNodeService(NodeService):
         aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
         self._core.application.add(AppConfig(self._api.keys, aside), own=True)
         self._backups = BackupProcedures(
-            self._config, self._api.keys, list, self._store_paths, aside, self._core.hub.wall
+            self._config, self._api.keys, self._tables.local_rows, self._store_paths, aside, self._core.hub.wall
         )
         self._core.application.add(self._backups, own=True)
         self._core.hub.provide(self._core.application.providers())
@@ -193,7 +193,7 @@ class ClusterNodeService(NodeService):
             self._negotiating.clock = self._reactor
             polling = self._negotiating.start(LEVEL_POLL_S)
             polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
-            self.stores.start_groups(self._service, groups, self._api.keys, ())
+            self.stores.start_groups(self._service, groups, self._api.keys, self._tables.local_rows())
 
     async def _store_paths(self, stale: bool) -> list[str]:
         """Return the SQLite files that hold the cluster's histories, queues, last values and sessions."""

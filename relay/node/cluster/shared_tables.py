@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.cluster.coordination.shared_tables import key_of
 from relay.core.auth.revocations import TABLE as REVOKED
 from relay.core.auth.revocations import Revocation, Revocations
 from relay.core.hub import Hub
@@ -16,6 +17,7 @@ from relay.core.node_api import MEMBERS
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.session import Session
 from relay.errors import RelayError, Unauthenticated
+from relay.interfaces.backup_records import KeyRecord
 
 log = Logger(namespace="relay.node.sharing")
 
@@ -36,6 +38,10 @@ class SharedTableSync:
         self._revocations = revocations
         self.tables = {MEMBERS: self._member, REVOKED: self._revoked}
 
+    def local_rows(self) -> list[KeyRecord]:
+        """Return this node's revocations as keys. The cluster lacks those from before the node joined it."""
+        return [KeyRecord(key_of(REVOKED, each.row_name), msgspec.json.encode(each)) for each in self._revocations]
+
     def _member(self, value: bytes | None, before: bytes | None) -> None:
         """Add or remove a user's channel membership."""
         memberships = self._sessions.memberships
@@ -54,7 +60,7 @@ class SharedTableSync:
         line = _REVOCATION.decode(value)
         if line.until and line.until < self._hub.wall():
             if self._hub.shared is not None:
-                self._hub.shared.want(REVOKED, f"{line.realm}\0{line.token}\0{line.user}", None)
+                self._hub.shared.want(REVOKED, line.row_name, None)
             return
         if not self._revocations.has(line):
             adding = self._revocations.add(line, self._hub.config.auth.revocations_max)
