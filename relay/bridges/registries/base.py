@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Final, Protocol
 
 import msgspec
@@ -13,6 +13,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.config.addresses import host_and_port, written
+from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.log_throttle import LogThrottle
 
@@ -66,6 +67,19 @@ class _Entry(msgspec.Struct, frozen=True):
     zone: str = ""
     region: str = ""
     draining: bool = False
+
+
+def servers_of(section: Registry, environment: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the addresses of the registry's servers.
+
+    In a pod, the default is the API server address in the environment. That is the only address for which Kubernetes
+    guarantees a valid certificate.
+    """
+    host = environment.get("KUBERNETES_SERVICE_HOST")
+    if section.kind != "kubernetes" or section.servers or not host:
+        return section.addresses
+    host = f"[{host}]" if ":" in host else host
+    return (f"https://{host}:{environment.get('KUBERNETES_SERVICE_PORT') or 443}",)
 
 
 def instance_at(host: str, port: int, **more: Any) -> Instance | None:

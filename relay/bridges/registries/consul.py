@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.bridges.registries.base import WEIGHT_MAX, Instance, instance_at
+from relay.bridges.registries.base import WEIGHT_MAX, Instance, instance_at, log
 from relay.bridges.registries.http_client import RegistryServers, decoded
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
@@ -57,10 +57,21 @@ class Consul:
         self._closed = closed
         self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
         self._id = ""
+        self._filtered: set[str] = set()
+        """The services whose latest result was filtered by ACLs, so that each is logged only once."""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service`` whose checks pass."""
         answer = await self._servers.ask(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
+        if answer.headers.getRawHeaders("X-Consul-Results-Filtered-By-ACLs") != ["true"]:
+            self._filtered.discard(service)
+        elif service not in self._filtered:
+            self._filtered.add(service)
+            log.warn(
+                "Consul's ACLs hide instances of {service}; give registry.token service:read for that service and "
+                "node:read for the nodes that run it",
+                service=service,
+            )
         return [each for row in decoded(answer, list[_Health]) if (each := _instance(row))]
 
     async def register(self, service: str, instance: Instance) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -11,7 +12,7 @@ from urllib.parse import urlsplit
 from twisted.internet.threads import deferToThreadPool
 from zope.interface import implementer
 
-from relay.bridges.registries.base import Instance, Poller, ServiceCatalog
+from relay.bridges.registries.base import Instance, Poller, ServiceCatalog, servers_of
 from relay.config.addresses import written
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -60,7 +61,8 @@ class CatalogNodeDiscovery:
     async def _register(self, port: int) -> None:
         section, reactor = self._section, self._reactor
         if not self._host:
-            self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), own_host, section.addresses[0])
+            server = servers_of(section, os.environ)[0]
+            self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), own_host, server)
         own = Instance(written(self._host, port), zone=section.zone, region=section.region)
         await self._catalog.register(self._service, own)
 

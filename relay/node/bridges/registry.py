@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.bridges.registries.base import Poller, ServiceCatalog
+from relay.bridges.registries.base import Poller, ServiceCatalog, servers_of
 from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, authorities
 from relay.bridges.registries.kubernetes import Kubernetes
 from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
@@ -108,7 +108,7 @@ def catalog_for(
     if not ca and section.kind == "kubernetes" and os.path.exists(of_pod):
         ca = of_pod
     client = RegistryHttpClient(reactor, authorities(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max)
-    servers = RegistryServers(section.addresses, client.send)
+    servers = RegistryServers(servers_of(section, os.environ), client.send)
     if section.kind == "kubernetes":
         return Kubernetes(section, servers, client.close, Path(account))
     return WITH_KEYS[section.kind](section, servers, client.close)
