@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import msgspec
-
+from relay.core.sessions.migration import presence
 from relay.test.unit.core.test_migration_races import RaceTestCase
 from relay.test.unit.core.test_session_migration import Traveller
 from relay.wire import kinds
+from relay.wire.handshake import Member, write
 
 
 class LateMessageTests(RaceTestCase):
@@ -53,28 +53,13 @@ class LateMessageTests(RaceTestCase):
         self.assertEqual(self.ann.bodies(), [b"1", b"2"])
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
 
-    def test_leave_that_is_lost_during_a_migration(self):
-        """A watcher learns of a leave that its old node left to the new node, which never received it."""
-        self.ask(self.bob, kinds.SUBSCRIBE, "room")
+    def test_withheld_leave_does_not_count_as_seen(self):
+        """A leave that the old node left to the new one is undone in the list that it reports, in case it is lost."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
-        self.ask(self.all.guest(3, "tom"), kinds.SUBSCRIBE, "room", {"presence": True})
-        self.all.begin(4)
-        self.all.join(4)
-        self.all.settle(0.1)
-        release = self.hold(4, 1)  # keeps the session on node 1 after node 2 has sent its marker
-        self.ann.leave()
-        self.hold(2, 3)
-        guest = self.knock(3)
-        self.all.settle(0.3)
-        self.bob.send(kinds.UNSUBSCRIBE, "room")
-        self.all.settle(0.1)
-        self.all.transports[2].cut(3)
-        self.all.transports[2].held.clear()
-        self.all.transports[2].link(3)
-        release()
-        self.all.settle(3.0)
-        self.assertEqual(self.resumed(guest), [True])
-        self.assertEqual([msgspec.json.decode(each.body)["user"] for each in guest.take(kinds.LEFT)], ["bob"])
+        hub = self.all.cores[1].hub
+        left = write(kinds.LEFT, Member("s2-1", "bob"), 0, "room")
+        seen = presence.seen(hub.migrations, hub.sessions[self.ann.welcome.session], [left])
+        self.assertEqual(([each.user for each in seen["room"].members], seen["room"].count), (["ann", "bob"], 2))
 
 
 class RivalProviderTests(RaceTestCase):
